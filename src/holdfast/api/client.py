@@ -222,7 +222,7 @@ class ClusterClient:
             and all((r.state is NodeState.PRIMARY) == (n == leader.node) for n, r in records.items())
         )
 
-    # The remaining members need access to the cluster's hosts. Their defaults report no fault; a sandbox overrides them.
+    # The remaining members need access to the cluster's hosts. A sandbox overrides these defaults.
 
     @property
     def settings_hash(self) -> str | None:

@@ -1,4 +1,4 @@
-"""What the proxy of a local cluster says: what it lets into the database now, how its ramp does, whom it avoids."""
+"""Queries on the proxy's HTTP API. They raise `HoldfastError` if the proxy does not respond."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from holdfast.model.errors import HoldfastError
 
 
 async def read_admission(cluster: ClusterClient) -> dict[str, Any]:
-    """The proxy's own word, by port (``write``, ``read``); raises HoldfastError if it does not answer."""
+    """Return the state of admission control by port (``write``, ``read``)."""
     admission: dict[str, Any] = (await read_proxy_status(cluster))["admission"]
     return admission
 
 
 async def read_proxy_status(cluster: ClusterClient) -> dict[str, Any]:
-    """All that the proxy says of itself; raises HoldfastError if it does not answer."""
     from aiohttp import ClientError
 
     try:
@@ -24,6 +23,6 @@ async def read_proxy_status(cluster: ClusterClient) -> dict[str, Any]:
             status: dict[str, Any] = await response.json(content_type=None)
     except (ClientError, TimeoutError, OSError, json.JSONDecodeError) as error:
         raise HoldfastError(
-            f"the proxy of {cluster.description.location} does not answer: is the cluster up? ({error})"
+            f"the proxy of {cluster.description.location} does not respond ({error}): check `holdfast status`"
         ) from error
     return status

@@ -1,4 +1,4 @@
-"""The statements that may have killed a primary of a local cluster."""
+"""Reading the list of quarantined queries from the DCS."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from holdfast.model.quarantine import QuarantinedQuery
 
 
 async def read_quarantined_queries(cluster: ClusterClient) -> tuple[QuarantinedQuery, ...]:
-    """All that are remembered, the newest first; raises StoreUnavailable, and RegisterError for a bad record."""
+    """Return the queries, newest first. Raises `DcsUnavailableError` or `StoredStateError`."""
     snapshot = await cluster.dcs().list(DcsKeys(cluster.name).quarantined_queries)
     queries = [QuarantinedQuery.from_json(entry.value) for entry in snapshot.entries]
     return tuple(sorted(queries, key=lambda query: -query.at_ms))

@@ -1,10 +1,7 @@
-"""The command line: one file per command group; each parses, composes and runs, and decides nothing.
+"""The command line. Commands parse arguments and format output, and are imported on demand for a fast start.
 
-Commands are imported when they are called, so that ``holdfast version`` and the start of a demo do not wait for
-what they do not need.
-
-Exit status: 0 done; 1 a drill failed, or the cluster is not healthy or refused; 2 wrong input or environment;
-70 a bug of ours; 130 Ctrl-C; 143 SIGTERM.
+Exit status: 0 success; 1 failed drill, unhealthy cluster or refused request; 2 invalid input or environment; 70
+internal error; 130 Ctrl-C; 143 SIGTERM.
 """
 
 from __future__ import annotations
@@ -49,7 +46,7 @@ _COMMANDS = {
 
 
 class _LazyGroup(click.Group):
-    """Commands by name; the module of each is imported when it is asked for."""
+    """A command group that imports a command's module on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(_COMMANDS)
@@ -71,4 +68,4 @@ class _LazyGroup(click.Group):
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="holdfast", message="%(prog)s %(version)s")
 def main() -> None:
-    """Keep a PostgreSQL cluster writing through failures, and account for every transaction afterwards."""
+    """High availability for PostgreSQL: automatic failover, a connection proxy, and incident analysis."""

@@ -1,4 +1,4 @@
-"""``holdfast capture``: what was taken of failed nodes before anything touched them."""
+"""``holdfast capture``."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ epoch_option = click.option("--epoch", type=int, help="Only captures of this epo
 path_option = click.option(
     "--path",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="A capture's own directory, anywhere: no cluster is asked then.",
+    help="Read the capture in this directory, without contacting a cluster.",
 )
 
 
 @click.group()
 def capture() -> None:
-    """What was taken of a failed node before it was started, rewound or cloned again."""
+    """Inspect the diagnostic copies taken of failed nodes before their restart, rewind or clone."""
 
 
 @capture.command("list")
@@ -35,7 +35,7 @@ def capture() -> None:
 @json_option
 @click.pass_context
 def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
-    """List every capture, oldest first. Exit status 1 if a node does not answer: its own are missing."""
+    """List all captures, oldest first. Exit with status 1 if a node does not respond."""
     from holdfast.forensics.capture.operations import read_captures
 
     captures, unreachable = run_with_cluster(directory, read_captures)
@@ -43,16 +43,16 @@ def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
         print_json({"captures": [_summarize_capture(c) for c in captures], "unreachable": unreachable})
     else:
         for entry in captures:
-            missing_text = f", lacks {pluralize(len(entry.missing_items), 'thing')}" if entry.missing_items else ""
+            missing_text = f", {pluralize(len(entry.missing_items), 'item')} missing" if entry.missing_items else ""
             sent = f", sent to {entry.sent_to}" if entry.sent_to is not None else ""
             echo(
-                f"{_format_timestamp(entry.started_at_ms)}  {entry.node:8} epoch {entry.epoch:<5} {entry.state.value:11} "
-                f"{pluralize(len(entry.files), 'file')}, {format_count(entry.size_bytes)} bytes{missing_text}{sent}"
+                f"{_format_timestamp(entry.started_at_ms)}  {entry.node:8} epoch {entry.epoch:<5} "
+                f"{entry.state.value:11} {_format_size(len(entry.files), entry.size_bytes)}{missing_text}{sent}"
             )
         if not captures:
-            echo("Nothing was captured: no node has failed, or the policy's capture_timeout_s is 0.")
+            echo("No captures: no node has failed, or the policy setting capture_timeout_s is 0.")
         if unreachable:
-            echo(f"no answer from {', '.join(unreachable)}: their captures are missing here", err=True)
+            echo(f"no response from {', '.join(unreachable)}: their captures are not listed", err=True)
     ctx.exit(EXIT_FAILED if unreachable else 0)
 
 
@@ -63,7 +63,7 @@ def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
 @directory_option
 @json_option
 def show(node: str | None, epoch: int | None, path: Path | None, directory: Path, as_json: bool) -> None:
-    """Show one capture, the newest that is meant: what it has, what it lacks, and why."""
+    """Show the contents and omissions of the newest matching capture."""
     import json
 
     entry = _select_capture(directory, node, epoch, path)
@@ -83,9 +83,10 @@ def show(node: str | None, epoch: int | None, path: Path | None, directory: Path
 def verify(
     ctx: click.Context, node: str | None, epoch: int | None, path: Path | None, directory: Path, as_json: bool
 ) -> None:
-    """Compare every file of a capture with the checksums in its manifest; an encrypted one needs no key for that.
+    """Verify the files of a capture against the checksums in its manifest.
 
-    Run it on the host where the capture is. Exit status 1 if a file is missing, damaged or was added.
+    Run this on the host that stores the capture. No key is needed for an encrypted capture. Exit with status 1 if a
+    file is missing, damaged or unexpected.
     """
     from dataclasses import asdict
 
@@ -100,10 +101,8 @@ def verify(
     else:
         for problem in problems:
             echo(f"{problem.path}: {problem.message}")
-        summary = "all as the manifest says" if not problems else pluralize(len(problems), "problem")
-        echo(
-            f"{pluralize(len(manifest.files), 'file')}, {format_count(manifest.size_bytes)} bytes ({manifest.state}): {summary}"
-        )
+        summary = pluralize(len(problems), "problem") if problems else "all match the manifest"
+        echo(f"{_format_size(len(manifest.files), manifest.size_bytes)} ({manifest.state}): {summary}")
     ctx.exit(EXIT_FAILED if problems else 0)
 
 
@@ -112,10 +111,10 @@ def verify(
     "--identity",
     required=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="File with a private key of age, as `age-keygen` writes it.",
+    help="File with an age private key, as written by `age-keygen`.",
 )
 @click.option(
-    "--to", "target", required=True, type=click.Path(path_type=Path), help="Directory to make, for the plain files."
+    "--output", "target", required=True, type=click.Path(path_type=Path), help="New directory for the decrypted files."
 )
 @node_option
 @epoch_option
@@ -131,7 +130,7 @@ def decrypt(
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Write the files of an encrypted capture in plain, below a new directory. `age -d` reads each of them as well."""
+    """Decrypt a capture into a new directory. Single files can also be decrypted with `age -d`."""
     from holdfast.forensics.capture.repository import decrypt_capture as open_all
 
     source = path or Path(_select_capture(directory, node, epoch, None).directory)
@@ -139,7 +138,7 @@ def decrypt(
     if as_json:
         print_json({"target": str(target.absolute()), "files": len(written)})
     else:
-        echo(f"{pluralize(len(written), 'file')} are in {target}; anybody who can read them can read your rows")
+        echo(f"decrypted {pluralize(len(written), 'file')} into {target}; protect them, as they contain table data")
 
 
 def _select_capture(directory: Path, node: str | None, epoch: int | None, path: Path | None) -> CaptureManifest:
@@ -154,26 +153,22 @@ def _select_capture(directory: Path, node: str | None, epoch: int | None, path: 
 def _print_capture(entry: CaptureManifest) -> None:
     echo(f"{entry.node}, epoch {entry.epoch}, before a {entry.trigger}: {entry.state}")
     ended = "" if entry.ended_at_ms is None else f", took {format_duration(entry.ended_at_ms - entry.started_at_ms)}"
-    echo(f"  begun {_format_timestamp(entry.started_at_ms)}{ended}" + "".join(f"; {note}" for note in entry.notes))
+    echo(f"  started {_format_timestamp(entry.started_at_ms)}{ended}" + "".join(f"; {note}" for note in entry.notes))
     if entry.end_of_wal is not None:
-        divergence_text = "" if entry.divergence_lsn is None else f", the fork was at {entry.divergence_lsn}"
-        echo(f"  its log ended at {entry.end_of_wal.lsn} of timeline {entry.end_of_wal.timeline}{divergence_text}")
+        divergence_text = "" if entry.divergence_lsn is None else f", divergence point {entry.divergence_lsn}"
+        echo(f"  end of WAL {entry.end_of_wal.lsn} on timeline {entry.end_of_wal.timeline}{divergence_text}")
     counts: dict[str, tuple[int, int]] = {}
     for file in entry.files:
         files, size_bytes = counts.get(file.kind.value, (0, 0))
         counts[file.kind.value] = files + 1, size_bytes + file.size_bytes
     for kind, (files, size_bytes) in counts.items():
-        echo(f"  {kind:14} {pluralize(files, 'file')}, {format_count(size_bytes)} bytes")
+        echo(f"  {kind:14} {_format_size(files, size_bytes)}")
     for omitted in entry.omitted:
-        size_text = (
-            f" ({pluralize(omitted.file_count, 'file')}, {format_count(omitted.size_bytes)} bytes)"
-            if omitted.size_bytes
-            else ""
-        )
+        size_text = f" ({_format_size(omitted.file_count, omitted.size_bytes)})" if omitted.size_bytes else ""
         detail = f": {omitted.detail}" if omitted.detail else ""
-        echo(f"  without {omitted.name}{size_text}: {omitted.reason.description}{detail}")
+        echo(f"  omitted {omitted.name}{size_text}: {omitted.reason.description}{detail}")
     if entry.snapshot is not None:
-        echo(f"  snapshot of the volume: {'made' if entry.snapshot.ok else 'failed'}, {entry.snapshot.message}")
+        echo(f"  volume snapshot: {'created' if entry.snapshot.ok else 'failed'}, {entry.snapshot.message}")
     if entry.encrypted_to:
         echo(f"  encrypted to {', '.join(entry.encrypted_to)}")
     if entry.sent_to is not None:
@@ -191,11 +186,15 @@ def _summarize_capture(entry: CaptureManifest) -> dict[str, object]:
         "ended_at_ms": entry.ended_at_ms,
         "files": len(entry.files),
         "bytes": entry.size_bytes,
-        "lacking": [item.name for item in entry.missing_items],
+        "missing": [item.name for item in entry.missing_items],
         "encrypted": bool(entry.encrypted_to),
         "directory": entry.directory,
         "sent_to": entry.sent_to,
     }
+
+
+def _format_size(files: int, size_bytes: int) -> str:
+    return f"{pluralize(files, 'file')}, {format_count(size_bytes)} bytes"
 
 
 def _format_timestamp(at_ms: int) -> str:

@@ -1,4 +1,4 @@
-"""``holdfast check consistency``: whether the standbys have the primary's rows."""
+"""``holdfast check consistency``."""
 
 from __future__ import annotations
 
@@ -25,16 +25,14 @@ if TYPE_CHECKING:
     "--table", "tables", multiple=True, metavar="DATABASE.SCHEMA.TABLE", help="Only this table; may be repeated."
 )
 @click.option(
-    "--share",
+    "--duty-cycle",
     type=click.FloatRange(0.01, 1.0),
     default=0.5,
     show_default=True,
-    help="How much of a server's time the comparison may take; the rest it pauses.",
+    help="Fraction of the time spent comparing; the command sleeps for the rest.",
 )
-@click.option(
-    "--indexes", is_flag=True, help="Let amcheck go through the standbys' B-trees, too; it must be installed."
-)
-@click.option("--keep-reading", is_flag=True, help="Let clients read from a standby also when its rows differ.")
+@click.option("--indexes", is_flag=True, help="Also check the standbys' B-tree indexes. Requires amcheck.")
+@click.option("--keep-reading", is_flag=True, help="Do not exclude an inconsistent standby from reads.")
 @directory_option
 @json_option
 @click.pass_context
@@ -42,18 +40,17 @@ def consistency(
     ctx: click.Context,
     nodes: tuple[str, ...],
     tables: tuple[str, ...],
-    share: float,
+    duty_cycle: float,
     indexes: bool,
     keep_reading: bool,
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Compare every row of the standbys with the primary's, while both go on.
+    """Compare every row on the standbys with the primary, while the cluster is running.
 
-    Takes no lock that others would wait for, and no row for different that is only being changed. A standby whose rows
-    differ is named with the table, the blocks and some keys, and taken out of the reads until somebody says
-    `holdfast policy set NODE.readable=true`. Exit status 1 if rows differ, or if
-    PostgreSQL cannot read what it has.
+    The check takes no blocking locks, and does not report rows that are merely being modified. For each difference it
+    prints the table, the blocks and some keys. An inconsistent standby is excluded from reads until you run `holdfast
+    policy set NODE.readable=true`. Exit with status 1 if rows differ or data is corrupted.
     """
     from holdfast.api.requests import record_audit_event
     from holdfast.forensics.consistency.operations import Throttle, compare_standbys, exclude_from_reads
@@ -66,7 +63,7 @@ def consistency(
     async def work(cluster: ClusterClient) -> tuple[list[ConsistencyReport], list[str]]:
         try:
             results = await compare_standbys(
-                cluster, nodes, tables, Throttle(share), check_indexes=indexes, progress=show
+                cluster, nodes, tables, Throttle(duty_cycle), check_indexes=indexes, progress=show
             )
             inconsistent = [] if keep_reading else [r.node for r in results if not r.is_standby_intact]
             for node in inconsistent:
@@ -82,14 +79,12 @@ def consistency(
     results, excluded = run_with_cluster(directory, work)
     consistent = all(result.is_consistent for result in results)
     if as_json:
-        print_json({"holds": consistent, "taken_out": excluded, "nodes": [asdict(result) for result in results]})
+        print_json({"consistent": consistent, "excluded": excluded, "nodes": [asdict(result) for result in results]})
     else:
         for result in results:
             _print_result(result)
         for node in excluded:
-            echo(
-                expand_commands(f"nobody reads from {node} any more, until `holdfast policy set {node}.readable=true`")
-            )
+            echo(expand_commands(f"{node} is excluded from reads until `holdfast policy set {node}.readable=true`"))
     ctx.exit(0 if consistent else EXIT_FAILED)
 
 
@@ -102,21 +97,21 @@ def _print_result(result: ConsistencyReport) -> None:
     for mismatch in result.mismatches:
         echo(f"  {_format_mismatch(mismatch)}")
     for damage in result.corruptions:
-        echo(f"  damaged on {damage.node}: {damage.message}")
+        echo(f"  corruption on {damage.node}: {damage.message}")
     if result.inconclusive_rows:
-        echo(f"  {pluralize(result.inconclusive_rows, 'row')} were being changed whenever they were looked at")
+        echo(f"  {pluralize(result.inconclusive_rows, 'row')} inconclusive: modified during every check")
     for skipped in result.skipped:
         echo(f"  not compared: {skipped}")
 
 
 def _format_summary(result: ConsistencyReport) -> str:
-    qualifier = ", as far as it was compared" if result.skipped else ""
-    summary = f"has what {result.primary} has{qualifier}" if result.is_consistent else f"DIFFERS from {result.primary}"
+    qualifier = " in the compared tables" if result.skipped else ""
+    summary = f"matches {result.primary}{qualifier}" if result.is_consistent else f"DIFFERS from {result.primary}"
     return f"{result.node} {summary}"
 
 
 def _format_mismatch(m: TableMismatch) -> str:
-    counts = {"missing": m.missing, "too many": m.extra, "different": m.different}
+    counts = {"missing": m.missing, "extra": m.extra, "different": m.different}
     counts_text = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
     blocks = f"block {m.first_block}" if m.first_block == m.last_block else f"blocks {m.first_block} to {m.last_block}"
     more = m.missing + m.extra + m.different - len(m.keys)

@@ -1,4 +1,4 @@
-"""``holdfast check failover``: what the loss of each node would mean now."""
+"""``holdfast check failover``."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ if TYPE_CHECKING:
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("holdfast-report"),
     show_default=True,
-    help="Directory of the drills' reports: what they measured under the same settings is the RTO.",
+    help="Directory of drill reports. Drills run with the same settings provide the RTO estimate.",
 )
 @json_option
 @click.pass_context
 def failover(ctx: click.Context, directory: Path, report_dir: Path, as_json: bool) -> None:
-    """Say what would happen if the primary, or a standby, died now; exit status 1 if nobody could take over.
+    """Predict what would happen if the primary or a standby failed now.
 
-    The same rules that decide in a failover are applied to what the agents report at this moment. Nothing is changed.
+    The failover rules are applied to the agents' current reports; nothing is changed. Exit with status 1 if no standby
+    could be promoted.
     """
     from holdfast.ops.failover_check import read_forecast
 
@@ -48,7 +49,7 @@ def failover(ctx: click.Context, directory: Path, report_dir: Path, as_json: boo
 
 
 def _estimate_from_drills(cluster: ClusterClient, report_dir: Path) -> DurationEstimate | None:
-    """How long writes stalled in drills of a crash under the settings of this cluster."""
+    """Estimate the RTO from primary-crash drills that ran with this cluster's settings."""
     from holdfast.drill.results.archive import DrillArchive, summarize
     from holdfast.ha.failover_forecast import DurationEstimate
 
@@ -56,7 +57,7 @@ def _estimate_from_drills(cluster: ClusterClient, report_dir: Path) -> DurationE
         is_comparable = row.drill == "primary-crash" and row.settings == cluster.settings_hash
         if is_comparable and row.median_stall_ms is not None and row.worst_stall_ms is not None:
             count = f"{row.runs} drills" if row.runs > 1 else "one drill"
-            text = f"by {count} of primary-crash under these settings (at worst {row.worst_stall_ms:,.0f} ms)"
+            text = f"based on {count} of primary-crash with these settings (worst: {row.worst_stall_ms:,.0f} ms)"
             return DurationEstimate(round(row.median_stall_ms), text)
     return None
 
@@ -66,39 +67,39 @@ def _format_forecast(prediction: ClusterForecast) -> list[str]:
         return [prediction.on_primary_loss.reason, *(f"  {o}" for o in prediction.on_primary_loss.blockers)]
     if prediction.primary_failure is not None:
         return [
-            f"The primary {prediction.primary} is lost ({prediction.primary_failure}):",
+            f"The primary {prediction.primary} has failed ({prediction.primary_failure}):",
             *_format_takeover(prediction.on_primary_loss, "  "),
         ]
-    lines = [f"If the primary {prediction.primary} died now:", *_format_takeover(prediction.on_primary_loss, "  ")]
+    lines = [f"If the primary {prediction.primary} failed now:", *_format_takeover(prediction.on_primary_loss, "  ")]
     for standby in prediction.on_standby_loss:
-        writes = "writes would go on" if standby.writes_continue else "writes would wait until a standby is back"
-        lines += ["", f"If standby {standby.node} died now: {writes}. If {prediction.primary} died after it:"]
+        writes = "writes would continue" if standby.writes_continue else "writes would block until a standby is back"
+        lines += ["", f"If standby {standby.node} failed now: {writes}. If {prediction.primary} then failed too:"]
         lines += _format_takeover(standby.subsequent_failover, "  ")
     return lines
 
 
 def _format_takeover(takeover: FailoverForecast, indent: str) -> list[str]:
     if takeover.candidate is None:
-        lines = [f"nobody could take over: {takeover.reason}"]
+        lines = [f"no standby could be promoted: {takeover.reason}"]
     else:
         lines = [
             f"candidate  {takeover.candidate}: {takeover.reason}",
             f"RPO        {_format_rpo(takeover)}",
             f"RTO        {_format_rto(takeover)}",
         ]
-    lines += [f"in the way  {obstacle}" for obstacle in takeover.blockers]
+    lines += [f"blocker    {blocker}" for blocker in takeover.blockers]
     return [indent + line for line in lines]
 
 
 def _format_rpo(takeover: FailoverForecast) -> str:
     if takeover.rpo_bytes is None:
-        return "unknown: commits are local, and how far the candidate is behind cannot be told"
+        return "unknown: replication is asynchronous, and the candidate's lag is unknown"
     if takeover.is_async:
-        return f"{takeover.rpo_bytes:,} bytes of log, and what is acknowledged in the last moment: commits are local"
-    return "nothing that was acknowledged is lost"
+        return f"{takeover.rpo_bytes:,} bytes of WAL, plus the most recent commits: replication is asynchronous"
+    return "no acknowledged commit would be lost"
 
 
 def _format_rto(takeover: FailoverForecast) -> str:
     if takeover.rto is None:
-        return "unknown: no failover and no drill to go by yet"
+        return "unknown: no failover or drill has been measured yet"
     return f"about {takeover.rto.ms:,} ms {takeover.rto.source}"

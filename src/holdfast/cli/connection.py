@@ -18,7 +18,7 @@ T = TypeVar("T")
 def run_with_cluster(directory: Path, operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
     """Run ``operation`` with a client for the cluster in ``directory``, then close the client.
 
-    Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if the operation fails because it is stopped.
+    Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if it is stopped and the DCS is needed.
     """
     from holdfast.sandbox.cluster import LocalCluster
     from holdfast.system.logging_setup import configure_quiet_logs

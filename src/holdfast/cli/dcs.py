@@ -1,4 +1,4 @@
-"""``holdfast dcs rebuild``: a new register after the store was lost or restored from a backup."""
+"""``holdfast dcs``."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ def dcs() -> None:
 
 @dcs.command()
 @directory_option
-@click.option("--dry-run", is_flag=True, help="Only say what would be written, and why.")
+@click.option("--dry-run", is_flag=True, help="Show the plan without writing it.")
 @click.option(
-    "--ignore", "ignored", multiple=True, metavar="NODE", help="Go on without this node; what that risks is told first."
+    "--ignore", "ignored", multiple=True, metavar="NODE", help="Proceed without this node; the risks are shown first."
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option
 def rebuild(directory: Path, dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -> None:
-    """Build the register anew from what all agents say, when the store has lost it or has an older one.
+    """Rebuild the cluster state from the agents, after the DCS was lost or restored from a backup.
 
-    Nobody is promoted or stopped until then: agents that find no register, or one that is older than their promise,
-    raise an alarm and touch nothing. The new register opens an epoch above every promise and timeline; the node with
-    the newest log, or one that has all of it, leads in it. Clients wait as in a failover.
+    While the cluster state is missing or older than their promised epoch, agents raise an alarm and neither promote nor
+    stop any server. The rebuilt state opens an epoch above every promised epoch and timeline. The node with the newest
+    WAL, or one that has all of that WAL, becomes primary. Clients wait as in a failover.
     """
     if not (dry_run or yes) and (as_json or not sys.stdin.isatty()):
-        raise click.UsageError("nobody can be asked here: look with --dry-run first, then say --yes.")
+        raise click.UsageError("cannot ask for confirmation: review the plan with --dry-run, then use --yes.")
     from holdfast.ops.dcs_rebuild import apply_rebuild, propose_rebuild
 
     async def run(cluster: ClusterClient) -> RebuildProposal:
@@ -62,7 +62,7 @@ def _print_proposal(proposal: RebuildProposal) -> None:
         click.echo(f"  {line}")
     for risk in proposal.recovery.risks:
         click.echo(f"  RISK {risk}")
-    click.echo(expand_commands("  the policy is the one that the store has now (see `holdfast policy show`)"))
+    click.echo(expand_commands("  the policy currently in the DCS will apply (see `holdfast policy show`)"))
 
 
 def _print_result(proposal: RebuildProposal, as_json: bool, *, done: bool) -> None:
@@ -70,11 +70,11 @@ def _print_result(proposal: RebuildProposal, as_json: bool, *, done: bool) -> No
     result: dict[str, Any] = {
         "done": done,
         "epoch": cluster_state.epoch,
-        "newest_log": cluster_state.committed.leader.node,
-        "because": list(proposal.recovery.reasons),
+        "newest_wal_node": cluster_state.committed.leader.node,
+        "reasons": list(proposal.recovery.reasons),
         "risks": list(proposal.recovery.risks),
     }
     if as_json:
         print_json(result)
     elif not done:
-        click.echo("Nothing was written: leave --dry-run out to do it.")
+        click.echo("Nothing was written: omit --dry-run to apply the plan.")

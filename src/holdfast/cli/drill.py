@@ -1,4 +1,4 @@
-"""``holdfast drill``: faults on purpose, with a verdict."""
+"""``holdfast drill``."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 ALL = "all"
 LOOPBACK_DRILL = "primary-crash"
-"""The one drill that needs no hosts of its own."""
+"""The only drill that runs without network namespaces."""
 HISTORY_FILE = "history.jsonl"
 
 
 @click.group()
 def drill() -> None:
-    """Break a cluster on purpose, and account for every write."""
+    """Inject faults into a test cluster and verify every write."""
 
 
 def _load_catalogue() -> dict[str, Drill]:
@@ -43,14 +43,14 @@ def _load_catalogue() -> dict[str, Drill]:
 def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     names = [*_load_catalogue(), ALL]
     if value not in names:
-        raise click.BadParameter(f"{value!r} is no drill; there are {', '.join(names)}.")
+        raise click.BadParameter(f"unknown drill {value!r}; choose from {', '.join(names)}.")
     return value
 
 
 @drill.command("list")
 @json_option
 def list_drills(as_json: bool) -> None:
-    """Say which drills there are."""
+    """List the available drills."""
     drills = _load_catalogue().values()
     if as_json:
         print_json(
@@ -68,72 +68,72 @@ def list_drills(as_json: bool) -> None:
 @drill.command("run")
 @click.argument("name", callback=_validate_drill_name)
 @drill_options
-@click.option("--runs", type=click.IntRange(1, 1000), default=None, help="Run it so often, with seeds from --seed on.")
+@click.option("--runs", type=click.IntRange(1, 1000), default=None, help="Number of runs; seeds start at --seed.")
 @click.option(
     "--on",
     "place",
     type=click.Choice(("hosts", "loopback")),
     default=None,
-    help="Hosts of its own (network namespaces), or this machine's loopback, which is for primary-crash only.  "
-    "[default: loopback for primary-crash alone, else hosts]",
+    help="Run on simulated hosts (network namespaces), or on loopback (primary-crash only).  "
+    "[default: loopback for a single run of primary-crash, else hosts]",
 )
-@click.option("--afresh", is_flag=True, help="Do not go on where an interrupted run of the same drills ended.")
+@click.option("--no-resume", is_flag=True, help="Start over instead of resuming an interrupted series.")
 @click.option(
     "--dir",
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
     default=None,
-    help="Try the running cluster of this directory, and leave it running (primary-crash only).  "
-    "[default: a cluster of its own]",
+    help="Use the running cluster in this directory, and leave it running (primary-crash only).  "
+    "[default: a temporary cluster]",
 )
-@click.option("--nodes", type=int, default=None, help="Nodes of its own cluster on loopback: 3 to 9.  [default: 3]")
+@click.option("--nodes", type=int, default=None, help="Number of nodes on loopback, 3 to 9.  [default: 3]")
 @click.pass_context
 def run_drill(
     ctx: click.Context,
     name: str,
-    trial: DrillArguments,
+    drill_args: DrillArguments,
     runs: int | None,
     place: str | None,
-    afresh: bool,
+    no_resume: bool,
     directory: Path | None,
     nodes: int | None,
 ) -> None:
-    """Run one drill, or `all`; exit status 0 only if every run passed: nothing lost, the cluster whole again."""
+    """Run one drill, or `all`. Exit with status 0 only if every run passes."""
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
     if not on_loopback and directory is None:
-        if nodes is not None or trial.hard:
+        if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")
-        ctx.exit(_run_on_hosts(name, trial, runs, afresh))
+        ctx.exit(_run_on_hosts(name, drill_args, runs, no_resume))
     if name != LOOPBACK_DRILL:
         raise click.UsageError(
-            f"{name} needs hosts of its own: leave out --on and --dir ({LOOPBACK_DRILL} needs none)."
+            f"{name} requires simulated hosts: omit --on and --dir (only {LOOPBACK_DRILL} runs without them)."
         )
     if runs is not None:
-        raise click.UsageError("--runs is for hosts of its own: leave out --on and --dir.")
+        raise click.UsageError("--runs requires simulated hosts: omit --on and --dir.")
     if directory is None:
-        passed = run_async(run_on_temporary_cluster(trial, nodes=3 if nodes is None else nodes))
+        passed = run_async(run_on_temporary_cluster(drill_args, nodes=3 if nodes is None else nodes))
     elif nodes is not None:
-        raise click.UsageError("--nodes is for a cluster of the drill's own: leave out --dir or --nodes.")
+        raise click.UsageError("--nodes applies only to a temporary cluster: omit --dir or --nodes.")
     else:
-        passed = run_async(run_on_existing_cluster(trial, directory))
+        passed = run_async(run_on_existing_cluster(drill_args, directory))
     ctx.exit(0 if passed else EXIT_FAILED)
 
 
-def _run_on_hosts(name: str, drill_args: DrillArguments, runs: int | None, afresh: bool) -> int:
-    """Go to a network of our own, run, print the table; returns the exit status."""
+def _run_on_hosts(name: str, drill_args: DrillArguments, runs: int | None, no_resume: bool) -> int:
+    """Run drills in a new network namespace, and return the exit status."""
     from holdfast.drill.hosts import namespaces
     from holdfast.system.logging_setup import configure_quiet_logs
 
     check_output_paths(drill_args)
     namespaces.enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
     configure_quiet_logs()
-    entries, remaining = run_async(_run_campaign(name, drill_args, runs, afresh))
+    entries, remaining = run_async(_run_campaign(name, drill_args, runs, no_resume))
     _write_json(drill_args, entries, single_run=runs is None and name != ALL)
     return 0 if all(e.result is not None and e.result.passed for e in entries) and not remaining else EXIT_FAILED
 
 
 async def _run_campaign(
-    name: str, drill_args: DrillArguments, runs: int | None, afresh: bool
+    name: str, drill_args: DrillArguments, runs: int | None, no_resume: bool
 ) -> tuple[list[ArchiveEntry], int]:
     from holdfast.drill.campaign import Campaign, PlannedRun, plan_runs, run_campaign
     from holdfast.drill.options import DrillOptions
@@ -145,9 +145,9 @@ async def _run_campaign(
     drills = list(_load_catalogue().values()) if name == ALL else [_load_catalogue()[name]]
     archive = DrillArchive(drill_args.report_dir.absolute() / HISTORY_FILE)
     state_file = drill_args.report_dir.absolute() / f"unfinished-{name}.json"
-    campaign = Campaign.resume(state_file, plan_runs(drills, runs or 1, drill_args.seed), afresh=afresh)
+    campaign = Campaign.resume(state_file, plan_runs(drills, runs or 1, drill_args.seed), afresh=no_resume)
     if campaign.done:
-        steps(f"going on where an earlier run ended: {len(campaign.done)} of {len(campaign.runs)} are done")
+        steps(f"resuming an interrupted series: {len(campaign.done)} of {len(campaign.runs)} runs are done")
 
     def options_of(planned_run: PlannedRun) -> DrillOptions:
         page = f"{planned_run.drill.name}-{planned_run.seed}.html" if len(campaign.runs) > 1 else "report.html"
@@ -181,11 +181,14 @@ def _write_json(drill_args: DrillArguments, entries: list[ArchiveEntry], *, sing
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("holdfast-report"),
     show_default=True,
-    help="Directory that the drills wrote to.",
+    help="Directory of drill reports.",
 )
-@click.option("--table", "as_table", is_flag=True, help="One line for each drill and settings instead of each run.")
+@click.option("--table", "as_table", is_flag=True, help="Summarize by drill and settings hash.")
 def history(as_json: bool, report_dir: Path, as_table: bool) -> None:
-    """Say what earlier drills on hosts found; runs may be compared only if their settings' hash is the same."""
+    """Show the results of earlier drills on simulated hosts.
+
+    Runs are comparable only if they have the same settings hash.
+    """
     from holdfast.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
     from holdfast.model.formatting import format_duration
 
@@ -194,7 +197,7 @@ def history(as_json: bool, report_dir: Path, as_table: bool) -> None:
         print_json({"runs": [{"at": entry.started_at, **entry.to_run_dict()} for entry in entries]})
         return
     if not entries:
-        click.echo(expand_commands(f"no drill has left a result in {report_dir} yet: `holdfast drill run all` does"))
+        click.echo(expand_commands(f"no drill results in {report_dir}: run `holdfast drill run all`"))
         return
     if as_table:
         rows = summarize(entries)

@@ -1,4 +1,4 @@
-"""What ``demo`` and ``drill run`` share: the options, the cluster, the watching, the report."""
+"""Options and cluster handling shared by ``demo`` and ``drill run``."""
 
 from __future__ import annotations
 
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DrillArguments:
-    """What was asked for on the command line."""
-
     seed: int
     plain: bool
     hard: bool
@@ -32,10 +30,10 @@ class DrillArguments:
 
 
 def drill_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of a drill to a command, which takes them as one `DrillArguments`."""
+    """Add the drill options to a command, which receives them as one `DrillArguments`."""
 
     @functools.wraps(command)
-    def with_trial(
+    def wrapper(
         *args: Any,
         seed: int,
         plain: bool,
@@ -45,69 +43,69 @@ def drill_options(command: Callable[..., Any]) -> Callable[..., Any]:
         report_dir: Path,
         **rest: Any,
     ) -> Any:
-        return command(*args, trial=DrillArguments(seed, plain, hard, as_json, output, report_dir), **rest)
+        return command(*args, drill_args=DrillArguments(seed, plain, hard, as_json, output, report_dir), **rest)
 
     options = (
         json_option,
         output_option,
-        click.option("--seed", type=int, default=1, show_default=True, help="Seed of load and fault."),
-        click.option("--plain", is_flag=True, help="Print lines instead of a moving picture."),
+        click.option("--seed", type=int, default=1, show_default=True, help="Random seed for load and faults."),
+        click.option("--plain", is_flag=True, help="Print plain lines instead of a live display."),
         click.option(
             "--report",
             "report_dir",
             type=click.Path(file_okay=False, path_type=Path),
             default=Path("holdfast-report"),
             show_default=True,
-            help="Directory of the report page.",
+            help="Directory for the HTML report.",
         ),
         click.option(
-            "--hard", is_flag=True, help="With much data, a long reader on each standby and a checkpoint under way."
+            "--hard", is_flag=True, help="Add a large data set, a long query on each standby and a running checkpoint."
         ),
     )
     for option in reversed(options):
-        with_trial = option(with_trial)
-    return with_trial
+        wrapper = option(wrapper)
+    return wrapper
 
 
 async def run_on_temporary_cluster(
-    trial: DrillArguments, *, nodes: int, keep: bool = False, directory: Path | None = None
+    drill_args: DrillArguments, *, nodes: int, keep: bool = False, directory: Path | None = None
 ) -> bool:
-    """Run the drill on a cluster that is made for it; True if it passed."""
+    """Run primary-crash on a new cluster, and return whether it passed."""
     from holdfast.sandbox.startup import temporary_cluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
-    check_output_paths(trial)
-    steps = StepPrinter(err=trial.as_json)
+    check_output_paths(drill_args)
+    steps = StepPrinter(err=drill_args.as_json)
     cluster_context = temporary_cluster(
         nodes=nodes, progress=steps, directory=directory, on_primary_ready=_preload_drill_modules
     )
     async with cluster_context as cluster:
-        result = await _run_drill(trial, cluster, steps)
+        result = await _run_drill(drill_args, cluster, steps)
         if keep:
             cluster.detach()
     if keep:
         root = cluster.layout.root
-        steps(f"the cluster runs on in {root}: writes at port {cluster.file.ports.write}")
-        steps(f"look with `holdfast status --dir {root}`, stop with `holdfast down --dir {root}`")
+        steps(f"the cluster is still running in {root}; read-write port {cluster.file.ports.write}")
+        steps(f"inspect it with `holdfast status --dir {root}`, stop with `holdfast down --dir {root}`")
     return result.passed
 
 
-async def run_on_existing_cluster(trial: DrillArguments, directory: Path) -> bool:
-    """Run the drill on the cluster of a directory, which must run; True if it passed."""
+async def run_on_existing_cluster(drill_args: DrillArguments, directory: Path) -> bool:
+    """Run primary-crash on the running cluster in ``directory``, and return whether it passed."""
     from holdfast.model.errors import ConfigurationError
     from holdfast.sandbox.cluster import LocalCluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
-    check_output_paths(trial)
+    check_output_paths(drill_args)
     cluster = LocalCluster.open(directory)
     if not cluster.read_supervisor_state().is_alive:
         raise ConfigurationError(
-            f"--dir {directory}: the cluster does not run; `holdfast up --dir {directory}` starts it"
+            f"--dir {directory}: the cluster is not running; start it with `holdfast up --dir {directory}`"
         )
     try:
-        result = await _run_drill(trial, cluster, StepPrinter(err=trial.as_json))
+        result = await _run_drill(drill_args, cluster, StepPrinter(err=drill_args.as_json))
     finally:
         await cluster.close()
     return result.passed
@@ -118,45 +116,44 @@ def _preload_drill_modules() -> None:
     import holdfast.drill.results.progress  # noqa: F401
 
 
-async def _run_drill(trial: DrillArguments, cluster: LocalCluster, steps: StepPrinter) -> DrillResult:
+async def _run_drill(drill_args: DrillArguments, cluster: LocalCluster, steps: StepPrinter) -> DrillResult:
     from holdfast.drill.options import DrillOptions
     from holdfast.drill.primary_crash import run_primary_crash
     from holdfast.drill.results.progress import make_observer
 
     options = DrillOptions(
-        seed=trial.seed,
-        large_data=trial.hard,
-        long_readers=trial.hard,
-        checkpoint=trial.hard,
-        report_path=trial.report_dir.absolute() / "report.html",
+        seed=drill_args.seed,
+        large_data=drill_args.hard,
+        long_readers=drill_args.hard,
+        checkpoint=drill_args.hard,
+        report_path=drill_args.report_dir.absolute() / "report.html",
     )
-    observer = make_observer(plain=trial.plain, err=trial.as_json)
+    observer = make_observer(plain=drill_args.plain, err=drill_args.as_json)
     try:
         result = await run_primary_crash(cluster, options, observer)
     finally:
         observer.close()
-    emit_result(result.to_json(), as_json=trial.as_json, output=trial.output)
+    emit_result(result.to_json(), as_json=drill_args.as_json, output=drill_args.output)
     return result
 
 
-def check_output_paths(trial: DrillArguments) -> None:
-    """Say now, not after the drill, that its result could not be written."""
+def check_output_paths(drill_args: DrillArguments) -> None:
+    """Fail before the drill starts if its results could not be written."""
     from holdfast.model.errors import ConfigurationError
 
-    if trial.output is not None:
-        parent = trial.output.absolute().parent
-        if trial.output.is_dir() or not parent.is_dir() or not os.access(parent, os.W_OK):
+    if drill_args.output is not None:
+        parent = drill_args.output.absolute().parent
+        if drill_args.output.is_dir() or not parent.is_dir() or not os.access(parent, os.W_OK):
             raise ConfigurationError(
-                f"--output {trial.output}: cannot be written: choose a file in a directory that exists"
+                f"--output {drill_args.output}: cannot be written: choose a file in a directory that exists"
             )
-    existing_dir = trial.report_dir.absolute()
+    existing_dir = drill_args.report_dir.absolute()
     while not existing_dir.exists():
         existing_dir = existing_dir.parent
     try:
-        tempfile.TemporaryFile(
-            dir=existing_dir
-        ).close()  # what the permissions say is not always true (/proc, for root)
+        # Permission bits can be misleading, for example in /proc or for root.
+        tempfile.TemporaryFile(dir=existing_dir).close()
     except OSError:
         raise ConfigurationError(
-            f"--report {trial.report_dir}: {existing_dir} is not a directory that can be written to: choose another"
+            f"--report {drill_args.report_dir}: {existing_dir} is not a writable directory: choose another"
         ) from None

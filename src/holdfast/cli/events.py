@@ -1,4 +1,4 @@
-"""``holdfast events``: the whole journal, entry by entry."""
+"""``holdfast events``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _UNITS_S = {"s": 1, "min": 60, "h": 3600, "d": 86_400}
 
 
 def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
-    """A moment, in Unix milliseconds: so long ago, or a date and time (UTC if it names no zone)."""
+    """Parse an age or an ISO 8601 time (UTC by default) into Unix milliseconds."""
     if value is None:
         return None
     ago = re.fullmatch(r"(\d+)\s*(s|min|h|d)", value)
@@ -40,14 +40,16 @@ def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None
 
 @click.command("events")
 @click.option(
-    "--since", "since_ms", metavar="TIME", callback=_parse_time_ms, help="From then on: 10min, 2h, or a date."
+    "--since", "since_ms", metavar="TIME", callback=_parse_time_ms, help="Start time: an age (10min, 2h) or a date."
 )
-@click.option("--until", "until_ms", metavar="TIME", callback=_parse_time_ms, help="Until then.")
-@click.option("--kind", "kinds", metavar="PATTERN", multiple=True, help="Such as epoch.opened or 'capture.*'.")
-@click.option("--host", "sources", metavar="PATTERN", multiple=True, help="Who noted it: n1, or 'proxy *'.")
-@click.option("--people", is_flag=True, help="Only what a person ordered or did: who, and from where.")
-@click.option("--last", metavar="N", type=click.IntRange(1), help="Only the newest so many.")
-@click.option("--follow", is_flag=True, help="Go on with what comes, until Ctrl-C; with --json a line each.")
+@click.option("--until", "until_ms", metavar="TIME", callback=_parse_time_ms, help="End time, in the same format.")
+@click.option(
+    "--kind", "kinds", metavar="PATTERN", multiple=True, help="Event kind, such as epoch.opened or 'capture.*'."
+)
+@click.option("--source", "sources", metavar="PATTERN", multiple=True, help="Event source, such as n1 or 'proxy *'.")
+@click.option("--audit", is_flag=True, help="Only operator actions, with user and address.")
+@click.option("--last", metavar="N", type=click.IntRange(1), help="Only the newest N events.")
+@click.option("--follow", is_flag=True, help="Print new events until Ctrl-C; with --json, one per line.")
 @directory_option
 @json_option
 def show_events(
@@ -55,20 +57,20 @@ def show_events(
     until_ms: float | None,
     kinds: tuple[str, ...],
     sources: tuple[str, ...],
-    people: bool,
+    audit: bool,
     last: int | None,
     follow: bool,
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Print every entry of the journal: what happened on which host, and by which rule or whose order.
+    """Print the event log.
 
-    Entries of all hosts are in the order of cause and effect, also where clocks differ. The journal keeps the newest
-    10,000; while the store is away it is what the agents that answer remember.
+    Events from all hosts are in causal order, even if their clocks differ. The log keeps the newest 10,000 events.
+    While the DCS is unavailable, the responding agents' recent events are shown instead.
     """
     from holdfast.incident.event_filter import EventFilter, filter_events
 
-    event_filter = EventFilter(since_ms, until_ms, kinds, sources, people)
+    event_filter = EventFilter(since_ms, until_ms, kinds, sources, audit)
     if follow:
         run_with_cluster(directory, lambda cluster: _follow(cluster, event_filter, last, as_json))
         return
@@ -82,9 +84,9 @@ def show_events(
     for event in matching:
         echo(_format_line(event))
     if not matching:
-        echo("There is no such entry.")
+        echo("No matching events.")
     if not from_dcs:
-        echo("\nThe store does not answer: this is what the agents that answer remember.")
+        echo("\nThe DCS is unavailable: showing only the recent events of responding agents.")
 
 
 async def _follow(cluster: ClusterClient, event_filter: EventFilter, last: int | None, as_json: bool) -> None:

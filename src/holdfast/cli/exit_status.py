@@ -1,4 +1,4 @@
-"""How a command ends when it fails: one clear line, and an exit status that says whose fault it was."""
+"""Error messages, exit statuses and signal handling for commands."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ T = TypeVar("T")
 
 
 class TerminatedError(Exception):
-    """SIGTERM asked us to stop, and we have cleaned up."""
+    """The command was canceled by SIGTERM and has cleaned up."""
 
 
 @contextmanager
 def report_errors(ctx: click.Context) -> Iterator[None]:
-    """Turn what a command raises into its last line and its exit status."""
+    """Convert an exception into an error message and an exit status."""
     try:
         yield
     except (click.ClickException, click.exceptions.Exit, click.Abort):
@@ -47,13 +47,13 @@ def report_errors(ctx: click.Context) -> Iterator[None]:
         _print_error(error)
         ctx.exit(EXIT_FAILED)
     except BrokenPipeError:
-        # Nobody reads us any more (`holdfast status | head -1`): not worth a word.
+        # The reader has closed the pipe, as in `holdfast status | head -1`.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         ctx.exit(EXIT_FAILED)
     except Exception as error:
         message = f"Error: a bug in Holdfast: {type(error).__name__}: {error}"
         if ctx.invoked_subcommand in _DAEMON_COMMANDS:
-            # Their standard error is a log already: the details belong there.
+            # A daemon's standard error is its log.
             traceback.print_exc()
             echo(message, err=True)
         else:
@@ -74,10 +74,7 @@ def _save_traceback() -> str:
 def run_async(
     coroutine: Coroutine[Any, Any, T], loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
 ) -> T:
-    """Run to the end, or until Ctrl-C or SIGTERM cancels it; it cleans up in both cases.
-
-    Raises KeyboardInterrupt or Terminated then.
-    """
+    """Run a coroutine. Ctrl-C or SIGTERM cancels it, and then raises `KeyboardInterrupt` or `TerminatedError`."""
 
     async def terminable() -> T:
         task = asyncio.current_task()

@@ -1,4 +1,4 @@
-"""``holdfast config import-pgbouncer``: a proxy's configuration made of PgBouncer's."""
+"""``holdfast config import-pgbouncer``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from holdfast.proxy.admin.pgbouncer.conversion import ImportNote, ImportResult
 
 _MAX_INCLUDE_DEPTH = 10
-"""PgBouncer's own limit of files within files."""
+"""PgBouncer's limit on nested %include directives."""
 _DEFAULT_DCS_URL = "http://127.0.0.1:2379"
 
 
@@ -27,16 +27,18 @@ def config() -> None:
 
 @config.command("import-pgbouncer")
 @click.argument("file", type=click.Path(path_type=Path), metavar="PGBOUNCER.INI")
-@click.option("--cluster", default="main", show_default=True, help="The cluster that the proxy is to lead to.")
+@click.option("--cluster", default="main", show_default=True, help="Name of the cluster.")
 @click.option(
-    "--dcs", "dcs_urls", multiple=True, metavar="URL", help=f"A member of its etcd; repeat it. [{_DEFAULT_DCS_URL}]"
+    "--dcs", "dcs_urls", multiple=True, metavar="URL", help=f"etcd endpoint; may be repeated. [{_DEFAULT_DCS_URL}]"
 )
-@click.option("--output", type=click.Path(dir_okay=False, path_type=Path), help="Write there, not to standard output.")
+@click.option(
+    "--output", type=click.Path(dir_okay=False, path_type=Path), help="Write the configuration to this new file."
+)
 @json_option
 def import_pgbouncer(file: Path, cluster: str, dcs_urls: tuple[str, ...], output: Path | None, as_json: bool) -> None:
-    """Write the configuration of a proxy that does what PgBouncer did, and name what it cannot carry over.
+    """Convert a PgBouncer configuration to a proxy configuration, and list the settings that need review.
 
-    PGBOUNCER.INI is only read, with the files that it includes. Start the result with `holdfast proxy --config FILE`.
+    PGBOUNCER.INI and the files it includes are not modified. Start the proxy with `holdfast proxy --config FILE`.
     """
     from holdfast.config.toml_writer import to_toml
     from holdfast.proxy.admin.pgbouncer.conversion import import_config
@@ -44,49 +46,52 @@ def import_pgbouncer(file: Path, cluster: str, dcs_urls: tuple[str, ...], output
     from holdfast.system.files import write_atomically
 
     if output is not None and output.exists():
-        raise ConfigurationError(f"--output {output} exists already: name another file, or remove it first")
+        raise ConfigurationError(f"--output {output} already exists: choose another file, or remove it first")
     try:
         converted = import_config(PgBouncerIni.parse("\n".join(_read_lines(file))))
     except ValueError as error:
         raise ConfigurationError(f"{file}: {error}") from error
     settings = _build_settings(converted, file, cluster, dcs_urls or (_DEFAULT_DCS_URL,))
     title = "\n".join(
-        (f"The proxy, made of {file.name}: holdfast proxy --config FILE", *map(_format_remark, converted.needs_review))
+        (
+            f"Proxy configuration converted from {file.name}: holdfast proxy --config FILE",
+            *map(_format_note, converted.needs_review),
+        )
     )
     text = to_toml(settings, title)
     if output is not None:
         write_atomically(output, text, None, synced=True)
     if as_json:
-        remarks = {name: [remark._asdict() for remark in getattr(converted, name)] for name in _TITLES}
-        print_json({"configuration": text, **remarks})
+        notes = {name: [note._asdict() for note in getattr(converted, name)] for name in _TITLES}
+        print_json({"configuration": text, **notes})
         return
     if output is None:
         click.echo(text, nl=False)
     for name, message in _TITLES.items():
-        section_remarks: list[ImportNote] = getattr(converted, name)
-        if section_remarks:
+        section_notes: list[ImportNote] = getattr(converted, name)
+        if section_notes:
             click.echo(f"{message}:", err=True)
-            for remark in section_remarks:
-                click.echo(f"  {expand_commands(_format_remark(remark))}", err=True)
+            for note in section_notes:
+                click.echo(f"  {expand_commands(_format_note(note))}", err=True)
 
 
 _TITLES = {
-    "imported": "carried over",
-    "ignored": "needed no more",
-    "needs_review": "different here, please look at each",
+    "imported": "imported",
+    "ignored": "not needed",
+    "needs_review": "behavior differs, review these",
 }
 
 
-def _format_remark(remark: ImportNote) -> str:
-    return f"{remark.setting} = {remark.value}: {remark.message}"
+def _format_note(note: ImportNote) -> str:
+    return f"{note.setting} = {note.value}: {note.message}"
 
 
 def _read_lines(file: Path, depth: int = 0) -> Iterator[str]:
-    """The text of a file and of those it includes."""
+    """Yield the lines of a file, expanding %include directives."""
     from holdfast.proxy.admin.pgbouncer.ini import parse_include
 
     if depth > _MAX_INCLUDE_DEPTH:
-        raise ConfigurationError(f"{file}: more than {_MAX_INCLUDE_DEPTH} files that include each other")
+        raise ConfigurationError(f"{file}: more than {_MAX_INCLUDE_DEPTH} nested %include directives")
     for line in _read_text(file).splitlines():
         included_path = parse_include(line)
         if included_path is None:
@@ -105,12 +110,12 @@ def _read_text(file: Path) -> str:
 
 
 def _resolve_relative(file: Path, included_path: Path) -> Path:
-    """Relative names are meant from where PgBouncer was started; here the file beside the first one counts."""
+    """Resolve a path relative to the including file. PgBouncer uses its working directory, which is unknown here."""
     return included_path if included_path.is_absolute() else file.parent / included_path
 
 
 def _build_settings(converted: ImportResult, file: Path, cluster: str, dcs_urls: tuple[str, ...]) -> ProxySettings:
-    """Raises ConfigurationError for what the command line says wrongly."""
+    """Build the settings. Raises `ConfigurationError` if they are invalid."""
     from pydantic import ValidationError
 
     from holdfast.config.dynamic_settings import format_validation_error
@@ -121,9 +126,7 @@ def _build_settings(converted: ImportResult, file: Path, cluster: str, dcs_urls:
     users_file = converted.proxy.get("users_file")
     if users_file is None:
         users_file = file.parent / "userlist.txt"
-        message = (
-            f"proxy.users_file is {users_file}: list there who may log in, `user password` or `user SCRAM-SHA-256$…`"
-        )
+        message = f"proxy.users_file is {users_file}: list users there as `user password` or `user SCRAM-SHA-256$…`"
         converted.needs_review.append(ImportNote("auth_file", "", message))
     else:
         users_file = _resolve_relative(file, users_file)

@@ -1,4 +1,4 @@
-"""``holdfast incident``: what happened, what clients met, what was lost, why, and what to change."""
+"""``holdfast incident``."""
 
 from __future__ import annotations
 
@@ -30,12 +30,11 @@ number_argument = click.argument("number", type=int, required=False)
 
 
 def _parse_duration_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
-    """A time with its unit, in milliseconds."""
     if value is None:
         return None
     match = re.fullmatch(r"(\d+(?:\.\d+)?)\s*(ms|s|min)", value)
     if match is None:
-        raise click.BadParameter(f"{value!r} is no time with a unit, such as 500ms, 2s or 1.5min.", ctx, param)
+        raise click.BadParameter(f"{value!r} is not a duration with a unit, such as 500ms, 2s or 1.5min.", ctx, param)
     return round(float(match[1]) * _UNITS_MS[match[2]])
 
 
@@ -44,58 +43,57 @@ _rto_option = click.option(
     "rto_ms",
     metavar="TIME",
     callback=_parse_duration_ms,
-    help="The longest stall that was promised, such as 2s.",
+    help="Recovery time objective, such as 2s.",
 )
 _rpo_option = click.option(
     "--rpo",
     "rpo_ms",
     metavar="TIME",
     callback=_parse_duration_ms,
-    help="How far back what is lost may reach, such as 0s.",
+    help="Recovery point objective, such as 0s.",
 )
 _availability_option = click.option(
     "--availability",
     type=click.FloatRange(0, 100, max_open=True),
-    help="The availability that was promised, in percent of 30 days, such as 99.95.",
+    help="Availability objective in percent over 30 days, such as 99.95.",
 )
 
 
 def objectives_options(command: Callable[..., None]) -> Callable[..., None]:
-    """What was promised; what is left out is as the policy says."""
+    """Add options that override the policy's service objectives."""
     return _rto_option(_rpo_option(_availability_option(command)))
 
 
 @click.group()
 def incident() -> None:
-    """Failovers and switchovers, told from the journal for those who were asleep."""
+    """Analyze past failovers and switchovers from the event log."""
 
 
 @incident.command("list")
 @directory_option
 @json_option
 def list_incidents(directory: Path, as_json: bool) -> None:
-    """List every change of the primary that the journal knows, oldest first.
+    """List the failovers and switchovers in the event log, oldest first.
 
-    The number is the epoch that ended it. The journal keeps the newest 10,000 entries.
+    An incident's number is the epoch that ended it. The event log keeps the newest 10,000 events.
     """
     incident_log = _read_incidents(directory)
     if as_json:
         print_json([_summarize_incident(i) for i in incident_log.incidents])
         return
     if not incident_log.incidents:
-        echo("Nobody has taken over from anybody yet.")
+        echo("No failover or switchover has been recorded.")
     for selected in incident_log.incidents:
         stall = "-" if selected.stall_ms is None else f"{selected.stall_ms} ms"
-        echo(
-            f"{selected.number:>5}  {_get_start_time(selected):%Y-%m-%d %H:%M:%S} UTC  {stall:>9}  {selected.summary[0]}"
-        )
+        started = _format_timestamp(selected.history.began_at_ms)
+        echo(f"{selected.number:>5}  {started}  {stall:>9}  {selected.summary[0]}")
     _warn_if_dcs_unavailable(incident_log)
 
 
 @incident.command("show")
 @number_argument
 @objectives_options
-@click.option("--follow", is_flag=True, help="Draw only the steps, again with each change, until they are over.")
+@click.option("--follow", is_flag=True, help="Show only the steps, and refresh them until they finish.")
 @directory_option
 @json_option
 def show(
@@ -107,15 +105,15 @@ def show(
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Tell one incident: five lines, its steps, where the time went, why, what to change, and what happened.
+    """Show an incident: summary, steps, timing, probable causes, recommendations and timeline.
 
-    Without NUMBER it is the last one. The steps are F failover, A pools shed, I isolate, L load shed, O offline
-    snapshot, V verify parity, E ease traffic back, R retrospective: waiting, running, done with what it left as
-    evidence, or not done and why.
+    NUMBER defaults to the latest incident. The steps are F (failover), A (pools shed), I (isolate), L (load shed), O
+    (offline snapshot), V (verify consistency), E (ease traffic back) and R (retrospective). Each is shown with its
+    state and evidence.
     """
     if follow:
         if as_json:
-            raise click.UsageError("--follow draws for people: leave --json out, and ask again.")
+            raise click.UsageError("--follow cannot be combined with --json.")
         run_with_cluster(directory, lambda cluster: _follow(cluster, number))
         return
     incident_log = _read_incidents(directory)
@@ -134,66 +132,69 @@ def show(
 
 @incident.command("report")
 @number_argument
-@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the page there.")
-@click.option("--markdown", type=click.Path(dir_okay=False, path_type=Path), help="Write it as Markdown there.")
+@click.option(
+    "--output",
+    "outputs",
+    multiple=True,
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="File to write: Markdown if it ends in .md, otherwise HTML. May be given once for each format.",
+)
 @objectives_options
 @directory_option
 @json_option
 def report(
     number: int | None,
-    html: Path | None,
-    markdown: Path | None,
+    outputs: tuple[Path, ...],
     rto_ms: int | None,
     rpo_ms: int | None,
     availability: float | None,
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Write the retrospective of one incident: a page that opens without a network, or Markdown.
+    """Write an incident report as self-contained HTML or as Markdown.
 
-    Without NUMBER it is of the last one; without --html and --markdown the page goes to incident-NUMBER.html.
+    NUMBER defaults to the latest incident, and --output to incident-NUMBER.html.
     """
     from holdfast.incident.report import render_incident_html, render_incident_markdown
     from holdfast.report.page import write_report_file
 
+    by_format = {"markdown" if path.suffix.lower() == ".md" else "html": path for path in outputs}
+    if len(by_format) < len(outputs):
+        raise click.UsageError("--output may be given only once for each format.")
     incident_log = _read_incidents(directory)
     selected, objectives = (
         incident_log.get_incident(number),
         _resolve_objectives(incident_log, rto_ms, rpo_ms, availability),
     )
     lost_reports = incident_log.get_lost_reports(selected)
-    if html is None and markdown is None:
-        html = Path(f"incident-{selected.number}.html")
-    if html is not None:
-        write_report_file(html, render_incident_html(selected, incident_log.cluster, lost_reports, objectives))
-    if markdown is not None:
-        write_report_file(markdown, render_incident_markdown(selected, incident_log.cluster, lost_reports, objectives))
-    written = {
-        kind: str(path.absolute()) for kind, path in (("html", html), ("markdown", markdown)) if path is not None
-    }
+    written = {}
+    for kind, path in (by_format or {"html": Path(f"incident-{selected.number}.html")}).items():
+        render = render_incident_html if kind == "html" else render_incident_markdown
+        write_report_file(path, render(selected, incident_log.cluster, lost_reports, objectives))
+        written[kind] = str(path.absolute())
     run_with_cluster(directory, lambda cluster: _record_report(cluster, selected.number, list(written.values())))
     if as_json:
         print_json({"incident": selected.number, **written})
         return
     for line in selected.summary:
         echo(line)
-    for path in written.values():
-        echo(f"The report is in {path}")
+    for file in written.values():
+        echo(f"The report is in {file}")
 
 
 @incident.command("export")
 @number_argument
-@click.option("--everything", is_flag=True, help="The whole journal instead of one incident's part of it.")
+@click.option("--everything", is_flag=True, help="Export the entire event log.")
 @directory_option
 @json_option
 def export(number: int | None, everything: bool, directory: Path, as_json: bool) -> None:
-    """Print the journal's entries of one incident, each as a line of JSON; with --json as one list.
+    """Print the events of an incident as JSON lines, or with --json as one array.
 
-    Without NUMBER they are those of the last one. `holdfast incident verify --file` checks what was written.
+    NUMBER defaults to the latest incident. Check an export with `holdfast incident verify --file`.
     """
     incident_log = _read_incidents(directory)
     if everything and number is not None:
-        raise click.UsageError("--everything is the whole journal: leave the number out.")
+        raise click.UsageError("--everything cannot be combined with NUMBER.")
     events = (
         incident_log.events if everything else incident_log.get_contiguous_events(incident_log.get_incident(number))
     )
@@ -209,16 +210,16 @@ def export(number: int | None, everything: bool, directory: Path, as_json: bool)
     "--file",
     "path",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="An exported file, instead of the journal in the store.",
+    help="Verify an exported file instead of the event log in the DCS.",
 )
 @directory_option
 @json_option
 @click.pass_context
 def verify(ctx: click.Context, path: Path | None, directory: Path, as_json: bool) -> None:
-    """Check that nobody changed, removed or put in entries of the journal, by the chain of each of its writers.
+    """Verify the event log's hash chains, to detect changed, removed or inserted events.
 
-    What is in the store is also held against what its writers remember. Of a file only what lies between its first
-    and last entries can be checked. Exit status 1 if a chain is broken.
+    The log in the DCS is also compared with the agents' recent events. In a file, only the range between the first and
+    last event can be verified. Exit with status 1 if a chain is broken.
     """
     from holdfast.incident.event_export import verify_cluster, verify_file
 
@@ -234,7 +235,7 @@ def verify(ctx: click.Context, path: Path | None, directory: Path, as_json: bool
 
 
 def _print_chain(chain: ChainReport) -> None:
-    span = "none of its entries" if chain.first is None else f"entries {chain.first} to {chain.last}"
+    span = "no entries" if chain.first is None else f"entries {chain.first} to {chain.last}"
     older = f", and {chain.unlinked} without a link" if chain.unlinked else ""
     echo(f"{chain.source}: {span}{older}: {'intact' if chain.is_intact else 'BROKEN'}")
     for chain_break in chain.breaks:
@@ -258,7 +259,7 @@ async def _record_report(cluster: ClusterClient, number: int, files: list[str]) 
 
 
 async def _follow(cluster: ClusterClient, number: int | None) -> None:
-    """Draw the steps whenever the journal grows, and each second while one runs; a report may be written later."""
+    """Redraw the steps after each event and every second. Do not wait for the retrospective step."""
     from holdfast.incident.event_export import wait_for_events
     from holdfast.incident.operations import read_incident_log
 
@@ -299,11 +300,7 @@ def _resolve_objectives(
 
 def _warn_if_dcs_unavailable(incident_log: IncidentLog) -> None:
     if not incident_log.from_dcs:
-        echo("\nThe store does not answer: this is what the agents that answer remember.")
-
-
-def _get_start_time(selected: Incident) -> datetime:
-    return datetime.fromtimestamp(selected.history.began_at_ms / 1000, UTC)
+        echo("\nThe DCS is unavailable: showing only the recent events of responding agents.")
 
 
 def _format_timestamp(at_ms: float) -> str:
@@ -315,8 +312,8 @@ def _summarize_incident(selected: Incident) -> dict[str, object]:
         "number": selected.number,
         "switchover": selected.history.switchover,
         "began_at_ms": selected.history.began_at_ms,
-        "old": selected.history.old_primary,
-        "new": selected.history.new_primary,
+        "old_primary": selected.history.old_primary,
+        "new_primary": selected.history.new_primary,
         "stall_ms": selected.stall_ms,
         "nothing_lost": selected.losses.nothing_lost,
         "summary": selected.summary,
@@ -326,12 +323,12 @@ def _summarize_incident(selected: Incident) -> dict[str, object]:
 def _serialize_incident(selected: Incident, objectives: ServiceObjectives) -> dict[str, object]:
     from holdfast.incident.analysis import compute_incident_slo_impact, describe_against_objectives
 
-    cost = asdict(compute_incident_slo_impact(objectives, selected))
+    slo_impact = asdict(compute_incident_slo_impact(objectives, selected))
     return {
         **_summarize_incident(selected),
         **asdict(selected),
         "against_objectives": describe_against_objectives(objectives, selected),
-        "cost": cost,
+        "slo_impact": slo_impact,
     }
 
 
@@ -340,43 +337,43 @@ def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
     from holdfast.incident.analysis import describe_against_objectives
     from holdfast.model.formatting import format_duration
 
-    echo(f"Incident {selected.number}, {_get_start_time(selected):%Y-%m-%d %H:%M:%S} UTC\n")
+    echo(f"Incident {selected.number}, {_format_timestamp(selected.history.began_at_ms)}\n")
     for line in (*selected.summary, *describe_against_objectives(objectives, selected)):
         echo(f"  {line}")
-    echo("\nHow far it is")
+    echo("\nSteps")
     _print_steps(selected)
-    echo("\nWhere the time went")
+    echo("\nTime by phase")
     for phase in selected.phases:
         echo(f"  {phase.name:8}  {format_duration(phase.ms):>9}  {phase.description}")
     _print_classes(selected, objectives)
-    echo("\nWhy it may have happened")
+    echo("\nProbable causes")
     for cause in selected.causes:
         echo(f"  {cause.description}")
         for text in cause.evidence:
             echo(f"      {text}")
         if cause.hint:
-            echo(f"      look at {cause.hint}")
+            echo(f"      check {cause.hint}")
     if not selected.causes:
-        echo("  The journal tells of nothing that would explain it.")
+        echo("  The event log shows no probable cause.")
     if selected.losses.doubts:
-        echo("\nWhat is in doubt")
+        echo("\nPossible data loss")
         for doubt in selected.losses.doubts:
             echo(f"  {doubt}")
     if selected.attribution.transactions:
-        echo("\nWhose transactions the lost server took with it")
+        echo("\nClients whose transactions were interrupted")
         print_clients(selected.attribution)
     if selected.evidence:
-        echo("\nWhat was taken as evidence")
+        echo("\nEvidence")
         for text in selected.evidence:
             echo(f"  {text}")
     if selected.recommendations:
-        echo("\nWhat would make the next time better")
+        echo("\nRecommendations")
         for recommendation in selected.recommendations:
             echo(
                 f"  {recommendation.description}"
                 + expand_commands(f": `{recommendation.command}`" if recommendation.command else "")
             )
-    echo("\nWhat happened")
+    echo("\nTimeline")
     print_timeline(selected.history.entries)
 
 
@@ -389,7 +386,7 @@ def _print_classes(selected: Incident, objectives: ServiceObjectives) -> None:
         return
     rows = [CLASS_TABLE_HEADER, *build_class_rows(class_impacts, compute_incident_slo_impact(objectives, selected))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    echo("\nWhat clients met, by class")
+    echo("\nClient impact by class")
     for first, *rest in rows:
         cells = (f"{cell:>{width}}" for cell, width in zip(rest, widths[1:], strict=True))
         echo(f"  {first:{widths[0]}}  {'  '.join(cells)}")

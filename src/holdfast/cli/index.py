@@ -1,4 +1,4 @@
-"""``holdfast index``: indexes that would spare statements their worst work, built when somebody says so."""
+"""``holdfast index``."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 @click.group()
 def index() -> None:
-    """List and build indexes that stopped statements miss, and remove what is left of a build.
+    """List and build the indexes suggested for slow statements.
 
-    The agent of the primary stops what runs for longer than its class may (`statement_timeout_ms`). What it has to stop
-    again it makes a plan of, without running it, and names the index that would spare it the reading of a whole table.
+    The primary's agent cancels statements that exceed the `statement_timeout_ms` of their class. If it cancels the same
+    statement repeatedly, it runs EXPLAIN and suggests an index that would avoid a sequential scan.
     """
 
 
@@ -33,13 +33,14 @@ def index() -> None:
 @directory_option
 @json_option
 def list_indexes(directory: Path, as_json: bool) -> None:
-    """Show the suggested indexes, the newest first, and what is left of builds that did not end."""
+    """List suggested indexes, newest first, and invalid indexes left by failed builds."""
     from holdfast.tuning.advisor.operations import read_indexes
 
     report = run_with_cluster(directory, read_indexes)
     if as_json:
         suggestions = [
-            {**asdict(suggested), "gain": round(suggested.index.cost_ratio, 1)} for suggested in report.suggestions
+            {**asdict(suggested), "cost_ratio": round(suggested.index.cost_ratio, 1)}
+            for suggested in report.suggestions
         ]
         invalid = [
             {"database": database, **asdict(item)}
@@ -52,10 +53,10 @@ def list_indexes(directory: Path, as_json: bool) -> None:
         echo("\n".join(_format_suggestion(suggestion)))
     for database, invalid_indexes in report.invalid_indexes.items():
         for invalid_index in invalid_indexes:
-            text = f"{database}.{invalid_index} is left of a build that did not end, and slows writes down"
+            text = f"{database}.{invalid_index} is an invalid index from a failed build, and slows down writes"
             echo(expand_commands(f"{text}: `holdfast index drop-invalid`"))
     if not report.suggestions and not report.invalid_indexes:
-        echo("no statement that was stopped is known to miss an index")
+        echo("no index suggestions")
 
 
 @index.command("build")
@@ -63,10 +64,10 @@ def list_indexes(directory: Path, as_json: bool) -> None:
 @directory_option
 @json_option
 def build(statement: str, directory: Path, as_json: bool) -> None:
-    """Build the index that was suggested for a statement, while everybody goes on reading and writing.
+    """Build the index suggested for a statement, without blocking reads or writes.
 
-    Ctrl-C ends it and removes what there is of it. It gives up by itself if somebody wants the table for himself
-    (ALTER TABLE, say), behind whom all writers would queue.
+    Ctrl-C cancels the build and drops the partial index. The build is also canceled if another session waits for an
+    exclusive lock on the table (ALTER TABLE, for example), because all writers would queue behind that session.
     """
     from holdfast.tuning.advisor.operations import build_index
 
@@ -85,29 +86,28 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
     if as_json:
         print_json({"name": name, "duration_ms": duration_ms})
     else:
-        echo(f"{name} is built, in {duration_ms / 1000:.1f} s")
+        echo(f"built {name} in {duration_ms / 1000:.1f} s")
 
 
 @index.command("drop-invalid")
 @directory_option
 @json_option
 def drop_invalid(directory: Path, as_json: bool) -> None:
-    """Remove what is left of builds that did not end; indexes that others began are left alone."""
+    """Drop invalid indexes left by failed builds. Indexes that Holdfast did not create are kept."""
     from holdfast.tuning.advisor.operations import drop_invalid_indexes
 
     dropped = run_with_cluster(directory, drop_invalid_indexes)
     if as_json:
         print_json({"dropped": dropped})
     else:
-        echo("\n".join(f"{name} is removed" for name in dropped) or "nothing is left of any build")
+        echo("\n".join(f"dropped {name}" for name in dropped) or "no invalid indexes to drop")
 
 
 def _format_suggestion(suggestion: IndexSuggestion) -> Iterator[str]:
     proposal = suggestion.index
     since = datetime.fromtimestamp(suggestion.at_ms / 1000).astimezone()
     yield f"{suggestion.id}  {suggestion.status.value:8}  since {since:%Y-%m-%d %H:%M:%S %Z}  {suggestion.statement}"
-    basis = (
-        "as the planner says" if proposal.is_verified else "estimated, not verified: the extension hypopg is not there"
-    )
-    yield f"              {proposal.database}: {proposal.display_name}, {proposal.cost_ratio:.0f} times cheaper ({basis})"
-    yield f"              stopped {pluralize(suggestion.cancel_count, 'time')}; it takes about {proposal.size_bytes / 1024**2:.0f} MB"
+    basis = "confirmed by the planner" if proposal.is_verified else "unverified estimate: hypopg is not installed"
+    indent, cancels = " " * 14, pluralize(suggestion.cancel_count, "time")
+    yield f"{indent}{proposal.database}: {proposal.display_name}, {proposal.cost_ratio:.0f} times cheaper ({basis})"
+    yield f"{indent}canceled {cancels}; estimated index size {proposal.size_bytes / 1024**2:.0f} MB"

@@ -1,4 +1,4 @@
-"""``holdfast lost``: which transactions did not make it through a failover, their rows, and a script of them."""
+"""``holdfast lost``."""
 
 from __future__ import annotations
 
@@ -23,18 +23,17 @@ if TYPE_CHECKING:
     from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
 
 _MAX_VALUE_LENGTH = 60
-"""Of a value in a line for people; ``--json`` and the files have all of it."""
+"""Values are truncated to this length in text output only."""
 
 _MAX_CLIENTS_SHOWN = 50
-"""Clients that are listed for people."""
 
-node_option = click.option("--node", help="Only the log of this node.")
-epoch_option = click.option("--epoch", type=int, help="Only the log that this epoch left behind.")
+node_option = click.option("--node", help="Only the divergent WAL of this node.")
+epoch_option = click.option("--epoch", type=int, help="Only the WAL that this epoch superseded.")
 
 
 @click.group()
 def lost() -> None:
-    """What an old primary had committed and nobody else had: the transactions, their rows, and a script of them."""
+    """Inspect and recover transactions that a former primary committed but did not replicate."""
 
 
 lost.add_command(reconcile)
@@ -45,12 +44,11 @@ lost.add_command(reconcile)
 @json_option
 @click.pass_context
 def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
-    """List the transactions that were beyond the fork when an old primary was taken back.
+    """List the transactions found after the divergence point when a former primary rejoined.
 
-    Each was committed on a primary that was replaced, and did not reach the one that came after it. Says that nothing
-    acknowledged is lost only where lists and journal prove it, else what is in doubt. Names the clients whose
-    transaction their server took with it, as the proxies saw them. Exit status 1 if a node does not answer: its list
-    is missing.
+    The output states that no acknowledged commit was lost only if the WAL and the event log prove it; otherwise it
+    lists what is unknown. It also names the clients whose transactions were interrupted, as seen by the proxies. Exit
+    with status 1 if a node does not respond, because its transactions are then missing from the list.
     """
     from holdfast.forensics.lost.operations import read_attribution, read_loss_assessment, read_lost_reports
 
@@ -69,7 +67,7 @@ def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
     if as_json:
         listed = [_serialize_report(a, quorum_required=a in synchronous) for a in reports]
         proved = {"nothing_lost": loss_assessment.nothing_lost, "doubts": loss_assessment.doubts}
-        print_json({"accounts": listed, "unreachable": unreachable, **proved, "unanswered": asdict(attribution)})
+        print_json({"reports": listed, "unreachable": unreachable, **proved, "interrupted": asdict(attribution)})
     else:
         _print_reports(reports, unreachable, loss_assessment, synchronous)
         _print_attribution(attribution)
@@ -83,10 +81,10 @@ def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
 @directory_option
 @json_option
 def rows(table: str | None, node: str | None, epoch: int | None, directory: Path, as_json: bool) -> None:
-    """Show the rows that lost transactions inserted, updated or deleted, as they were and as they became.
+    """Show the rows that lost transactions inserted, updated or deleted, with their old and new values.
 
-    They were read before the old primary was taken back, and are on its host, in the directory that `holdfast lost
-    show` names: `rows/` holds a file of JSON lines for each table. Only their owner can read them.
+    The rows were extracted before the former primary rejoined. They are stored on its host, readable only by their
+    owner, in the evidence directory that `holdfast lost show` prints: `rows/` has one JSON Lines file per table.
     """
     from holdfast.forensics.lost.operations import read_salvaged_rows
 
@@ -95,12 +93,12 @@ def rows(table: str | None, node: str | None, epoch: int | None, directory: Path
     notes = report.salvage.notes if report.salvage is not None else ()
     if as_json:
         chosen = {"node": report.member.node, "epoch": report.epoch}
-        print_json({**chosen, "is_whole": not notes, "notes": notes, "rows": [asdict(row) for row in salvaged_rows]})
+        print_json({**chosen, "is_complete": not notes, "notes": notes, "rows": [asdict(row) for row in salvaged_rows]})
         return
     for row in salvaged_rows:
         echo(_format_row(row))
     for note in notes:
-        echo(f"not whole: {note}", err=True)
+        echo(f"incomplete: {note}", err=True)
 
 
 @lost.command("sql")
@@ -109,10 +107,9 @@ def rows(table: str | None, node: str | None, epoch: int | None, directory: Path
 @directory_option
 @json_option
 def script(node: str | None, epoch: int | None, directory: Path, as_json: bool) -> None:
-    """Print the script that brings the rows back, for somebody to read, change and run; nothing here runs it.
+    """Print an SQL script that reapplies the lost rows. Holdfast never runs it; review it first.
 
-    Every statement names the row as it was: one that somebody has changed meanwhile is left alone, and so is a key that
-    is taken.
+    Each statement checks the row's old values, so it skips a row that has changed since, or a key that is in use.
     """
     from holdfast.forensics.lost.operations import read_script
 
@@ -124,11 +121,11 @@ def script(node: str | None, epoch: int | None, directory: Path, as_json: bool) 
         return
     click.echo(text, nl=False)
     for note in notes:
-        echo(f"not whole: {note}", err=True)
+        echo(f"incomplete: {note}", err=True)
 
 
 def _select_report_with_rows(directory: Path, node: str | None, epoch: int | None) -> LostTransactionReport:
-    """The log whose rows are meant; raises ConfigurationError unless it is exactly one."""
+    """Return the one matching report with salvaged rows. Raises `ConfigurationError` if there are none or several."""
     from holdfast.forensics.lost.loss_proof import find_duplicate_reports
     from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 
@@ -139,15 +136,12 @@ def _select_report_with_rows(directory: Path, node: str | None, epoch: int | Non
     if len(matching) == 1:
         other = find_duplicate_reports(reports).get(reports.index(matching[0]))
         if other is not None:
-            echo(f"{_format_duplicate_notice(other)}: bring back the rows of one of them, not of both", err=True)
+            echo(f"{_format_duplicate_notice(other)}: reapply the rows from only one of them", err=True)
         return matching[0]
-    choices = ", ".join(f"--node {a.member.node} --epoch {a.epoch}" for a in with_rows) or "none at all"
-    unknown = f" ({', '.join(unreachable)} did not answer)" if unreachable else ""
-    problem = "of more than one log" if matching else "of no such log"
-    raise ConfigurationError(f"rows {problem} were read; choose one with --node and --epoch: {choices}{unknown}")
-
-
-# -- in words ---------------------------------------------------------------------------------------------------------
+    choices = ", ".join(f"--node {a.member.node} --epoch {a.epoch}" for a in with_rows) or "none"
+    unknown = f" ({', '.join(unreachable)} did not respond)" if unreachable else ""
+    problem = "more than one report" if matching else "no report"
+    raise ConfigurationError(f"{problem} with salvaged rows matches; available: {choices}{unknown}")
 
 
 def _print_reports(
@@ -162,8 +156,9 @@ def _print_reports(
     for i, report in enumerate(reports):
         internal_count = len(report.transactions) - len(report.client_transactions)
         echo(
-            f"{report.member.node}, replaced by epoch {report.epoch}: {report.lost_bytes:,} bytes of log beyond "
-            f"{report.divergence_lsn}, {len(report.client_transactions)} transactions of clients ({internal_count} of Holdfast's own)"
+            f"{report.member.node}, replaced by epoch {report.epoch}: {report.lost_bytes:,} bytes of WAL after "
+            f"{report.divergence_lsn}, {len(report.client_transactions)} client transactions "
+            f"({internal_count} internal)"
         )
         for transaction in report.client_transactions:
             echo(f"  {_format_transaction(transaction)}")
@@ -172,7 +167,7 @@ def _print_reports(
         if report in synchronous and report.client_transactions:
             echo("  the quorum never confirmed them, so a session that waited for it received no acknowledgement")
         if report.read_error:
-            echo(f"  not listed to the end: {report.read_error}")
+            echo(f"  the list is incomplete: {report.read_error}")
         for text in report.omitted:
             echo(f"  not copied: {text}")
         _print_salvage_summary(report)
@@ -180,9 +175,9 @@ def _print_reports(
     if not reports:
         echo("no divergent WAL has been listed")
     if unreachable:
-        echo(f"no answer from {', '.join(unreachable)}: what they know is missing here", err=True)
+        echo(f"no response from {', '.join(unreachable)}: their lost transactions are not listed", err=True)
     if loss_assessment.nothing_lost:
-        echo("Nothing that was acknowledged is lost: proved from the WAL of every former primary.")
+        echo("No acknowledged commit was lost: proved from the WAL of every former primary.")
         echo(f"Not checked: {NOT_CHECKED}.")
     for doubt in loss_assessment.doubts:
         echo(f"It is unknown whether acknowledged commits were lost: {doubt}.")
@@ -190,35 +185,35 @@ def _print_reports(
 
 def _print_attribution(attribution: Attribution) -> None:
     if attribution.transactions:
-        echo("Clients whose transaction their server took with it:")
+        echo("Clients whose transactions were interrupted:")
         print_clients(attribution)
 
 
 def print_clients(attribution: Attribution) -> None:
-    """One line for each client, the newest last."""
+    """Print one line per client, oldest first."""
     clients = attribution.transactions
     if len(clients) > _MAX_CLIENTS_SHOWN:
-        echo(f"  {len(clients) - _MAX_CLIENTS_SHOWN:,} earlier ones: --json has them")
+        echo(f"  {len(clients) - _MAX_CLIENTS_SHOWN:,} earlier clients omitted; use --json to list them")
     for client in clients[-_MAX_CLIENTS_SHOWN:]:
         at = datetime.fromtimestamp(client.at_ms / 1000, UTC)
         where = f"on {client.node} in epoch {client.epoch}"
         echo(f"  {at:%Y-%m-%d %H:%M:%S} UTC  {client.outcome.value:7}  {client.client.description}, {where}")
     if attribution.omitted_count:
-        echo(f"  and {attribution.omitted_count:,} more that their proxies did not name")
+        echo(f"  and {attribution.omitted_count:,} more that the proxies did not identify")
 
 
 def _format_duplicate_notice(other: LostTransactionReport) -> str:
-    return f"all of these transactions are in the list of {other.member.node}, too (epoch {other.epoch})"
+    return f"all of these transactions are also listed for {other.member.node} (epoch {other.epoch})"
 
 
 def _print_salvage_summary(report: LostTransactionReport) -> None:
     salvage = report.salvage
     if salvage is None:
         return
-    tables = f" of {len(salvage.files)} tables" if salvage.files else ""
-    echo(f"  rows: {salvage.rows} changes{tables} were read in {salvage.duration_ms / 1000:.1f} s")
+    tables = f" in {len(salvage.files)} tables" if salvage.files else ""
+    echo(f"  rows: {salvage.rows} changes{tables} extracted in {salvage.duration_ms / 1000:.1f} s")
     for note in salvage.notes:
-        echo(f"  not whole: {note}")
+        echo(f"  incomplete: {note}")
 
 
 def _format_transaction(transaction: LostTransaction) -> str:
@@ -228,9 +223,9 @@ def _format_transaction(transaction: LostTransaction) -> str:
     )
     state = "committed" if transaction.prepared_gid is None else f"prepared as {transaction.prepared_gid!r}"
     if transaction.in_doubt_gid is not None:
-        state = f"prepared before as {transaction.in_doubt_gid!r}, committed"
-    more = ", and perhaps more before what was read of the log" if transaction.is_partial else ""
-    client_text = f"  of {transaction.client.description}" if transaction.client is not None else ""
+        state = f"prepared earlier as {transaction.in_doubt_gid!r}, committed"
+    more = ", and possibly more in earlier WAL" if transaction.is_partial else ""
+    client_text = f"  client {transaction.client.description}" if transaction.client is not None else ""
     tokens = "".join(f"  token {token}" for token in transaction.tokens)
     return f"xid {transaction.xid}  {state} {transaction.committed_at}  {changes_text}{more}{client_text}{tokens}"
 
@@ -238,7 +233,7 @@ def _format_transaction(transaction: LostTransaction) -> str:
 def _format_row(row: SalvagedRow) -> str:
     before, after = (None if image is None else _format_values(image) for image in (row.before, row.after))
     images = " -> ".join(image for image in (before, after) if image is not None)
-    return f"{row.table}  xid {row.xid}  {row.change}  {images or 'not known any more'}"
+    return f"{row.table}  xid {row.xid}  {row.change}  {images or 'values unavailable'}"
 
 
 def _format_values(image: dict[str, str | None]) -> str:
@@ -270,7 +265,7 @@ def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -
         "lost_bytes": report.lost_bytes,
         "evidence_dir": report.evidence_dir,
         "omitted": list(report.omitted),
-        "unread": report.read_error,
+        "read_error": report.read_error,
         "proved_unacknowledged": has_no_client_transactions(report),
         "quorum_required": quorum_required,
         "rows": None if report.salvage is None else asdict(report.salvage),
@@ -283,7 +278,7 @@ def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -
                 "prepared_gid": t.prepared_gid,
                 "in_doubt_gid": t.in_doubt_gid,
                 "is_partial": t.is_partial,
-                "owner": None if t.client is None else asdict(t.client),
+                "client": None if t.client is None else asdict(t.client),
                 "tokens": list(t.tokens),
                 "relations": {name: _count_tuples(tuples) for name, tuples in t.relations.items()},
             }

@@ -1,4 +1,4 @@
-"""``holdfast outcome``: what became of one transaction."""
+"""``holdfast outcome``."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 _XID = re.compile(r"[0-9]+|0x[0-9a-fA-F]+")
-"""What is meant as an id, although one in hexadecimal digits is refused."""
+"""Arguments treated as transaction IDs. Hexadecimal ones match so that they are rejected, not taken as tokens."""
 
 
 @click.command()
 @click.argument("transaction", metavar="XID|TOKEN")
-@click.option("--epoch", metavar="N", help="The epoch in which the client wrote: the timeline of its primary then.")
-@click.option("--lsn", metavar="LSN", help="What pg_logical_emit_message returned when it wrote the token.")
-@click.option("--token", "is_token", is_flag=True, help="What looks like an XID is a token.")
+@click.option("--epoch", metavar="N", help="Epoch of the transaction: the primary's timeline at that time.")
+@click.option("--lsn", metavar="LSN", help="LSN that pg_logical_emit_message returned for the token.")
+@click.option("--token", "is_token", is_flag=True, help="Treat the argument as a token even if it is numeric.")
 @directory_option
 @json_option
 @click.pass_context
@@ -40,12 +40,14 @@ def outcome(
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Say what became of a transaction: committed, aborted, lost, in progress or unknown, and how that is known.
+    """Report whether a transaction is committed, aborted, lost, in progress or unknown, with the evidence.
 
-    XID is the number that pg_current_xact_id() printed in it. After a failover ids are given away again: an id that was
-    needs its epoch. TOKEN is what the application wrote in it by pg_logical_emit_message(true, 'holdfast', TOKEN); it
-    is never given away again, and without --epoch and --lsn only what the log still has of it can be told. Exit
-    status 1 if the outcome is unknown.
+    XID is the transaction's pg_current_xact_id(). IDs can be reused after a failover; a reused ID requires --epoch.
+
+    TOKEN is a unique value that the transaction wrote with pg_logical_emit_message(true, 'holdfast', TOKEN). Without
+    --epoch and --lsn, a token can be resolved only from the WAL that is still retained.
+
+    Exit with status 1 if the outcome is unknown.
     """
     from holdfast.outcome.operations import find_outcome, find_outcome_by_token
 
@@ -58,7 +60,7 @@ def outcome(
 
     else:
         if lsn is not None:
-            raise click.UsageError(f"--lsn tells where a token was written, and {transaction} is an id: add --token.")
+            raise click.UsageError(f"--lsn applies to tokens, but {transaction} is a transaction ID: add --token.")
         xid = parse_xid(transaction)
 
         async def work(cluster: ClusterClient) -> OutcomeResult:
@@ -73,9 +75,9 @@ def outcome(
 
 
 _PRESENCE_MESSAGES = {
-    True: "what it did is in the database",
-    False: "what it did is not in the database",
-    None: "whether what it did is in the database is not known",
+    True: "its changes are in the database",
+    False: "its changes are not in the database",
+    None: "it is unknown whether its changes are in the database",
 }
 
 
@@ -89,4 +91,4 @@ def _print_answer(answer: OutcomeResult) -> None:
     for text in answer.evidence:
         echo(f"  {text}")
     for epoch in answer.candidate_epochs:
-        echo(f"  it may be the one of epoch {epoch}: add --epoch {epoch}")
+        echo(f"  it may belong to epoch {epoch}: add --epoch {epoch}")

@@ -1,4 +1,4 @@
-"""What commands print: progress for people, one object for programs."""
+"""Common options and output helpers for commands."""
 
 from __future__ import annotations
 
@@ -41,11 +41,10 @@ output_option = click.option("--output", type=click.Path(path_type=Path), help="
 
 
 COMMAND_ENV_VAR = "HOLDFAST_COMMAND"
-"""How the command was typed; `./holdfast` hands it down."""
+"""The command name to show in hints, set by the ./holdfast launcher."""
 
 
 def get_command_name() -> str:
-    """The command as people type it here."""
     return os.environ.get(COMMAND_ENV_VAR) or "holdfast"
 
 
@@ -55,7 +54,7 @@ def echo(text: str = "", *, err: bool = False) -> None:
 
 
 def expand_commands(text: str) -> str:
-    """A text in which the commands in backquotes can be typed as they stand: for the cluster that was asked for."""
+    """Make the backquoted commands in a message ready to paste, with the current command name and ``--dir``."""
     return _COMMAND.sub(lambda match: f"`{get_command_name()} {match[1]}{_format_dir_option(match[1])}`", text)
 
 
@@ -63,7 +62,7 @@ _COMMAND = re.compile(r"`holdfast ([^`]+)`")
 
 
 def _format_dir_option(arguments: str) -> str:
-    """The ``--dir`` that a command needs to meet the same cluster as the one that is running."""
+    """Return the ``--dir`` option that a suggested command needs to address the current cluster."""
     ctx = click.get_current_context(silent=True)
     directory = ctx.meta.get(_DIRECTORY_KEY, DEFAULT_DIRECTORY) if ctx is not None else DEFAULT_DIRECTORY
     if ctx is None or directory == DEFAULT_DIRECTORY or " --dir" in arguments:
@@ -78,7 +77,7 @@ def _format_dir_option(arguments: str) -> str:
 
 
 class StepPrinter:
-    """Lines that say what has just happened and how long it took so far; silent for programs."""
+    """Prints progress messages with the elapsed time."""
 
     def __init__(self, *, quiet: bool = False, err: bool = False) -> None:
         self._quiet = quiet
@@ -86,13 +85,12 @@ class StepPrinter:
         self._started_at = time.monotonic()
 
     def __call__(self, text: str) -> None:
-        """Tell one step."""
         if not self._quiet:
             echo(f"{time.monotonic() - self._started_at:6.1f} s  {expand_commands(text)}", err=self._err)
 
 
 class ProgressBars:
-    """One bar after the other, for what is done in parts; none for programs."""
+    """A sequence of progress bars, one per label."""
 
     def __init__(self, *, hidden: bool) -> None:
         self._hidden = hidden
@@ -101,7 +99,7 @@ class ProgressBars:
         self._shown = 0
 
     def show(self, label: str, done: int, total: int) -> None:
-        """How far it is now; another label is another bar."""
+        """Update the current bar, or start a new one if ``label`` has changed."""
         if label != self._label:
             self.finish()
             self._label, self._shown = label, 0
@@ -112,14 +110,12 @@ class ProgressBars:
         self._shown = done
 
     def finish(self) -> None:
-        """Leave the last bar as it is."""
         if self._bar is not None:
             self._bar.__exit__(None, None, None)
             self._bar = None
 
 
 def print_json(value: Any) -> None:
-    """One object, indented, on standard output."""
     click.echo(json.dumps(value, indent=2))
 
 

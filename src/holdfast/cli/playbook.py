@@ -1,4 +1,4 @@
-"""The steps of an incident, drawn as a timeline that fills while they happen."""
+"""Text rendering of an incident's steps as a timeline."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ if TYPE_CHECKING:
     from holdfast.incident.playbook import StepStatus
 
 WIDTH = 32
-"""Of the timeline, in characters."""
-_STATE_SYMBOLS = {"waiting": "·", "running": "▸", "done": "✓", "not done": "✗"}
+"""Width of the timeline in characters."""
+_STATE_SYMBOLS = {"WAITING": "·", "RUNNING": "▸", "DONE": "✓", "NOT_DONE": "✗"}
 
 
 def render_steps(steps: Sequence[StepStatus], now_ms: float) -> Iterator[str]:
-    """A line for each step; ``now_ms`` counts from the first sign, as the steps' times do."""
+    """Yield one line per step. Like the steps' times, ``now_ms`` is relative to the start of the incident."""
     from holdfast.incident.playbook import StepState
 
     times_ms = [ms for s in steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
@@ -27,7 +27,7 @@ def render_steps(steps: Sequence[StepStatus], now_ms: float) -> Iterator[str]:
         bar = _render_bar(s, total_ms, now_ms)
         elapsed = "" if s.ended_ms is None or s.began_ms is None else format_duration(s.ended_ms - s.began_ms)
         message = f"{s.state.value}: {s.message}" if s.message else s.state.value
-        yield f"{_STATE_SYMBOLS[s.state.value]} {s.step.letter} {s.step.name:17} {bar} {elapsed:>9}  {message}"
+        yield f"{_STATE_SYMBOLS[s.state.name]} {s.step.letter} {s.step.name:17} {bar} {elapsed:>9}  {message}"
 
 
 def _render_bar(s: StepStatus, total_ms: int, now_ms: float) -> str:

@@ -1,4 +1,4 @@
-"""``holdfast policy``, ``pause``, ``resume`` and ``approve``: what people decide about a running cluster."""
+"""``holdfast policy``, ``pause``, ``resume`` and ``approve``."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import Any
 import click
 
 from holdfast.cli.connection import run_with_cluster
-from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
+from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 from holdfast.model.errors import ConfigurationError
 
 
 @click.group()
 def policy() -> None:
-    """Show or change what the cluster is to do: durability, who may be promoted, and when."""
+    """Show or change the cluster-wide policy, such as durability and promotion rules."""
 
 
 @policy.command("show")
 @directory_option
 @json_option
 def show(directory: Path, as_json: bool) -> None:
-    """Show the policy in force, each setting with its meaning."""
+    """Show the current policy with a description of each setting."""
     from holdfast.config.policy import Policy
 
     current = run_with_cluster(directory, lambda cluster: cluster.read_policy())
@@ -46,41 +46,41 @@ def show(directory: Path, as_json: bool) -> None:
 @directory_option
 @json_option
 def set_policy(changes: tuple[str, ...], directory: Path, as_json: bool) -> None:
-    """Change the policy: validated first, then in force at every node within a moment.
+    """Validate policy changes and apply them to all nodes.
 
-    NAME is a setting of `holdfast policy show`, NODE.TAG, or classes.CLASS.SETTING: `durability=degrading`,
-    `confirmations=2` (`confirmations=` for the default, of any setting), `n3.promotable=false`, `n2.priority=10`,
-    `classes.background.users=etl,reports` (`classes.background=` for a class as it was).
+    NAME is a setting listed by `holdfast policy show`, NODE.TAG, or classes.CLASS.SETTING. Examples:
+    `durability=degrading`, `synchronous_node_count=2`, `n3.promotable=false`, `classes.background.users=etl,reports`.
+    An empty VALUE resets a setting, or a whole class (`classes.background=`), to its default.
     """
-    _send_request(directory, "/policy", parse_changes(changes), as_json)
+    submit_request(directory, "/policy", parse_changes(changes), as_json)
 
 
 @click.command()
 @directory_option
 @json_option
 def pause(directory: Path, as_json: bool) -> None:
-    """Agents look on and touch nothing until `holdfast resume`: for work on the servers by hand."""
-    _send_request(directory, "/policy", {"paused": True}, as_json)
+    """Enter maintenance mode: agents take no action until `holdfast resume`."""
+    submit_request(directory, "/policy", {"paused": True}, as_json)
 
 
 @click.command()
 @directory_option
 @json_option
 def resume(directory: Path, as_json: bool) -> None:
-    """Agents act again."""
-    _send_request(directory, "/policy", {"paused": False}, as_json)
+    """Leave maintenance mode and resume automatic failover."""
+    submit_request(directory, "/policy", {"paused": False}, as_json)
 
 
 @click.command()
 @directory_option
 @json_option
 def approve(directory: Path, as_json: bool) -> None:
-    """Approve the failover that waits for a person (policy promotion=approved)."""
-    _send_request(directory, "/approve", {}, as_json)
+    """Approve a pending failover (when the policy has promotion=approved)."""
+    submit_request(directory, "/approve", {}, as_json)
 
 
 def parse_changes(assignments: tuple[str, ...]) -> dict[str, Any]:
-    """``NAME=VALUE`` words as changes of a policy; raises ConfigurationError for a word that is none."""
+    """Parse ``NAME=VALUE`` arguments into nested policy changes. Raises `ConfigurationError`."""
     changes: dict[str, Any] = {}
     for assignment in assignments:
         name, equals, text = assignment.partition("=")
@@ -99,12 +99,12 @@ def parse_changes(assignments: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _apply_class_change(changes: dict[str, Any], assignment: str, name: str, text: str) -> None:
-    """``CLASS.SETTING=VALUE``, or ``CLASS=`` for all of one."""
+    """Apply ``CLASS.SETTING=VALUE``, or ``CLASS=`` to reset a class."""
     traffic_class, dot, setting = name.partition(".")
     if not dot:
         if text:
-            example = f"`classes.{name}.share=20`, or `classes.{name}=` for the class as it was"
-            raise ConfigurationError(f"{assignment!r} does not say which setting of the class: {example}")
+            example = f"use `classes.{name}.weight=20`, or `classes.{name}=` to reset the class"
+            raise ConfigurationError(f"{assignment!r} does not name a setting of the class: {example}")
         changes[traffic_class] = None
         return
     value = _parse_value(text)
@@ -130,11 +130,13 @@ def _format_value(value: object) -> str:
     return "-" if value is None or value == "" else str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _send_request(directory: Path, path: str, body: dict[str, Any], as_json: bool) -> None:
+def submit_request(directory: Path, path: str, body: dict[str, Any], as_json: bool) -> None:
+    """Send an operator request to an agent, and print its reply."""
     from holdfast.api.requests import send_request
 
     message = run_with_cluster(directory, lambda cluster: send_request(cluster, path, body))
     if as_json:
         print_json({"ok": True, "message": message})
     else:
-        click.echo(expand_commands(message))
+        for line in expand_commands(message).splitlines():
+            echo(line)

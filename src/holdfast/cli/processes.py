@@ -1,4 +1,4 @@
-"""``holdfast agent``, ``holdfast proxy``, and the hidden ``supervise``: the processes themselves."""
+"""Commands that run the daemons: ``agent``, ``witness``, ``proxy`` and the hidden ``supervise``."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
 
 @click.command()
 @_config_option
-@click.option("--bootstrap", is_flag=True, help="Create the cluster if its store knows none yet.")
+@click.option("--bootstrap", is_flag=True, help="Create the cluster if it does not exist in the DCS.")
 def agent(config: Path, bootstrap: bool) -> None:
-    """Run the agent beside one PostgreSQL server."""
+    """Run the agent that manages one PostgreSQL server."""
     from holdfast.config.settings import NodeSettings
     from holdfast.system.clock import BootTimeLoop
     from holdfast.system.logging_setup import configure_process_logs
@@ -65,7 +65,7 @@ async def _run_agent(settings: NodeSettings, *, bootstrap: bool) -> None:
 @click.command()
 @_config_option
 def witness(config: Path) -> None:
-    """Run a voter that has no PostgreSQL: the third vote of a site with two nodes."""
+    """Run a witness: a voter without PostgreSQL, such as the third voter of a two-node cluster."""
     from holdfast.config.settings import WitnessSettings
     from holdfast.system.clock import BootTimeLoop
     from holdfast.system.logging_setup import configure_process_logs
@@ -89,12 +89,12 @@ async def _run_witness(settings: WitnessSettings) -> None:
 
 @click.command()
 @_config_option
-@click.option("--take-over", is_flag=True, help="Take the place of the proxy that runs at this address, if one does.")
+@click.option("--take-over", is_flag=True, help="Replace the proxy running at this address, if there is one.")
 def proxy(config: Path, take_over: bool) -> None:
-    """Run the endpoint that clients connect to.
+    """Run the proxy that clients connect to.
 
-    With --take-over another version or configuration replaces a running proxy, and no client is refused: the ports are
-    passed on, and clients follow as they come between two transactions. The old one ends when the last of its has left.
+    With --take-over, the new process replaces a running proxy without refusing any connection. It receives the
+    listening sockets, and then each session between two transactions. The old process exits after its last session.
     """
     from holdfast.config.settings import ProxySettings
     from holdfast.proxy.net.loop import new_event_loop
@@ -122,10 +122,10 @@ async def _run_proxy(settings: ProxySettings, read_settings: Callable[[], ProxyS
 
 @click.command(hidden=True)
 @click.argument("directory", type=click.Path(path_type=Path))
-@click.option("--tied", is_flag=True, help="Stop everything when standard input ends.")
-@click.option("--remove", is_flag=True, help="Then remove the directory, unless told to keep it.")
+@click.option("--tied", is_flag=True, help="Stop everything when standard input is closed.")
+@click.option("--remove", is_flag=True, help="Remove the directory on exit, unless detached.")
 def supervise(directory: Path, tied: bool, remove: bool) -> None:
-    """Keep the processes of a local cluster alive."""
+    """Supervise the processes of a local cluster."""
     import asyncio
 
     from holdfast.sandbox.supervisor import AlreadySupervisedError, Supervisor

@@ -1,4 +1,4 @@
-"""``holdfast quarantine``: statements that may have killed a primary, and what a person says of them."""
+"""``holdfast quarantine``."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast.cli.connection import run_with_cluster
-from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
+from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.policy import submit_request
 
 if TYPE_CHECKING:
-    from holdfast.api.client import ClusterClient
     from holdfast.model.quarantine import QuarantinedQuery
 
 
@@ -31,8 +31,8 @@ def quarantine() -> None:
 @quarantine.command("list")
 @directory_option
 @json_option
-def list_suspects(directory: Path, as_json: bool) -> None:
-    """Show all suspects, the newest first, and what speaks against them."""
+def list_queries(directory: Path, as_json: bool) -> None:
+    """List quarantined statements and the evidence against them, newest first."""
     from holdfast.api.quarantine import read_quarantined_queries
 
     queries = run_with_cluster(directory, read_quarantined_queries)
@@ -42,16 +42,17 @@ def list_suspects(directory: Path, as_json: bool) -> None:
     for query in queries:
         echo("\n".join(_format_query(query)))
     if not queries:
-        echo("no statement is suspected of anything")
+        echo("no statements are quarantined")
 
 
 @quarantine.command("fingerprint")
 @click.argument("sql")
 @json_option
 def show_fingerprint(sql: str, as_json: bool) -> None:
-    """Show the fingerprint of a statement: what it has in common with those that differ only in their values.
+    """Print a statement's fingerprint, which is shared by statements that differ only in their constants.
 
-    Nobody is asked; any text will do, with values or with $1 in their place. The policy's `max_staleness_s_by_query` names it, too.
+    SQL may contain constants or parameters such as $1. No cluster is contacted. The policy setting
+    `max_staleness_s_by_query` also uses fingerprints.
     """
     from holdfast.sql.fingerprint import fingerprint
 
@@ -63,34 +64,21 @@ def show_fingerprint(sql: str, as_json: bool) -> None:
 
 
 @quarantine.command("release")
-@click.argument("suspect", metavar="ID")
+@click.argument("query_id", metavar="ID")
 @directory_option
 @json_option
-def release(suspect: str, directory: Path, as_json: bool) -> None:
-    """Let everybody run it again."""
-    _send_decision(directory, suspect, "release", as_json)
+def release(query_id: str, directory: Path, as_json: bool) -> None:
+    """Release a statement from quarantine."""
+    submit_request(directory, "/quarantine", {"query": query_id, "decision": "release"}, as_json)
 
 
 @quarantine.command("keep")
-@click.argument("suspect", metavar="ID")
+@click.argument("query_id", metavar="ID")
 @directory_option
 @json_option
-def keep(suspect: str, directory: Path, as_json: bool) -> None:
+def keep(query_id: str, directory: Path, as_json: bool) -> None:
     """Refuse the statement until the operator releases it. This ban does not expire."""
-    _send_decision(directory, suspect, "keep", as_json)
-
-
-def _send_decision(directory: Path, query_id: str, decision: str, as_json: bool) -> None:
-    from holdfast.api.requests import send_request
-
-    async def given(cluster: ClusterClient) -> str:
-        return await send_request(cluster, "/quarantine", {"query": query_id, "decision": decision})
-
-    message = run_with_cluster(directory, given)
-    if as_json:
-        print_json({"ok": True, "message": message})
-    else:
-        echo(expand_commands(message))
+    submit_request(directory, "/quarantine", {"query": query_id, "decision": "keep"}, as_json)
 
 
 def _format_query(query: QuarantinedQuery) -> Iterator[str]:

@@ -1,26 +1,24 @@
-"""``holdfast ramp``: what is let into the database after a promotion, and what a person wants of it."""
+"""``holdfast ramp``."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from holdfast.cli.connection import run_with_cluster
-from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
-
-if TYPE_CHECKING:
-    from holdfast.api.client import ClusterClient
+from holdfast.cli.output import directory_option, json_option, print_json
+from holdfast.cli.policy import submit_request
 
 
 @click.group()
 def ramp() -> None:
-    """Show what is let into the database; hold, resume, speed up or end the ramp after a promotion.
+    """Show admission control, and control the traffic ramp after a promotion.
 
-    A fresh primary has cold caches and meets all of the backlog: proxies let in a part of the usual number of
-    statements first, and more in steps. The policy says how (`ramp_start_percent`, `ramp_window_s`).
+    A new primary has cold caches and faces a backlog, so the proxies first admit a fraction of the baseline concurrency
+    and raise it in steps. See the policy settings `ramp_start_percent` and `ramp_window_s`.
     """
 
 
@@ -28,7 +26,7 @@ def ramp() -> None:
 @directory_option
 @json_option
 def show(directory: Path, as_json: bool) -> None:
-    """Show who is inside, who waits and who was refused, by class, and the step of the ramp."""
+    """Show in-flight, waiting and rejected statements by class, and the current ramp step."""
     from holdfast.api.proxy_status import read_admission
 
     admission = run_with_cluster(directory, read_admission)
@@ -43,78 +41,66 @@ def show(directory: Path, as_json: bool) -> None:
 @directory_option
 @json_option
 def hold(directory: Path, as_json: bool) -> None:
-    """Stay at this step until `holdfast ramp resume`."""
-    _send_request(directory, "hold", as_json)
+    """Hold the ramp at its current step until `holdfast ramp resume`."""
+    submit_request(directory, "/ramp", {"action": "hold"}, as_json)
 
 
 @ramp.command("resume")
 @directory_option
 @json_option
 def resume(directory: Path, as_json: bool) -> None:
-    """Go on by the rules."""
-    _send_request(directory, "resume", as_json)
+    """Resume a held ramp."""
+    submit_request(directory, "/ramp", {"action": "resume"}, as_json)
 
 
 @ramp.command("faster")
 @directory_option
 @json_option
 def faster(directory: Path, as_json: bool) -> None:
-    """Take the next step now."""
-    _send_request(directory, "faster", as_json)
+    """Advance the ramp by one step now."""
+    submit_request(directory, "/ramp", {"action": "faster"}, as_json)
 
 
 @ramp.command("end")
 @directory_option
 @json_option
 def end(directory: Path, as_json: bool) -> None:
-    """Let everybody in."""
-    _send_request(directory, "end", as_json)
-
-
-def _send_request(directory: Path, action: str, as_json: bool) -> None:
-    from holdfast.api.requests import send_request
-
-    async def given(cluster: ClusterClient) -> str:
-        return await send_request(cluster, "/ramp", {"action": action})
-
-    message = run_with_cluster(directory, given)
-    if as_json:
-        print_json({"ok": True, "message": message})
-    else:
-        click.echo(expand_commands(message))
+    """End the ramp and remove its limit."""
+    submit_request(directory, "/ramp", {"action": "end"}, as_json)
 
 
 def _format_port(port: str, state: dict[str, Any]) -> Iterator[str]:
-    limit = "any number" if state["limit"] is None else f"at most {state['limit']}"
-    yield f"{port}: {limit} at once; {state['in_flight']} inside, {state['waiting']} wait; usual is {state['baseline']}"
+    limit = "no limit" if state["limit"] is None else f"limit {state['limit']}"
+    yield f"{port}: {limit}; {state['in_flight']} in flight, {state['waiting']} waiting; baseline {state['baseline']}"
     ramp_state = state["ramp"]
     if ramp_state is not None:
-        held = ", HELD by a person" if ramp_state["held"] else ""
-        since = f"{ramp_state['since_ms'] / 1000:.1f} s after it began (window: {ramp_state['window_s']} s)"
-        yield f"  ramp of epoch {ramp_state['epoch']}: {ramp_state['percent']} % of the usual {ramp_state['baseline']}, {since}{held}"
+        held = ", HELD by the operator" if ramp_state["held"] else ""
+        since = f"{ramp_state['since_ms'] / 1000:.1f} s elapsed (window: {ramp_state['window_s']} s)"
+        step = f"{ramp_state['percent']} % of baseline {ramp_state['baseline']}"
+        yield f"  ramp of epoch {ramp_state['epoch']}: {step}, {since}{held}"
         yield from _format_server_load(ramp_state.get("server") or {}, ramp_state.get("saturation_signals") or [])
     adaptive = state["adaptive"]
     if adaptive is not None:
         trial = f", one step {adaptive['trial']} on trial" if adaptive["trial"] is not None else ""
-        latency = f" at {adaptive['latency_ms']:.1f} ms inside" if adaptive["latency_ms"] is not None else ""
-        yield f"  found by trial: {adaptive['limit']} at once{latency}{trial}"
+        latency = f" at {adaptive['latency_ms']:.1f} ms latency" if adaptive["latency_ms"] is not None else ""
+        yield f"  adaptive limit: {adaptive['limit']}{latency}{trial}"
     for name, class_state in state["classes"].items():
         over = f", {class_state['over_quota']} of these over quota" if class_state.get("over_quota") else ""
-        yield f"  {name:16} {class_state['in_flight']:6} inside {class_state['waiting']:6} wait{over} {class_state['refused']:6} refused"
+        counts = f"{class_state['in_flight']:6} in flight {class_state['waiting']:6} waiting{over}"
+        yield f"  {name:16} {counts} {class_state['refused']:6} rejected"
 
 
 def _format_server_load(load: dict[str, float | None], saturation_signals: list[str]) -> Iterator[str]:
-    """What the primary says of itself."""
     parts = [template.format(load[name]) for name, template in _LOAD_FORMATS.items() if load.get(name) is not None]
     if parts:
-        yield f"  the primary says: {', '.join(parts)}"
+        yield f"  primary load: {', '.join(parts)}"
     if saturation_signals:
         names = ", ".join(name.rpartition("_")[0].replace("_", " ") for name in saturation_signals)
-        yield f"  it has stepped back because of these: {names}"
+        yield f"  limit reduced because of: {names}"
 
 
 _LOAD_FORMATS = {
     "sync_wait_ms": "commits wait {:.0f} ms for standbys",
-    "io_wait_percent": "{:.0f} % of the statements wait for the disk",
-    "cache_miss_percent": "{:.0f} % of the blocks are not in the cache",
+    "io_wait_percent": "{:.0f} % of statements wait for I/O",
+    "cache_miss_percent": "{:.0f} % of block reads miss the cache",
 }

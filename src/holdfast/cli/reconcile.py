@@ -1,4 +1,4 @@
-"""``holdfast lost reconcile``: what was lost, held against a ledger of the world outside."""
+"""``holdfast lost reconcile``."""
 
 from __future__ import annotations
 
@@ -23,43 +23,45 @@ if TYPE_CHECKING:
     from holdfast.forensics.reconcile.rules import ReconcileAction
 
 _MAX_SHOWN = 20
-"""Of each rule; ``--list`` has all of them."""
+"""Findings printed per rule. ``--output`` writes all of them."""
 _PROGRESS_INTERVAL_S = 2.0
 
 
 @click.command()
-@click.option("--ledger", required=True, metavar="FILE|DSN", help="A CSV file, a file of JSON lines, - or a database.")
-@click.option("--query", metavar="SQL", help="What to ask the database for, one row for each entry.")
-@click.option("--table", metavar="DATABASE.SCHEMA.TABLE", help="The table that the ledger is of.")
+@click.option("--ledger", required=True, metavar="FILE|DSN", help="CSV or JSON Lines file, - for stdin, or a DSN.")
+@click.option("--query", metavar="SQL", help="Query on the ledger database that returns one row per entry.")
+@click.option("--table", metavar="DATABASE.SCHEMA.TABLE", help="Table to compare with the ledger.")
 @click.option(
     "--key",
     "keys",
     multiple=True,
     required=True,
     metavar="COLUMN[=LEDGER_COLUMN]",
-    help="A column that names a row; repeat it if it takes several.",
+    help="Key column; repeat for a composite key.",
 )
 @click.option(
     "--compare",
     "compared",
     multiple=True,
     metavar="COLUMN[=LEDGER_COLUMN]",
-    help="A column, an amount for example, that must be the same; may be repeated.",
+    help="Column that must be equal, such as an amount; may be repeated.",
 )
-@click.option("--format", "kind", type=click.Choice(["csv", "jsonl"]), help="Of a file whose name does not tell it.")
-@click.option("--delimiter", help="Between the fields of a CSV file; a comma unless the name ends with .tsv.")
-@click.option("--null", default="", help="What stands for NULL in a CSV file; an empty field unless you say otherwise.")
+@click.option(
+    "--format", "kind", type=click.Choice(["csv", "jsonl"]), help="File format, if the name does not show it."
+)
+@click.option("--delimiter", help="CSV field delimiter.  [default: comma, or tab for .tsv]")
+@click.option("--null", default="", help="CSV representation of NULL.  [default: an empty field]")
 @click.option(
     "--sql",
     "sql_file",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write the script of what to re-apply there.",
+    help="Write a script of the transactions to re-apply to this file.",
 )
 @click.option(
-    "--list",
+    "--output",
     "list_file",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write everything but what needs nothing there, a line of JSON each.",
+    help="Write all findings that need action to this file as JSON lines.",
 )
 @directory_option
 @json_option
@@ -79,12 +81,11 @@ def reconcile(
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Hold what was lost against a ledger of the world outside: re-apply, refund, look, or ignore.
+    """Compare lost rows with an external ledger, and classify them: re-apply, refund, review or ignore.
 
-    The ledger is a file or a query over a connection string; a password comes from PGPASSFILE, PGPASSWORD or a service
-    file. Every entry and every lost row of the table falls under one rule. Values are compared by what they mean. With
-    --sql the transactions to re-apply are written as a script; nothing here runs it. Exit status 1 if something is left
-    to be done, or if a node does not answer: what it lost is missing.
+    The ledger is a file, or a query on a database whose password comes from PGPASSFILE, PGPASSWORD or a service file.
+    Each ledger entry and each lost row matches exactly one rule. Values are compared by type, not as text. Holdfast
+    never runs the script that --sql writes. Exit with status 1 if action is needed or a node does not respond.
     """
     from holdfast.forensics.reconcile.operations import ReconcileRequest
     from holdfast.forensics.reconcile.operations import reconcile as reconcile_ledger
@@ -126,7 +127,7 @@ def _open_ledger(ledger: str, query: str | None, kind: str | None, delimiter: st
             raise ConfigurationError("--query is for a database: --ledger names a file")
         return FileLedger(ledger, kind, delimiter, null)
     if query is None:
-        raise ConfigurationError("--ledger names a database: add --query, a SELECT with a row for each entry")
+        raise ConfigurationError("--ledger names a database: add --query, a SELECT that returns one row per entry")
     if kind is not None or delimiter is not None:
         raise ConfigurationError("--format and --delimiter are for a file: --ledger names a database")
     return QueryLedger(ledger, query)
@@ -141,13 +142,13 @@ def _parse_column_pairs(option: str, arguments: tuple[str, ...]) -> tuple[Column
         if not column or text.endswith("="):
             raise ConfigurationError(f"{option} {text!r}: write COLUMN, or COLUMN=LEDGER_COLUMN if the names differ")
         if column in (pair.column for pair in pairs):
-            raise ConfigurationError(f"{option} {column}: it is given twice")
+            raise ConfigurationError(f"{option} {column}: given twice")
         pairs.append(ColumnPair(column, ledger_column or column))
     return tuple(pairs)
 
 
 class _ProgressPrinter:
-    """A line now and then, for what takes longer than two seconds."""
+    """Prints progress every `_PROGRESS_INTERVAL_S` seconds."""
 
     def __init__(self, *, hidden: bool) -> None:
         self._hidden = hidden
@@ -155,7 +156,6 @@ class _ProgressPrinter:
         self._line_open = False
 
     def show(self, entries: int, fraction: float | None) -> None:
-        """How far it is."""
         now_s = time.monotonic()
         if self._hidden or now_s - self._last_print_s < _PROGRESS_INTERVAL_S:
             return
@@ -164,14 +164,13 @@ class _ProgressPrinter:
         click.echo(f"\r  {format_count(entries)} entries read{done} ", err=True, nl=False)
 
     def finish(self) -> None:
-        """Leave the last line as it is."""
         if self._line_open:
             echo(err=True)
             self._line_open = False
 
 
 class _FindingsFile:
-    """The file of ``--list``, for its owner's eyes only."""
+    """The ``--output`` file, readable only by its owner."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -183,7 +182,7 @@ class _FindingsFile:
                 self._path.unlink(missing_ok=True)
                 descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             except OSError as error:
-                raise HostEnvironmentError(f"--list {self._path} cannot be written: {error.strerror}") from error
+                raise HostEnvironmentError(f"--output {self._path} cannot be written: {error.strerror}") from error
             self._file = os.fdopen(descriptor, "w", encoding="utf-8")
         return self
 
@@ -192,12 +191,8 @@ class _FindingsFile:
             self._file.close()
 
     def add(self, finding: dict[str, object]) -> None:
-        """One line."""
         if self._file is not None:
             self._file.write(json.dumps(finding) + "\n")
-
-
-# -- in words ---------------------------------------------------------------------------------------------------------
 
 
 def _print_result(result: ReconcileResult, ledger: str) -> None:
@@ -216,18 +211,17 @@ def _print_result(result: ReconcileResult, ledger: str) -> None:
             _print_findings(result, rule)
     for keys, count, label in (
         (result.duplicate_ledger_keys, result.duplicate_ledger_count, "in the ledger more than once"),
-        (result.duplicate_lost_keys, len(result.duplicate_lost_keys), "lost more than once, inserted each time"),
+        (result.duplicate_lost_keys, len(result.duplicate_lost_keys), "inserted by more than one lost transaction"),
     ):
         if keys:
-            echo(
-                f"\n{label}: {', '.join(_format_key(key) for key in list(keys)[:_MAX_SHOWN])}{_format_overflow(len(keys))}"
-            )
+            shown = ", ".join(_format_key(key) for key in list(keys)[:_MAX_SHOWN])
+            echo(f"\n{label}: {shown}{_format_overflow(len(keys))}")
             if count > len(keys):
-                echo(f"  {format_count(count)} entries in all repeat a key")
+                echo(f"  {format_count(count)} entries have a duplicate key")
     if not result.is_unique:
-        echo("\nno unique index covers the key: rows that share it cannot be told apart")
+        echo("\nno unique index covers the key: rows that share it cannot be distinguished")
     for gap in result.gaps:
-        echo(f"not everything that was lost is known: {gap}", err=True)
+        echo(f"the lost rows may be incomplete: {gap}", err=True)
 
 
 def _print_findings(result: ReconcileResult, rule: str) -> None:
@@ -236,7 +230,7 @@ def _print_findings(result: ReconcileResult, rule: str) -> None:
         echo(f"  {_format_finding(result, item)}")
     count = result.entry_counts[rule] + result.row_counts[rule]
     if count > _MAX_SHOWN:
-        echo(f"  and {format_count(count - _MAX_SHOWN)} more: --list FILE writes all of them")
+        echo(f"  and {format_count(count - _MAX_SHOWN)} more: --output FILE writes all of them")
 
 
 def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled_back: int) -> None:
@@ -244,34 +238,33 @@ def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled
 
     chosen = sorted(result.selection.transactions)
     if not result.unresolved_count:
-        echo("\nNothing is left to be done.")
+        echo("\nNo action is needed.")
     if chosen:
-        echo(f"\n{pluralize(len(chosen), 'transaction')} to re-apply, each of them whole:")
+        echo(f"\n{pluralize(len(chosen), 'transaction')} to re-apply in full:")
     for number in chosen[:_MAX_SHOWN]:
         ref = result.transactions[number]
-        echo(
-            f"  {format_transaction_ref(ref)}, committed {ref.transaction.committed_at}: {', '.join(ref.transaction.relations)}"
-        )
+        tables = ", ".join(ref.transaction.relations)
+        echo(f"  {format_transaction_ref(ref)}, committed {ref.transaction.committed_at}: {tables}")
         mixed = result.selection.other_actions.get(number, {})
         if mixed:
             others = ", ".join(f"{count} to {_format_action(action)}" for action, count in mixed.items())
-            echo(f"    holds other rows of {result.table}, too: {others}")
+            echo(f"    also contains other rows of {result.table}: {others}")
         for needed in result.selection.dependencies.get(number, ()):
-            echo(
-                f"    changed further what {format_transaction_ref(result.transactions[needed])} had lost, which is not here"
-            )
+            echo(f"    depends on {format_transaction_ref(result.transactions[needed])}, which is not included")
     if len(chosen) > _MAX_SHOWN:
         echo(f"  and {format_count(len(chosen) - _MAX_SHOWN)} more")
     if sql_file is not None:
-        echo(f"The script is in {sql_file}: read it, and run it on the primary with psql -f")
+        echo(f"The script is in {sql_file}: review it, then run it on the primary with psql -f")
         if rolled_back:
-            echo(f"  {pluralize(rolled_back, 'transaction')} in it ends with ROLLBACK, for you to decide; it says why")
+            echo(
+                f"  ends with ROLLBACK and needs your decision: {pluralize(rolled_back, 'transaction')}; see its comment"
+            )
     elif chosen:
-        echo("Add --sql FILE for the script of them.")
+        echo("Add --sql FILE to write a script for them.")
 
 
 def _format_action(action: ReconcileAction) -> str:
-    return {"nothing to do": "leave", "differs": "look at", "review": "look at"}.get(action.value, action.value)
+    return {"nothing to do": "leave", "differs": "review"}.get(action.value, action.value)
 
 
 def _format_finding(result: ReconcileResult, finding: ReconcileFinding) -> str:
@@ -303,13 +296,10 @@ def _format_overflow(count: int) -> str:
     return f" and {count - _MAX_SHOWN} more" if count > _MAX_SHOWN else ""
 
 
-# -- for programs -----------------------------------------------------------------------------------------------------
-
-
 def _serialize_finding(finding: ReconcileFinding) -> dict[str, object]:
     from holdfast.forensics.reconcile.rules import get_action
 
-    fields: dict[str, object] = {"rule": finding.rule, "verdict": get_action(finding.rule).value, "key": finding.key}
+    fields: dict[str, object] = {"rule": finding.rule, "action": get_action(finding.rule).value, "key": finding.key}
     if finding.entry is not None:
         return {**fields, "position": finding.entry.position, "entry": dict(finding.entry.values)}
     return {**fields, "transaction": finding.transaction, "change": finding.change}
@@ -325,13 +315,13 @@ def _serialize_result(
     rules = sorted({*result.entry_counts, *result.row_counts})
     return {
         "table": result.table,
-        "left": result.unresolved_count,
+        "unresolved": result.unresolved_count,
         "entries": count_by_action(result.entry_counts),
         "rows": count_by_action(result.row_counts),
         "rules": {rule: {"entries": result.entry_counts[rule], "rows": result.row_counts[rule]} for rule in rules},
-        "found": [_serialize_finding(item) for listed in result.findings.values() for item in listed],
-        "found_at_most": MAX_LISTED,
-        "more_than_once": {"ledger": list(result.duplicate_ledger_keys), "lost": result.duplicate_lost_keys},
+        "findings": [_serialize_finding(item) for listed in result.findings.values() for item in listed],
+        "max_findings_per_rule": MAX_LISTED,
+        "duplicate_keys": {"ledger": list(result.duplicate_ledger_keys), "lost": result.duplicate_lost_keys},
         "key_is_unique": result.is_unique,
         "gaps": result.gaps,
         "unreachable": result.unreachable,
@@ -339,11 +329,11 @@ def _serialize_result(
             {
                 "transaction": n, "node": w.report.member.node, "epoch": w.report.timeline, "xid": w.transaction.xid,
                 "committed_at": w.transaction.committed_at, "prepared_gid": w.transaction.prepared_gid,
-                "reapply": n in selection.transactions, "needs": selection.dependencies.get(n, ()),
+                "reapply": n in selection.transactions, "depends_on": selection.dependencies.get(n, ()),
             }
             for n, w in enumerate(result.transactions)
         ],
         "sql": None if sql_file is None else str(sql_file.absolute()),
         "ends_with_rollback": rolled_back,
-        "list": None if list_file is None else str(list_file.absolute()),
+        "output": None if list_file is None else str(list_file.absolute()),
     }  # fmt: skip

@@ -1,4 +1,4 @@
-"""``holdfast rules``: the tables by which the cluster is led."""
+"""``holdfast rules``."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from holdfast.incident.failover_history import HistoryEntry
 
 _TITLES = {
-    "cluster": "What a voter does about the register: phase of the epoch, what it sees",
-    "node": "What an agent does about its own PostgreSQL: what it is, what it ought to be",
-    "health": "What an observer holds of the primary: rules in the order in which they are tried, the verdict of each",
-    "outcome": "What is said of a transaction: number, the outcome, the rule that decides it",
+    "cluster": "Changes of the cluster state: epoch phase, observation, rule",
+    "node": "Actions on the local PostgreSQL server: observed state, goal state, rule",
+    "health": "Health assessment of the primary: order of evaluation, result, rule",
+    "outcome": "Transaction outcomes: order of evaluation, outcome, rule",
 }
 
 
@@ -46,7 +46,7 @@ def rules(as_json: bool) -> None:
 
 
 def print_timeline(lines: Sequence[HistoryEntry]) -> None:
-    """What happened, line by line, each with the rule and the evidence that led to it."""
+    """Print an incident's events, each with its rule and evidence."""
     source_width = max(len(line.source) for line in lines)
     for line in lines:
         echo(f"{_format_offset(line.offset_ms):>10}  {line.source:{source_width}}  {line.message}")

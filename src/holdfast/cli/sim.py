@@ -1,4 +1,4 @@
-"""``holdfast sim``: the real agents in a simulated world that does its worst."""
+"""``holdfast sim``."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ _MAX_VIOLATIONS_SHOWN = 10
 
 @click.group()
 def sim() -> None:
-    """Try the protocol in a simulated world: the same agents, every fault, checked at every step."""
+    """Test the failover protocol by running the real agent code in a deterministic simulation with faults."""
 
 
 @sim.command("rules")
 @json_option
 def list_rules(as_json: bool) -> None:
-    """Say which rules can be left out, to see that the simulator notices."""
+    """List the safety rules that can be disabled to check that the simulator detects the result."""
     from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
 
     if as_json:
-        print_json([{"rule": name, "instead": text} for name, text in MUTANT_DESCRIPTIONS.items()])
+        print_json([{"rule": name, "description": text} for name, text in MUTANT_DESCRIPTIONS.items()])
         return
     width = max(map(len, MUTANT_DESCRIPTIONS))
     for name, text in MUTANT_DESCRIPTIONS.items():
@@ -44,13 +44,13 @@ def list_rules(as_json: bool) -> None:
 
 
 @sim.command("run")
-@click.option("--seeds", type=click.IntRange(1), default=None, help=f"How many seeds.  [default: {DEFAULT_SEEDS}]")
-@click.option("--first", type=click.IntRange(0), default=None, help="The first of these seeds.  [default: 0]")
-@click.option("--seed", type=click.IntRange(0), default=None, help="Run this seed alone, and print its timeline.")
+@click.option("--seeds", type=click.IntRange(1), default=None, help=f"Number of seeds.  [default: {DEFAULT_SEEDS}]")
+@click.option("--first", type=click.IntRange(0), default=None, help="First seed.  [default: 0]")
+@click.option("--seed", type=click.IntRange(0), default=None, help="Run only this seed, and print its timeline.")
 @click.option(
     "--break", "disabled_rule", default=None, metavar="RULE", help="Leave a rule out (see `holdfast sim rules`)."
 )
-@click.option("--jobs", type=click.IntRange(1), default=None, help="Processes.  [default: one per processor]")
+@click.option("--jobs", type=click.IntRange(1), default=None, help="Worker processes.  [default: one per CPU]")
 @json_option
 @output_option
 @click.pass_context
@@ -64,7 +64,7 @@ def run_seeds(
     as_json: bool,
     output: Path | None,
 ) -> None:
-    """Run seeds; exit status 1 if a property was violated in one of them."""
+    """Run simulations. Exit with status 1 if an invariant is violated."""
     from holdfast.sim.campaign import silence_logs
     from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
 
@@ -73,7 +73,7 @@ def run_seeds(
             f"--break {disabled_rule}: there is no such rule; known are {', '.join(MUTANT_DESCRIPTIONS)}."
         )
     if seed is not None and (seeds is not None or first is not None):
-        raise click.UsageError("--seed runs one seed alone; for many give --seeds and --first.")
+        raise click.UsageError("--seed cannot be combined with --seeds or --first.")
     silence_logs()
     with redirect_stdout(sys.stderr if as_json else sys.stdout):
         if seed is not None:
@@ -115,8 +115,8 @@ def _run_many(first: int, count: int, disabled_rule: str | None, jobs: int | Non
     text = "no violation" if not stats.violations else pluralize(len(stats.violations), "violation")
     click.echo(
         f"{text} in {pluralize(stats.seeds, 'seed')}: {stats.steps} steps, {pluralize(stats.failovers, 'failover')}, "
-        f"{stats.acknowledged} of {stats.writes} writes acknowledged, {stats.seeds - stats.recovered} clusters that "
-        f"had lost too much; {stats.simulated_s / 3600:.1f} h simulated in {stats.elapsed_s:.0f} s, "
+        f"{stats.acknowledged} of {stats.writes} writes acknowledged, {stats.seeds - stats.recovered} unrecoverable "
+        f"clusters; {stats.simulated_s / 3600:.1f} h simulated in {stats.elapsed_s:.0f} s, "
         f"{stats.seeds_per_s:.0f} seeds/s"
     )
     for violation in stats.violations[:_MAX_VIOLATIONS_SHOWN]:
@@ -158,7 +158,7 @@ def _serialize_stats(first: int, stats: CampaignStats, disabled_rule: str | None
         "violations": [asdict(violation) for violation in stats.violations],
         "failovers": stats.failovers,
         "seeds_per_s": round(stats.seeds_per_s, 1),
-        "omitted": disabled_rule,
+        "disabled_rule": disabled_rule,
         "writes": stats.writes,
         "acknowledged": stats.acknowledged,
         "recovered": stats.recovered,

@@ -1,4 +1,4 @@
-"""``holdfast status``: how the cluster does, and what it could lose now."""
+"""``holdfast status``."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 @click.command()
 @directory_option
-@click.option("--watch", is_flag=True, help="Go on until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh until Ctrl-C.")
 @json_option
 @click.pass_context
 def status(ctx: click.Context, directory: Path, watch: bool, as_json: bool) -> None:
-    """Show every node, the quorum, and which losses are tolerated now; exit status 1 if it is not healthy."""
+    """Show the nodes, the quorum and the current fault tolerance. Exit with status 1 if the cluster is unhealthy."""
     from holdfast.ops.status import read_status
 
     if watch:
@@ -73,7 +73,7 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
     from rich.text import Text
 
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
-    for heading in ("node", "role", "epoch", "position", "lag", "streams", "in quorum", "agent", "port"):
+    for heading in ("node", "role", "epoch", "position", "lag", "streaming", "in quorum", "agent", "port"):
         table.add_column(heading, justify="right" if heading in ("epoch", "lag", "port") else "left")
     for node in snapshot.nodes:
         is_primary = node.name == snapshot.primary
@@ -84,8 +84,8 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
             node.position or "-",
             "-" if node.lag_bytes is None else f"{node.lag_bytes:,} B",
             "" if is_primary else "yes" if node.streaming else "no",
-            "leads" if is_primary else "yes" if node.in_quorum else "no",
-            "alive" if node.agent_alive else Text("silent", style="red"),
+            "leader" if is_primary else "yes" if node.in_quorum else "no",
+            "alive" if node.agent_alive else Text("no response", style="red"),
             str(node.postgres_port),
         )
     return Group(
@@ -109,23 +109,23 @@ def _format_state(snapshot: ClusterStatus) -> str:
     if not snapshot.running:
         return "stopped"
     if snapshot.primary_lost is not None:
-        return f"epoch {snapshot.epoch}, {snapshot.primary} is lost ({snapshot.primary_lost})"
+        return f"epoch {snapshot.epoch}, {snapshot.primary} has failed ({snapshot.primary_lost})"
     return f"epoch {snapshot.epoch}, {_PHASE_DESCRIPTIONS.get(snapshot.phase or '', snapshot.phase)}"
 
 
 _PHASE_DESCRIPTIONS = {
-    "electing": "recruiting: standbys stop listening to the old primary, and the one with the most log is chosen",
-    "promoting": "promoting: the chosen one is taking over",
+    "electing": "electing: standbys stop streaming, and the one with the most WAL is chosen",
+    "promoting": "promoting: the chosen standby is being promoted",
 }
 
 
 def _format_role(node: NodeStatus) -> str:
-    """What it is, or was when it was last heard of."""
+    """Return the node's role, or its last known role if its agent does not respond."""
     return node.role if node.agent_alive or node.role == "unknown" else f"was {node.role}"
 
 
 def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
-    """What is out of the ordinary, each with its style, the most urgent last."""
+    """Yield (text, style) for each abnormal condition, with the most urgent last."""
     for node in snapshot.nodes:
         if node.progress:
             yield f"{node.name}: {node.progress}", ""
@@ -138,25 +138,25 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
     for text in sorted(
         {text for node in snapshot.nodes if node.cache is not None for text in node.cache.missing_extensions}
     ):
-        yield f"caches are not kept warm: {text}", "yellow"
+        yield f"cache prewarming is unavailable: {text}", "yellow"
     for text in snapshot.proxy_restrictions:
         yield text, "yellow"
     for problem in snapshot.problems:
         yield problem, "bold red" if "ALARM" in problem else "yellow"
     if snapshot.running and not snapshot.supervised:
-        yield f"its supervisor is gone: what dies stays dead until `holdfast up --dir {snapshot.directory}`", "red"
+        yield f"the supervisor is not running: restart it with `holdfast up --dir {snapshot.directory}`", "red"
     if snapshot.paused:
-        yield "PAUSED: agents look on and touch nothing until `holdfast resume`", "bold"
+        yield "PAUSED: agents take no action until `holdfast resume`", "bold"
     for name in snapshot.unreadable_nodes:
-        yield f"nobody reads from {name}, as the policy says (`holdfast policy set {name}.readable=true`)", "yellow"
+        yield f"{name} is excluded from reads (undo with `holdfast policy set {name}.readable=true`)", "yellow"
     if snapshot.wait_reason:
-        yield f"WAITS: {snapshot.wait_reason}", "bold red"
+        yield f"BLOCKED: {snapshot.wait_reason}", "bold red"
 
 
 def _format_policy(snapshot: ClusterStatus) -> list[str]:
-    """What somebody has changed, as it would be typed."""
+    """Format the non-default policy settings as arguments of ``policy set``."""
     changes = [f"{name}={_format_setting(value)}" for name, value in snapshot.policy_changes.items()]
-    rest = expand_commands(f"{'else ' if changes else ''}the defaults (`holdfast policy show`)")
+    rest = expand_commands(f"{'otherwise ' if changes else ''}the defaults (`holdfast policy show`)")
     return _format_section("policy", [*changes, rest]) if snapshot.policy else []
 
 
@@ -169,10 +169,9 @@ def _format_section(heading: str, lines: list[str]) -> list[str]:
 
 
 def _format_caches(snapshot: ClusterStatus) -> list[str]:
-    """How much of what is hot on the primary others have in their caches, if somebody sees to that."""
     known = [(node.name, node.cache) for node in snapshot.nodes if node.cache is not None and node.cache.hot_blocks]
     warm = [f"{name} has {100 - 100 * cache.missing_blocks // cache.hot_blocks} %" for name, cache in known]
-    return [f"caches      {', '.join(warm)} of what is hot on the primary"] if warm else []
+    return [f"caches      {', '.join(warm)} of the primary's hot blocks"] if warm else []
 
 
 def _format_scheduled_switchover(snapshot: ClusterStatus) -> list[str]:
@@ -184,20 +183,19 @@ def _format_scheduled_switchover(snapshot: ClusterStatus) -> list[str]:
 
 
 def _render_voters(snapshot: ClusterStatus) -> list[RenderableType]:
-    """What each voter thinks of the primary, and how many must agree."""
     from rich.text import Text
 
     if not snapshot.voters:
         return []
     lost = sum(voter.would_fail_over for voter in snapshot.voters)
-    count = f"{lost} of {len(snapshot.voters)} voters hold the primary for lost; {snapshot.votes_needed} must agree"
+    count = f"{lost} of {len(snapshot.voters)} voters consider the primary failed; {snapshot.votes_needed} must agree"
     lines: list[RenderableType] = [f"voters      {count}"]
     for voter in snapshot.voters:
         style = "red" if voter.would_fail_over else "" if voter.health_status == "healthy" else "yellow"
         assessment = (
-            f"holds {voter.subject_text} for {voter.health_status}"
+            f"sees {voter.subject_text} as {voter.health_status}"
             if voter.health_status is not None
-            else "has no verdict"
+            else "has no assessment"
         )
         lines.append(Text(f"            {voter.name}  {assessment}: {voter.evidence}", style=style))
     return lines

@@ -1,4 +1,4 @@
-"""``holdfast switchover``: hand the primary's part to another node, on purpose."""
+"""``holdfast switchover``."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from holdfast.cli.output import StepPrinter, directory_option, json_option, prin
 
 @click.command()
 @directory_option
-@click.option("--to", "target", default=None, help="The node that is to lead; the most suitable one if left out.")
-@click.option("--dry-run", is_flag=True, help="Only say what would be done, or why it would be refused.")
-@click.option("--at", "when", default=None, help="Do it later: HH:MM, or an ISO 8601 time. It survives this command.")
-@click.option("--cancel", is_flag=True, help="Drop the switchover that was planned with --at.")
+@click.option("--to", "target", default=None, help="Standby to promote.  [default: the most suitable one]")
+@click.option("--dry-run", is_flag=True, help="Show the steps, or why the switchover would be refused.")
+@click.option("--at", "when", default=None, help="Schedule the switchover for HH:MM or an ISO 8601 time, and exit.")
+@click.option("--cancel", is_flag=True, help="Cancel the switchover scheduled with --at.")
 @json_option
 def switchover(
     directory: Path, target: str | None, dry_run: bool, when: str | None, cancel: bool, as_json: bool
 ) -> None:
-    """Hand the primary's part to a standby; clients wait a moment.
+    """Switch the primary role to a standby. The proxy holds new statements until the switchover completes.
 
-    New statements are held. A transaction that is still open after the time to drain ends with an error, and so does a
-    session that holds what cannot move (temporary tables, say). If the standby does not get the last record in time,
-    the primary starts again and goes on.
+    A transaction that is still open after the drain timeout fails, as does a session whose state cannot be moved
+    (temporary tables, for example). If the standby does not receive the last WAL record in time, the old primary is
+    restarted and remains primary.
     """
     from holdfast.ops import switchover as switching
 
     if sum((dry_run, when is not None, cancel)) > 1 or (cancel and target is not None):
-        raise click.UsageError("--dry-run, --at and --cancel exclude each other, and --cancel takes no --to.")
+        raise click.UsageError("--dry-run, --at and --cancel are mutually exclusive, and --cancel takes no --to.")
     at = switching.parse_time(when, datetime.now(UTC)) if when is not None else None
     if cancel:
         _print_result(as_json, run_with_cluster(directory, switching.cancel_switchover))
@@ -52,7 +52,7 @@ def _switch_over(directory: Path, target: str | None, as_json: bool) -> None:
     from holdfast.ops.switchover import switch_over
 
     steps = StepPrinter(quiet=as_json)
-    steps(f"asking the primary to hand over to {target or 'the most suitable standby'}")
+    steps(f"requesting a switchover to {target or 'the most suitable standby'}")
     started_at = time.monotonic()
     message = run_with_cluster(directory, lambda cluster: switch_over(cluster, target))
     if as_json:

@@ -1,4 +1,4 @@
-"""``holdfast up`` and ``holdfast down``: a cluster in the background, in a directory."""
+"""``holdfast up`` and ``holdfast down``."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 @click.command()
 @directory_option
 @click.option("--nodes", type=int, default=None, help="Nodes of a new cluster: 3 to 9.  [default: 3, 2 with --witness]")
-@click.option("--witness", is_flag=True, help="Add a voter without PostgreSQL to a new cluster; then two nodes do.")
-@click.option("--port", type=click.IntRange(1, 65534), default=None, help="Port of the proxy for writes.")
+@click.option("--witness", is_flag=True, help="Add a witness to a new cluster, so that two nodes are enough.")
+@click.option("--port", type=click.IntRange(1, 65534), default=None, help="Read-write port of the proxy.")
 @json_option
 def up(directory: Path, nodes: int | None, witness: bool, port: int | None, as_json: bool) -> None:
-    """Start the cluster of a directory in the background; make a new one if there is none."""
+    """Start a local cluster in the background, creating it if necessary."""
     from holdfast.api.requests import record_audit_event
     from holdfast.sandbox.startup import bring_up
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -42,16 +42,18 @@ def up(directory: Path, nodes: int | None, witness: bool, port: int | None, as_j
     if as_json:
         print_json({**description, "started": started})
         return
-    click.echo("" if started else "It runs already.\n")
+    click.echo("" if started else "The cluster is already running.\n")
     click.echo(f"write  {description['write_dsn_hint']}\nread   {description['read_dsn_hint']}")
     click.echo(f"\nThe password of role app is in {description['app_password_file']}.")
     click.echo(
-        expand_commands(f"Look with `holdfast status --dir {directory}`, stop with `holdfast down --dir {directory}`.")
+        expand_commands(
+            f"Inspect with `holdfast status --dir {directory}`, stop with `holdfast down --dir {directory}`."
+        )
     )
 
 
 def describe_cluster(cluster: LocalCluster) -> dict[str, Any]:
-    """How to reach a cluster, without its passwords."""
+    """Return the connection details of a cluster, without passwords."""
     ports = cluster.file.ports
     return {
         "directory": str(cluster.layout.root),
@@ -70,7 +72,7 @@ def describe_cluster(cluster: LocalCluster) -> dict[str, Any]:
 @directory_option
 @json_option
 def down(directory: Path, as_json: bool) -> None:
-    """Stop the cluster of a directory; its data stay."""
+    """Stop a local cluster. Its data is kept."""
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()

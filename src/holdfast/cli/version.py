@@ -13,9 +13,9 @@ from holdfast import __version__
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON on standard output instead of text.")
 def version(as_json: bool) -> None:
-    """Say which version of Holdfast this is, and whether its proxy is compiled."""
+    """Print the version of Holdfast, and whether its proxy is compiled."""
     python, is_compiled = platform.python_version(), _is_proxy_compiled()
     if as_json:
         click.echo(json.dumps({"holdfast": __version__, "python": python, "proxy_compiled": is_compiled}, indent=2))

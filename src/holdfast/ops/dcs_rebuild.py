@@ -1,4 +1,4 @@
-"""Recovering a local cluster's register from its agents."""
+"""Rebuilding the cluster state in the DCS from the agents' reports (docs/runbooks/dcs-loss.md)."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from holdfast.model.event import Event
 
 @dataclass(frozen=True, slots=True)
 class RebuildProposal:
-    """What would be done, and the revision of the register that it was decided on."""
+    """A rebuild plan, and the revision of the cluster state that it replaces."""
 
     recovery: RebuildPlan
     revision: int
     parse_error: str | None
-    """Why the register that is there cannot be read, if it cannot."""
+    """The reason why the existing cluster state is unreadable, if it is."""
 
 
 async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> RebuildProposal:
-    """Ask everybody; raises StoreUnavailable, and HoldfastError with every reason why nothing may be written."""
+    """Plan a rebuild without the ``ignored`` nodes. Raises `HoldfastError` listing the reasons if it is unsafe."""
     entry = await cluster.dcs().get(DcsKeys(cluster.name).cluster_state)
     existing, parse_error = None, None
     if entry is not None:
@@ -43,14 +43,16 @@ async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> Re
 
 
 async def apply_rebuild(cluster: ClusterClient, proposal: RebuildProposal) -> None:
-    """Write the register; raises StoreUnavailable, and HoldfastError if somebody wrote another one meanwhile."""
+    """Write the proposed cluster state. Raises `HoldfastError` if the state has changed since the proposal."""
     keys, cluster_state = DcsKeys(cluster.name), proposal.recovery.cluster_state
     dcs = cluster.dcs()
     timestamp = dcs.clock.tick()
     written = await dcs.compare_and_swap(keys.cluster_state, cluster_state.to_json(), proposal.revision)
     if written is None:
-        raise HoldfastError("the register was written by somebody else meanwhile: look at `holdfast status`, try again")
-    await dcs.delete(keys.planned_switchover)  # a backup may bring back one of a time that is over
-    reason = "the register was recovered from the agents: " + "; ".join(proposal.recovery.reasons)
+        raise HoldfastError("the cluster state was changed concurrently: check `holdfast status` and try again")
+    await dcs.delete(keys.planned_switchover)  # a restored backup may contain an obsolete one
+    reason = "the cluster state was rebuilt from the agents: " + "; ".join(proposal.recovery.reasons)
     detail: dict[str, JsonValue] = {"reason": reason, **get_requester().detail}
-    await dcs.append_event(Event(timestamp.ms, "recover", "epoch.opened", cluster_state.epoch, None, detail, timestamp))
+    await dcs.append_event(
+        Event(timestamp.ms, "commands", "epoch.opened", cluster_state.epoch, None, detail, timestamp)
+    )

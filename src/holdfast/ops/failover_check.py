@@ -1,4 +1,4 @@
-"""What lies behind a local cluster and what lies before it: the last story, and the forecast."""
+"""Prediction of a failover from the cluster's current state."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from holdfast.model.errors import HoldfastError
 
 
 async def read_forecast(cluster: ClusterClient, drill_estimate: DurationEstimate | None = None) -> ClusterForecast:
-    """The forecast as of now; raises StoreUnavailable, HoldfastError if there is no cluster yet.
+    """Predict a failover, with the RTO from ``drill_estimate`` or else from the last failover.
 
-    How long a takeover takes: as drills under the same settings say, else as the last failover does.
+    Raises `DcsUnavailableError`, or `HoldfastError` if there is no cluster state.
     """
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None:
-        raise HoldfastError("the store knows no cluster: see `holdfast status`")
+        raise HoldfastError("the DCS has no cluster state: see `holdfast status`")
     events, _ = await read_events(cluster)
     history = find_last_failover(events)
     reports = await cluster.fetch_voter_reports()
@@ -27,14 +27,11 @@ async def read_forecast(cluster: ClusterClient, drill_estimate: DurationEstimate
 
 
 def estimate_rto(history: FailoverHistory | None) -> DurationEstimate | None:
-    """How long a takeover takes, by the last one that was none on purpose; it may have waited for approval before."""
+    """Estimate the RTO from an unplanned failover, excluding detection and any wait for approval."""
     if history is None or history.switchover or history.serving_ms is None or history.opened_ms is None:
         return None
-    unreachable_timeout_ms, last = (
-        Timeouts().unreachable_timeout_ms,
-        f"by the last failover ({history.old_primary} to {history.new_primary})",
+    source = (
+        f"based on the last failover ({history.old_primary} to {history.new_primary}), plus detection: "
+        f"immediate if the process exits, {Timeouts().unreachable_timeout_ms} ms if the host is unreachable"
     )
-    noticed = (
-        f"once it is noticed: at once if its process ends, after {unreachable_timeout_ms} ms if its host falls silent"
-    )
-    return DurationEstimate(history.serving_ms - history.opened_ms, f"{last}, {noticed}")
+    return DurationEstimate(history.serving_ms - history.opened_ms, source)

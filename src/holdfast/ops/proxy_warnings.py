@@ -1,4 +1,4 @@
-"""What the proxy of a local cluster keeps from its servers now, and what it is short of, in words."""
+"""Status messages about the restrictions that a proxy applies and the resources it lacks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast.model.formatting import pluralize
 
 
 def describe_restrictions(proxy_status: Mapping[str, Any]) -> tuple[str, ...]:
-    """By what the proxy says of itself (``/status``)."""
+    """Describe the restrictions in a response of the proxy's ``/status`` endpoint."""
     return (
         *(f"WARNING proxy: {finding}" for finding in proxy_status.get("findings", ())),
         *_describe_breakers(proxy_status["breakers"]),
@@ -29,13 +29,13 @@ def describe_restrictions(proxy_status: Mapping[str, Any]) -> tuple[str, ...]:
 def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[str]:
     for b in breakers:
         if b["since_ms"] is not None:
-            since = f"the proxy only probes {b['node']}, for {b['since_ms'] / 1000:.1f} s now"
-            yield f"{since}: {b['failures']} connections in a row came to nothing"
+            since = f"circuit breaker for {b['node']} open for {b['since_ms'] / 1000:.1f} s"
+            yield f"{since}: {b['failures']} consecutive connections failed"
 
 
 def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[str]:
     for s in queries:
-        counts = f"{s['in_flight']} run, {s['waiting']} wait, {s['refused']} refused"
+        counts = f"{s['in_flight']} running, {s['waiting']} waiting, {s['refused']} refused"
         yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): {s['statement']}"
 
 
@@ -43,21 +43,21 @@ def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[str]:
     for s in standbys:
         if s["replay_lsn"] is not None and not s["eligible"] and s["exclusions"]:
             lag = "too far" if s["lag_ms"] is None else f"{s['lag_ms'] / 1000:.1f} s"
-            yield f"nobody reads from {s['node']} through the proxy: it is {lag} behind"
+            yield f"{s['node']} is excluded from reads: it is {lag} behind"
 
 
 def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[str]:
-    """A ramp under way; else that statements have had to wait for a while, or were refused."""
+    """Describe an active ramp or limit, if statements are waiting or were recently rejected."""
     ramp, refused = state["ramp"], state.get("recent_rejected", 0)
     details = [f"{state['waiting']} waiting"] if ramp is not None or state.get("recent_waiting") else []
     details += [f"{refused} refused in the last minute"] if refused else []
     if ramp is not None:
-        held = ", HELD by a person" if ramp["held"] else ""
-        rule = f"RAMP of epoch {ramp['epoch']}: {ramp['percent']} % of the usual {ramp['baseline']} statements at once{held}"
+        held = ", HELD by the operator" if ramp["held"] else ""
+        rule = f"RAMP of epoch {ramp['epoch']}: {ramp['percent']} % of baseline concurrency {ramp['baseline']}{held}"
     elif state["limit"] is not None:
-        rule = f"the {port} port lets in at most {pluralize(state['limit'], 'statement')} at once"
+        rule = f"the {port} port admits at most {pluralize(state['limit'], 'statement')} at once"
     else:
-        rule = f"the {port} port keeps classes to what the policy gives them"
+        rule = f"the {port} port enforces the policy's class limits"
     if details:
         yield f"{rule}; {', '.join(details)} (`holdfast ramp show`)"
 
@@ -65,10 +65,10 @@ def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[str]:
 def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[str]:
     if not pool.get("nearly_full"):
         return
-    waiting_text = f", {pluralize(pool['waiting'], 'session')} in line" if pool["waiting"] else ""
+    waiting_text = f", {pluralize(pool['waiting'], 'session')} waiting" if pool["waiting"] else ""
     used = f"{pool['use_percent']} % of its connections in use over {WINDOW_SAMPLES} s{waiting_text}"
     if pool["capped_by_server"]:
-        hint = f"the server lets in no more than {pool['open']}: raise its max_connections, or shorten transactions"
+        hint = f"the server accepts only {pool['open']} connections: raise its max_connections, or shorten transactions"
     else:
-        hint = "raise proxy.default_pool_size if the server bears more, or shorten transactions"
+        hint = "raise proxy.default_pool_size if the server has spare capacity, or shorten transactions"
     yield f"POOL of {pool['user']} in {pool['database']} (class {pool['class']}, {port} port): {used}; {hint}"

@@ -1,4 +1,4 @@
-"""How a local cluster does, as one value: for people, for ``--json``, and for the exit status."""
+"""Cluster status: the data behind ``holdfast status``, its JSON output and its exit status."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from holdfast.ops.switchover import read_scheduled_switchover
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One node. ``lag_bytes`` is how much of the primary's log it lacks; None if that cannot be told."""
+    """The status of one node. ``lag_bytes`` is the WAL it is behind the primary, or None if unknown."""
 
     name: str
     role: str
@@ -41,17 +41,17 @@ class NodeStatus:
     postgres_port: int
     alarm: str | None
     progress: str | None = None
-    """What a copy or a rewind under way is doing, and how far it is."""
+    """The progress of a running clone or rewind."""
     isolated: str | None = None
-    """Who is kept out of its PostgreSQL, and why, while it is cut off."""
+    """The reason why the node rejects client connections, if it is isolated."""
     cache: CacheReport | None = None
-    """How near its cache is to the primary's; None while nobody keeps it warm."""
+    """The state of buffer cache prewarming; None if it is disabled."""
     findings: tuple[HealthFinding, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class VoterStatus:
-    """What one voter thinks of the primary. ``verdict`` is None if it does not answer or has nothing to judge."""
+    """One voter's assessment of the primary. ``health_status`` is None without a response or without a primary."""
 
     name: str
     health_status: str | None
@@ -60,38 +60,34 @@ class VoterStatus:
     would_fail_over: bool
     readings: tuple[EvidenceItem, ...]
     subject: str | None = None
-    """The node that it judges."""
+    """The node that is assessed."""
 
     @property
     def subject_text(self) -> str:
-        """Whom it judges."""
-        return "itself" if self.subject == self.name else self.subject or "nobody"
+        return "itself" if self.subject == self.name else self.subject or "no node"
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The whole cluster. ``healthy``: a primary serves, every node takes part, the next loss is tolerated, and what
-    dies is started again."""
+    """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and a working proxy."""
 
     directory: str
     running: bool
-    """Whether any process of it runs."""
     supervised: bool
-    """Whether what dies is started again."""
     dcs_reachable: bool
     epoch: int | None
     phase: str | None
     primary: str | None
     primary_lost: str | None
-    """As what enough voters hold the primary for lost; nobody has taken over yet then."""
+    """The primary's failure state, if enough voters agree on it and it has not been replaced yet."""
     durability: str | None
-    """What an acknowledged commit has survived now, in words."""
+    """A description of the current guarantee for acknowledged commits."""
     quorum: str | None
     paused: bool
     unreadable_nodes: tuple[str, ...]
-    """Nodes that policy lets nobody read from."""
+    """Nodes that the policy excludes from reads."""
     wait_reason: str | None
-    """Why writes wait, or what a failover waits for, and what people can do about it."""
+    """The reason why writes or a failover are blocked, with a hint for the operator."""
     tolerates_primary: bool
     tolerates_standbys: int
     tolerates: str
@@ -103,34 +99,33 @@ class ClusterStatus:
     votes_needed: int
     planned_switchover: PlannedSwitchover | None
     blockers: tuple[str, ...]
-    """What would stand in the way if the primary died now, or keeps the cluster from tolerating more."""
+    """Conditions that would block a failover now, or that reduce fault tolerance."""
     proxy_restrictions: tuple[str, ...]
-    """What the proxy keeps from servers now, for their protection and that of its clients, and what it is short of."""
+    """Active circuit breakers, quarantines, admission limits and pool shortages in the proxy."""
     problems: tuple[str, ...]
-    """Last words of processes that keep ending, and of nodes that do not come to take part."""
+    """The last errors of crashing processes and of nodes that fail to join."""
     policy: dict[str, Any] = field(default_factory=dict)
-    """Every setting in force, by name; empty while the store cannot be asked."""
+    """All effective policy settings; empty while the DCS is unavailable."""
     policy_changes: dict[str, Any] = field(default_factory=dict)
-    """Those of them that are not the defaults."""
+    """The policy settings that differ from their defaults."""
     metrics: dict[str, str] = field(default_factory=dict)
-    """Where each process has them."""
+    """Metrics URLs by process name."""
     findings: dict[str, tuple[HealthFinding, ...]] = field(default_factory=dict)
-    """Findings about the proxy, witnesses and silent agents, by name. The others are in ``nodes``."""
+    """Findings about the proxy, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
 
     def to_dict(self) -> dict[str, Any]:
-        """The object that ``status --json`` prints."""
         return asdict(self)
 
 
 async def read_status(cluster: ClusterClient) -> ClusterStatus:
-    """Ask the store and every agent; never raises because one of them does not answer."""
+    """Query the DCS, the agents and the proxy. An unavailable component is reported in the result, not raised."""
     cluster_state: ClusterState | None = None
     records: dict[str, NodeRecord] = {}
     policy, plan, lease = DEFAULT_POLICY, None, None
     reachable = True
     supervised = cluster.is_supervised()
     running = cluster.is_running()
-    reports = await cluster.fetch_voter_reports()  # before the store is asked: waiting for a silent one takes a while
+    reports = await cluster.fetch_voter_reports()  # first, so that a slow agent cannot make the DCS data stale
     try:
         if running:
             cluster_state = await cluster.read_cluster_state()
@@ -233,7 +228,7 @@ def _is_participating(report: NodeReport, cluster_state: ClusterState) -> bool:
 
 
 def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str, tuple[HealthFinding, ...]]:
-    """Return the findings that `NodeStatus` does not carry: those of witnesses, and one for each silent agent."""
+    """Return the findings that `NodeStatus` does not carry: those of witnesses, and one for each unresponsive agent."""
     return {
         name: (HealthCondition.AGENT_UNREACHABLE.describe(),) if report is None else report.findings
         for name, report in reports.items()
@@ -251,7 +246,7 @@ async def _check_proxy(cluster: ClusterClient, *, serving: bool) -> tuple[tuple[
     try:
         proxy = await read_proxy_status(cluster)
     except HoldfastError:
-        return (), (HealthCondition.PROXY_UNAVAILABLE.describe("It does not answer."),)
+        return (), (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
     alarm = None
     if not proxy["dcs_connected"]:
         alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
@@ -267,7 +262,7 @@ async def _check_proxy(cluster: ClusterClient, *, serving: bool) -> tuple[tuple[
 def _describe_wait(
     forecast_input: ClusterSnapshot | None, reports: dict[str, NodeReport | None], *, dcs_reachable: bool
 ) -> str | None:
-    """Why writes wait, or what a failover waits for."""
+    """Return the reason why writes or a failover are blocked."""
     waiting_reports = [r for r in reports.values() if r is not None and r.wait_reason is not None]
     blocker = (
         find_cluster_blocker(forecast_input)
@@ -282,24 +277,24 @@ def _describe_wait(
 
 
 def _describe_primary_alarms(reports: NodeReports) -> list[str]:
-    """What is wrong with the primary that no failover would mend: people have to."""
+    """Describe faults of the primary that a failover would not fix."""
     statuses = [r.health_status for r in reports.values() if r is not None and r.health_status is not None]
     by_kind = {v.state: v for v in statuses if not v.requires_failover and v.state in _OPERATOR_HINTS}
     return [f"ALARM {v.member.node}: {v.state.value}: {v.reason}; {_OPERATOR_HINTS[v.state]}" for v in by_kind.values()]
 
 
 _OPERATOR_HINTS = {
-    HealthState.DISK_FULL: "free some space: no standby is known to have room on another disk",
-    HealthState.REPLICATION_STALLED: "writes wait for them: look at the standbys",
+    HealthState.DISK_FULL: "free disk space: no standby is known to have free space on another disk",
+    HealthState.REPLICATION_STALLED: "commits are blocked: check the standbys",
 }
 
 
 def _build_voter_status(name: str, report: NodeReport | None) -> VoterStatus:
     if report is None:
-        return VoterStatus(name, None, "its agent does not answer, so it has no vote now", None, False, ())
+        return VoterStatus(name, None, "its agent does not respond, so it cannot vote", None, False, ())
     health_status = report.health_status
     if health_status is None:
-        return VoterStatus(name, None, "nobody leads whom it could judge", None, False, ())
+        return VoterStatus(name, None, "there is no primary to assess", None, False, ())
     return VoterStatus(
         name,
         health_status.state.value,
@@ -329,12 +324,12 @@ def _compute_tolerance(
 
 
 def describe_durability(policy: Policy, quorum: Quorum) -> str:
-    """What an acknowledged commit has survived now."""
-    members = ", ".join(sorted(m.node for m in quorum.members)) or "nobody"
+    """Describe the current guarantee for acknowledged commits."""
+    members = ", ".join(sorted(m.node for m in quorum.members)) or "no standbys"
     if not is_async(quorum):
         return f"{policy.durability.value}: each commit is confirmed by {quorum.num_sync} of {members}"
     if policy.durability is Durability.ASYNCHRONOUS:
-        return f"asynchronous: commits are on the primary only; {members} follow"
+        return f"asynchronous: commits are on the primary only; replicating to {members}"
     return f"{policy.durability.value}, but commits are on the primary only until a standby is back"
 
 
@@ -371,25 +366,23 @@ def _summarize_without_cluster_state(
 
 
 def describe_lost_primary(prediction: ClusterForecast | None) -> str | None:
-    """What can come of a primary that is lost now."""
+    """Describe a failed primary and its possible replacement; return None if it has not failed."""
     if prediction is None or prediction.primary_failure is None:
         return None
     candidate = prediction.on_primary_loss.candidate
     outcome = (
-        f"{candidate} can take over" if candidate else f"nobody can take over: {prediction.on_primary_loss.reason}"
+        f"{candidate} can be promoted"
+        if candidate
+        else f"no standby can be promoted: {prediction.on_primary_loss.reason}"
     )
-    return f"the primary {prediction.primary} is lost ({prediction.primary_failure}); {outcome}"
+    return f"the primary {prediction.primary} has failed ({prediction.primary_failure}); {outcome}"
 
 
 def describe_tolerance_without_cluster_state(tolerated: FaultTolerance, primary: str, *, dcs_reachable: bool) -> str:
-    """Which losses are survived while nobody can be promoted."""
-    reason = "has no register" if dcs_reachable else "does not answer"
-    standbys = (
-        f"of its standbys {tolerated.tolerated_standby_losses} may be lost"
-        if tolerated.tolerated_standby_losses
-        else "no standby may be lost"
-    )
-    return f"the store {reason}, so nobody can be promoted; {primary} goes on as primary; {standbys}"
+    """Describe the fault tolerance while failover is impossible because the cluster state is unavailable."""
+    reason = "has no cluster state" if dcs_reachable else "is unavailable"
+    standbys = _describe_standby_tolerance(tolerated.tolerated_standby_losses)
+    return f"the DCS {reason}, so failover is impossible; {primary} remains primary; {standbys}"
 
 
 def describe_tolerance(
@@ -402,27 +395,29 @@ def describe_tolerance(
     has_successor: bool = True,
     may_degrade: bool = False,
 ) -> str:
-    """Which losses the cluster survives now, as a sentence; ``may_lose_bytes`` while commits are local."""
+    """Describe the failures that the cluster tolerates. ``max_loss_bytes`` is set under asynchronous replication."""
     if not running:
-        return "nothing runs"
+        return "the cluster is stopped"
     if not serving:
-        return "no primary serves at the moment: writes wait"
-    standbys = {
-        0: "no standby streams" if may_degrade else "no standby may be lost: writes would wait",
-        1: "one standby may be lost",
-    }.get(tolerated.tolerated_standby_losses, f"{tolerated.tolerated_standby_losses} standbys may be lost")
+        return "there is no primary: writes are blocked"
+    count = tolerated.tolerated_standby_losses
+    standbys = "no standby is streaming" if may_degrade and not count else _describe_standby_tolerance(count)
     if not dcs_reachable:
-        return f"the store does not answer, so nobody can be promoted; {standbys}"
+        return f"the DCS is unavailable, so failover is impossible; {standbys}"
     if max_loss_bytes is not None:
         if not has_successor:
-            return "the primary may not be lost: nobody could take over; writes go on without standbys"
-        return f"if the primary is lost, up to {max_loss_bytes:,} bytes of its log are; writes go on without standbys"
-    rest = "; without any standby, writes go on, on the primary only" if may_degrade else ""
-    if tolerated.survives_primary_loss and tolerated.tolerated_standby_losses >= 1:
-        return f"the primary or {standbys.removesuffix(' may be lost')} may be lost{rest}"
+            return "the primary must not fail: no standby can be promoted; writes continue without standbys"
+        return f"a primary failure can lose up to {max_loss_bytes:,} bytes of WAL; writes continue without standbys"
+    rest = "; with no standby left, writes continue on the primary only" if may_degrade else ""
     if tolerated.survives_primary_loss:
-        return f"the primary may be lost; {standbys}{rest}"
-    return f"the primary may not be lost: nobody could take over without risk; {standbys}{rest}"
+        return f"the primary or {standbys}{rest}" if count else f"the primary may fail; {standbys}{rest}"
+    return f"the primary must not fail: no standby can be promoted safely; {standbys}{rest}"
+
+
+def _describe_standby_tolerance(count: int) -> str:
+    if count == 0:
+        return "a standby failure would block writes"
+    return "one standby may fail" if count == 1 else f"{count} standbys may fail"
 
 
 def _build_node_status(

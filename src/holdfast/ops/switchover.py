@@ -1,4 +1,4 @@
-"""Handing a local cluster's primary's part over: now, later, or only in words."""
+"""Immediate, scheduled and dry-run switchovers. A refused or failed request raises `HoldfastError`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
 
 
 async def switch_over(cluster: ClusterClient, target: str | None) -> str:
-    """Ask the primary to hand over, and wait; returns what came of it. Raises HoldfastError with the reason if not."""
+    """Switch over to ``target`` or the most suitable standby, wait for completion, and describe the result."""
     _check_target(cluster, target)
     cluster_state = await _require_serving(cluster)
     await _request_switchover(cluster, cluster_state, {"target": target})
@@ -29,7 +29,7 @@ async def switch_over(cluster: ClusterClient, target: str | None) -> str:
 
 
 async def dry_run_switchover(cluster: ClusterClient, target: str | None) -> list[str]:
-    """What a switchover would do, line by line; raises HoldfastError with the reason if it would be refused."""
+    """Return the steps that a switchover would take."""
     _check_target(cluster, target)
     return (
         await _request_switchover(cluster, await _require_serving(cluster), {"target": target, "dry_run": True})
@@ -37,26 +37,23 @@ async def dry_run_switchover(cluster: ClusterClient, target: str | None) -> list
 
 
 async def schedule_switchover(cluster: ClusterClient, target: str | None, at: datetime) -> str:
-    """Keep a switchover for later; raises HoldfastError."""
     _check_target(cluster, target)
     return await send_request(cluster, "/switchover", {"target": target, "at_ms": round(at.timestamp() * 1000)})
 
 
 async def cancel_switchover(cluster: ClusterClient) -> str:
-    """Drop the planned switchover; raises HoldfastError if there is none."""
     return await send_request(cluster, "/switchover", {"cancel": True})
 
 
 async def read_scheduled_switchover(cluster: ClusterClient) -> PlannedSwitchover | None:
-    """The switchover that is planned; raises StoreUnavailable."""
     entry = await cluster.dcs().get(DcsKeys(cluster.name).planned_switchover)
     return PlannedSwitchover.from_json(entry.value) if entry is not None else None
 
 
 def parse_time(text: str, now: datetime, zone: tzinfo | None = None) -> datetime:
-    """``--at``: HH:MM, the next time that a clock here shows it, or an ISO 8601 time; raises ConfigurationError.
+    """Parse ``--at``: the next occurrence of HH:MM, or an ISO 8601 time. Raises `ConfigurationError`.
 
-    ``zone`` is meant where the text names none; the system's, with its summer time, if left out.
+    ``zone`` applies if the text has none, and defaults to the system's zone with its daylight saving rules.
     """
     clock = _TIME_OF_DAY.match(text.strip())
     if clock is not None:
@@ -66,40 +63,39 @@ def parse_time(text: str, now: datetime, zone: tzinfo | None = None) -> datetime
     try:
         at = datetime.fromisoformat(text.strip())
     except ValueError:
-        raise ConfigurationError(f"--at {text}: write HH:MM, or a time such as 2026-11-21T22:00:00+01:00") from None
+        raise ConfigurationError(f"--at {text}: use HH:MM, or a time such as 2026-11-21T22:00:00+01:00") from None
     if at.tzinfo is None:
         at = _localize(at, zone)
     if at <= now:
-        raise ConfigurationError(f"--at {text}: that is in the past; leave --at out to hand over now")
+        raise ConfigurationError(f"--at {text}: the time is in the past; omit --at to switch over now")
     return at
 
 
 def _localize(clock: datetime, zone: tzinfo | None) -> datetime:
-    """When a clock of the zone shows this."""
+    """Interpret a wall-clock time in ``zone``."""
     naive = clock.replace(tzinfo=None)
     return naive.astimezone() if zone is None else naive.replace(tzinfo=zone)
 
 
 def _check_target(cluster: ClusterClient, target: str | None) -> None:
     if target is not None and target not in cluster.nodes:
-        raise ConfigurationError(f"--to {target}: no such node (there are {', '.join(cluster.nodes)})")
+        raise ConfigurationError(f"--to {target}: no such node (the nodes are {', '.join(cluster.nodes)})")
 
 
 async def _require_serving(cluster: ClusterClient) -> ClusterState:
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
-        raise HoldfastError("no primary serves at the moment, so there is nobody to hand over: see `status`")
+        raise HoldfastError("cannot switch over: there is no primary; see `holdfast status`")
     return cluster_state
 
 
 async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterState, body: dict[str, Any]) -> str:
-    """Ask the primary's agent, which alone knows how far its standbys are; raises HoldfastError."""
+    """Send the request to the primary's agent, the only one that knows the standbys' replication state."""
     leader = cluster_state.committed.leader.node
     if (await cluster.fetch_reports())[leader] is None:
         raise HoldfastError(
-            f"the agent of {leader} does not answer, and without it nobody can hand over: "
-            f"if {leader} is lost, the others replace it, without being asked or once a person approves: "
-            "`holdfast status` says which"
+            f"cannot switch over: the agent of {leader} does not respond. If {leader} has failed, it is replaced by "
+            "a failover, which may require approval: see `holdfast status`"
         )
     agent = cluster.agent_client(leader, build_requester_headers())
     try:
@@ -112,7 +108,6 @@ async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterStat
 
 
 async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, target: str | None) -> str:
-    """Wait for the end of a switchover that has begun; raises HoldfastError if it led elsewhere."""
     deadline = time.monotonic() + cluster.timeouts.local_start_timeout_ms / 1000
     started = False
     while time.monotonic() < deadline:
@@ -123,9 +118,9 @@ async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, tar
                 leader = cluster_state.leader
                 if leader is not None and leader.node != before.committed.leader.node:
                     if target not in (None, leader.node):
-                        raise HoldfastError(f"{leader.node} took over instead of {target}: see the journal")
+                        raise HoldfastError(f"{leader.node} was promoted instead of {target}: see `holdfast events`")
                     return f"{leader.node} is primary of epoch {cluster_state.epoch}"
                 if started and leader is not None and cluster_state.switchover_target is None:
-                    raise HoldfastError(f"the switchover was given up, and {leader.node} goes on as primary")
+                    raise HoldfastError(f"the switchover was aborted, and {leader.node} remains primary")
         await asyncio.sleep(cluster.timeouts.local_poll_interval_ms / 1000)
-    raise HoldfastError(f"the switchover has not ended yet; {cluster.format_log_hint()}")
+    raise HoldfastError(f"timed out waiting for the switchover to complete; {cluster.format_log_hint()}")

@@ -1,1 +1,1 @@
-"""A whole cluster on one machine: files, secrets, supervisor."""
+"""A complete cluster on one machine, for ``holdfast up``, the demo, drills and tests."""

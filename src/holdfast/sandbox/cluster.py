@@ -58,10 +58,10 @@ class LocalCluster(ClusterClient):
         parameters: Mapping[str, str] | None = None,
         witness: bool = False,
     ) -> LocalCluster:
-        """Make the directory of a new cluster; nothing runs yet.
+        """Create the directory of a new cluster without starting it.
 
-        ``temporary`` takes any free ports. With a ``witness`` two nodes are enough. Raises ConfigurationError,
-        EnvironmentFault, and leaves nothing then.
+        A ``temporary`` cluster avoids the default proxy port. With a ``witness``, two nodes are enough. Raises
+        `ConfigurationError` or `HostEnvironmentError`, and then leaves no files behind.
         """
         layout = ClusterLayout.from_directory(directory)
         names = rooms.make_node_names(nodes, witness=witness)
@@ -80,56 +80,54 @@ class LocalCluster(ClusterClient):
 
     @classmethod
     def open(cls, directory: Path) -> LocalCluster:
-        """The cluster of a directory; raises ConfigurationError if there is none."""
+        """Open an existing cluster. Raises `ConfigurationError` if there is none."""
         layout = ClusterLayout.from_directory(directory)
         return cls(layout, layout.load())
 
     @property
     def settings_hash(self) -> str:
-        """``sha256:…`` over every effective setting."""
         return compute_settings_hash(self.layout, self.file)
 
     @property
     def postgresql_version(self) -> str:
-        """For people and reports."""
         return self.file.postgresql.version
 
     @property
     def etcd_version(self) -> str:
-        """For people and reports."""
         return self.file.etcd.version
 
     def dsn(self, port: int, user: str, secret: str, database: str, host: str = LOOPBACK) -> str:
-        """A connection string with its password; never log it."""
+        """Return a connection string. It contains the password; never log it."""
         password = self.layout.read_secret(secret)
         return f"postgresql://{user}:{password}@{host}:{port}/{quote(database, safe='')}"
 
     @property
     def write_dsn(self) -> str:
-        """The application's way to the primary, through the proxy."""
         return self.dsn(self.file.ports.write, APP_USER, "app", APP_DATABASE)
 
     @property
     def read_dsn(self) -> str:
-        """The application's way to a standby, through the proxy."""
         return self.dsn(self.file.ports.read, APP_USER, "app", APP_DATABASE)
 
     async def reader_dsn(self, node: str) -> str:
-        """Past the proxy, as the application: any query on its tables can run its code."""
+        """Return a direct connection string for the application's role.
+
+        A query on the application's tables can run the application's code, so it must not run as superuser.
+        """
         return self.dsn(self.file.ports.nodes[node].postgres, APP_USER, "app", APP_DATABASE, self.file.address(node))
 
     async def direct_dsn(self, node: str) -> str:
-        """Past the proxy, as the superuser, to the application's database."""
+        """Return a superuser connection string for the application's database that bypasses the proxy."""
         return self.superuser_dsn(node, APP_DATABASE)
 
     async def kill_postgres(self, node: str) -> float:
-        """SIGKILL every process of a node's PostgreSQL; returns when (Unix milliseconds).
+        """Send SIGKILL to every PostgreSQL process of a node, and return the time in Unix milliseconds.
 
-        Raises EnvironmentFault if it does not run.
+        Raises `HostEnvironmentError` if PostgreSQL is not running.
         """
         processes = await asyncio.to_thread(open_postgres_processes, self.layout.data_dir(node))
         if processes is None:
-            raise HostEnvironmentError(f"{node}: its PostgreSQL does not run, so it cannot be killed")
+            raise HostEnvironmentError(f"could not kill PostgreSQL on {node}: it is not running")
         at_ms = time.time() * 1000
         processes.kill()
         return at_ms
@@ -148,15 +146,15 @@ class LocalCluster(ClusterClient):
         return Diagnostics(self, self.layout, self.file, self.read_supervisor_state)
 
     def read_supervisor_state(self) -> SupervisorState:
-        """What the supervisor says of itself and of its processes."""
         return SupervisorState.load(self._files.state)
 
     def start(self, *, remove_unless_detached: bool = False) -> None:
-        """Start the supervisor, tied to us until `keep`; raises EnvironmentFault if a port is taken.
+        """Start the supervisor. Unless `detach` is called, it stops the cluster when this process exits.
 
-        With ``remove_unless_kept`` it removes the directory when we end without having called `keep`.
+        With ``remove_unless_detached`` it then also removes the directory. Raises `HostEnvironmentError` if a port is
+        in use.
         """
-        self.layout.load()  # a directory that was removed meanwhile is not made again in part
+        self.layout.load()  # fail rather than partly recreate a directory that has been removed
         self.file = rooms.ensure_socket_directories(
             self.layout, self.file, prerequisites.get_owner_ids(self.file.os_user)
         )
@@ -181,7 +179,6 @@ class LocalCluster(ClusterClient):
         write_atomically(self._files.plan, plan.to_json(), None, synced=True)
 
     def has_running_processes(self) -> bool:
-        """Whether processes of it run, whoever started them."""
         from holdfast.sandbox.supervisor import find_by_command
 
         plan = make_plan(self.layout, self.file, self.timeouts)
@@ -192,11 +189,10 @@ class LocalCluster(ClusterClient):
     async def wait_until_serving(
         self, progress: StartupProgressCallback, on_primary_ready: Callable[[], None] | None = None
     ) -> None:
-        """Wait until clients can write, telling each step; then make the application's role and database once.
+        """Wait until the primary accepts writes. On the first start, also create the application's role and database.
 
-        ``meanwhile`` is called when there is a primary and its standbys are still being copied: the one moment of a
-        start at which the processors have little to do, good for loading what comes next.
-        Raises InTrouble if a process does not stay up or a node does not come up, HoldfastError if it takes too long.
+        ``on_primary_ready`` is called while the standbys are being cloned, when the CPU is idle enough to preload
+        modules. Raises `ClusterStartupError` if a process or node fails to start, and `HoldfastError` on timeout.
         """
         last_status: dict[str, str] = {}
         monitor = StartupMonitor(self.diagnostics, progress)
@@ -218,30 +214,32 @@ class LocalCluster(ClusterClient):
                 break
             if time.monotonic() > deadline:
                 last = "; ".join(f"{name} {text}" for name, text in sorted(last_status.items()))
-                raise HoldfastError(f"no primary serves yet ({last or 'no agent answers'}); {self.format_log_hint()}")
+                raise HoldfastError(
+                    f"timed out waiting for a primary ({last or 'no agent responds'}); {self.format_log_hint()}"
+                )
             await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
         if not self.file.complete:
             await self._create_app_database(primary)
-            progress(f"role {APP_USER} and database {APP_DATABASE} are made")
+            progress(f"created role {APP_USER} and database {APP_DATABASE}")
             self.file = replace(self.file, complete=True)
             self.layout.save(self.file)
             self._write_plan()
 
     async def wait_until_joined(self, progress: StartupProgressCallback) -> None:
-        """Wait until every node takes part, or is on its way; raises InTrouble if one will not come by itself."""
-        monitor, prefix = StartupMonitor(self.diagnostics, progress, fatal_grace_s=0), "the cluster serves without "
+        """Wait for all nodes to join. Raises `ClusterStartupError` if one cannot join without intervention."""
+        monitor, prefix = StartupMonitor(self.diagnostics, progress, fatal_grace_s=0), "the cluster is running without "
         deadline = time.monotonic() + self.timeouts.local_join_timeout_ms / 1000
         while not await self.wait_until_healthy(0):
             self._check_processes()
             await monitor.poll(await self.fetch_reports(), prefix)
             if time.monotonic() > deadline:
                 monitor.raise_if_unresolved(prefix)
-                progress("not every node takes part yet: `holdfast status` shows how it goes on")
+                progress("some nodes are still joining: follow their progress with `holdfast status`")
                 return
             await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
     async def wait_until_proxy_ready(self) -> None:
-        """Wait until the proxy's port takes connections; raises EnvironmentFault, HoldfastError."""
+        """Wait until the proxy accepts connections. Raises `HostEnvironmentError` or, on timeout, `HoldfastError`."""
         deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
         address = self.file.address(self.file.proxies[0]), self.file.ports.write
         while True:
@@ -251,26 +249,25 @@ class LocalCluster(ClusterClient):
                 return
             self._check_processes()
             if time.monotonic() > deadline:
-                raise HoldfastError(f"the proxy does not answer; {self.format_log_hint()}")
+                raise HoldfastError(f"timed out waiting for the proxy; {self.format_log_hint()}")
             await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
     def format_log_hint(self) -> str:
-        """Where a person finds more."""
-        return f"the logs are {self.layout.proxy_log} and {self.layout.agent_log(self.nodes[0])}"
+        return f"see {self.layout.proxy_log} and {self.layout.agent_log(self.nodes[0])}"
 
     def _check_processes(self) -> None:
-        """Raise EnvironmentFault if the supervisor ended, InTrouble if a process that all need keeps ending.
+        """Raise `HostEnvironmentError` if the supervisor has exited or a required process is in a crash loop.
 
-        A cluster that has served before may do without a node.
+        A cluster that has completed its first start may run without a node.
         """
         if self._supervisor is not None and self._supervisor.poll() is not None:
-            raise HostEnvironmentError(f"the supervisor ended: {read_last_error(self._files.log) or 'without a word'}")
+            raise HostEnvironmentError(f"the supervisor exited: {read_last_error(self._files.log) or 'no output'}")
         for problem in self.diagnostics.find_crash_loops():
             if not (self.file.complete and problem.process_name in self.nodes):
                 raise ClusterStartupError(problem)
 
     async def _create_app_database(self, primary: str) -> None:
-        """The role and the database that applications use; again is no error. Raises HoldfastError."""
+        """Create the application's role and database if they do not exist."""
         import psycopg
         from psycopg import sql
 
@@ -293,10 +290,10 @@ class LocalCluster(ClusterClient):
                     await connection.execute(sql.SQL("CREATE DATABASE {} OWNER {}").format(database, role))
                 await self._wait_for_replay(connection)
         except psycopg.Error as error:
-            raise HoldfastError(f"the application's database could not be made on {primary}: {error}") from error
+            raise HoldfastError(f"could not create the application's database on {primary}: {error}") from error
 
     async def _wait_for_replay(self, connection: psycopg.AsyncConnection) -> None:
-        """Wait until the standbys show what the primary has, so that readers find it; not for one far behind."""
+        """Wait briefly for the standbys to replay the primary's WAL, so that readers find the new database."""
         cursor = await connection.execute("SELECT pg_current_wal_lsn()")
         row = await cursor.fetchone()
         deadline = time.monotonic() + self.timeouts.local_replay_timeout_ms / 1000
@@ -307,7 +304,7 @@ class LocalCluster(ClusterClient):
             await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
     def detach(self) -> None:
-        """Let the cluster run on without us."""
+        """Let the cluster keep running after this process exits."""
         self.detached = True
         if self._supervisor is not None and self._supervisor.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
@@ -316,7 +313,7 @@ class LocalCluster(ClusterClient):
             self._supervisor.stdin = None
 
     async def stop(self) -> bool:
-        """Stop everything of the cluster, also what a killed supervisor left; False if nothing ran."""
+        """Stop all processes of the cluster, including orphans. Return whether any was running."""
         from holdfast.sandbox.supervisor import stop_processes
 
         was_running = self._supervisor is not None or self.is_running()
@@ -328,7 +325,7 @@ class LocalCluster(ClusterClient):
         return was_running
 
     def terminate_supervisor(self) -> None:
-        """Tell our tied supervisor to stop; returns at once."""
+        """Ask the supervisor that this object started to stop, without waiting for it."""
         if self._supervisor is not None:
             if self._supervisor.stdin is not None:
                 with contextlib.suppress(BrokenPipeError):

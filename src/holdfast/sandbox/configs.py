@@ -1,4 +1,4 @@
-"""The configuration files of a local cluster: the same that people write by hand for hosts of their own."""
+"""Configuration of a sandbox's processes, in the same format that an operator writes for real hosts."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ _HOST_SPECIFIC_KEYS = {
 }
 _HOST_SPECIFIC_KEYS |= {"endpoints", "host", "name", "nodes", "witnesses"}
 HOSTS_NETWORK = "10.77.0.0/16"
-"""Addresses of clusters with hosts of their own: a network that no other machine sees."""
+"""The private network of clusters that run in network namespaces."""
 
 
 def build_dcs_settings(file: ClusterFile, nearest: str | None = None) -> DcsSettings:
-    """Where the cluster's etcd is: beside each node if they have hosts of their own; the ``nearest`` comes first."""
+    """Return the etcd endpoints, starting with the member on node ``nearest`` if each node has one."""
     names = sorted(file.nodes, key=lambda name: name != nearest)
     addresses = [file.address(name) for name in names] if file.addresses else [LOOPBACK]
     return DcsSettings(endpoints=tuple(f"http://{address}:{file.ports.etcd_client}" for address in addresses))
@@ -72,7 +72,6 @@ def build_description(layout: ClusterLayout, file: ClusterFile) -> ClusterDescri
 
 
 def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> NodeSettings:
-    """The configuration of one node's agent."""
     ports = file.ports.nodes[name]
     host: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
     hba = {"hba": (f"host all all {HOSTS_NETWORK} scram-sha-256",)} if file.addresses else {}
@@ -97,7 +96,6 @@ def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
 
 
 def build_witness_settings(layout: ClusterLayout, file: ClusterFile, name: str, api_port: int) -> WitnessSettings:
-    """The configuration of the witness."""
     return WitnessSettings(
         cluster=_build_cluster_settings(file),
         witness=WitnessIdentity(name=name, replication_password_file=layout.secret_file("replication")),
@@ -107,7 +105,6 @@ def build_witness_settings(layout: ClusterLayout, file: ClusterFile, name: str, 
 
 
 def _build_api_settings(layout: ClusterLayout, port: int, **host: Any) -> ApiSettings:
-    """A cluster that was made by an earlier version has no token for readers."""
     read_token = layout.secret_file("read-token")
     tokens = {"read_token_file": read_token} if read_token.exists() else {}
     return ApiSettings(port=port, token_file=layout.secret_file("api-token"), **tokens, **host)
@@ -119,11 +116,10 @@ def _build_cluster_settings(file: ClusterFile) -> ClusterSettings:
 
 
 def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = PROXY_NAME) -> ProxySettings:
-    """The configuration of a proxy."""
     overrides: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
     if file.pool_mode != "session":
         overrides["pool_mode"] = file.pool_mode
-    token = "read-token" if layout.secret_file("read-token").exists() else "api-token"  # older clusters have only one
+    token = "read-token" if layout.secret_file("read-token").exists() else "api-token"  # the read token is optional
     return ProxySettings(
         cluster=ClusterSettings(name=file.cluster, nodes=file.nodes),
         proxy=ListenerSettings(
@@ -140,7 +136,7 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
 
 
 def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
-    """(Re)write every configuration file from cluster.json."""
+    """Regenerate every configuration file from cluster.json."""
     for name in file.nodes:
         text = to_toml(
             build_node_settings(layout, file, name), f"Agent of node {name}: holdfast agent --config {name}.toml"
@@ -156,7 +152,7 @@ def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
 
 
 def compute_settings_hash(layout: ClusterLayout, file: ClusterFile) -> str:
-    """``sha256:…`` over every effective setting, without what differs from machine to machine (paths, ports, names)."""
+    """Return ``sha256:…`` over all effective settings except paths, ports and names."""
     effective = {
         "node": _strip_host_specific(build_node_settings(layout, file, file.nodes[0])),
         "proxy": _strip_host_specific(build_proxy_settings(layout, file)),

@@ -1,4 +1,4 @@
-"""What keeps a process or a node of a local cluster from taking part: its last words, and where its log is."""
+"""Diagnosis of sandbox processes that crash and nodes that fail to join."""
 
 from __future__ import annotations
 
@@ -26,19 +26,18 @@ from holdfast.sandbox.servers import make_plan
 from holdfast.sandbox.supervisor_plan import SupervisorState
 
 FATAL_GRACE_S = 5.0
-"""For the other nodes of a cluster to serve without one that will not come up."""
+"""Time for the other nodes to start serving without a node that has a fatal problem."""
 PROBLEM_TIMEOUT_S = 25.0
-"""Trouble that has not passed by then is for a person to mend; a clone may heal it after 20 s."""
+"""Time after which a problem is left to the operator. An automatic clone may fix it after 20 s."""
 POLL_INTERVAL_S = 0.5
 _RECENT_S = 15.0
-"""Agents try again after 10 s at most, a walreceiver after 0.1 s: older words are of the past, and so are those from
-before the cluster was last started."""
+"""Maximum age of a relevant error. Agents retry within 10 s, and a WAL receiver within 0.1 s."""
 _MAX_EVENTS = 100
 _TAIL_BYTES = 16_384
 _RECENT_LINES = 50
 _ERROR_PREFIX = "Error: "
 _FATAL_ERRORS = re.compile(
-    r"password authentication failed(?! for user \"holdfast_replication\")|"  # the primary's agent puts that right
+    r"password authentication failed(?! for user \"holdfast_replication\")|"  # the primary's agent fixes this
     r"no pg_hba\.conf entry|permission denied|No space left|identifier differs|role \".*\" does not exist",
     re.IGNORECASE,
 )
@@ -47,12 +46,12 @@ _TRANSIENT_ERRORS = re.compile(
 )
 
 _IGNORED_ERRORS = re.compile(r"terminating walreceiver")
-"""That a standby does not stream, whoever ended its walreceiver, is no reason of its own."""
+"""A terminated WAL receiver is a symptom, not a cause."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessProblem:
-    """``words`` is what ``who`` said last; ``final`` if it will not pass by itself."""
+    """The last error of a process; ``fatal`` if it will not go away without intervention."""
 
     process_name: str
     message: str
@@ -60,11 +59,11 @@ class ProcessProblem:
     fatal: bool = False
 
     def __str__(self) -> str:
-        return f"{self.process_name}: {self.message}; its log is {self.log_file}"
+        return f"{self.process_name}: {self.message}; see {self.log_file}"
 
 
 class ClusterStartupError(HostEnvironmentError):
-    """A cluster does not come up, or one of its nodes does not."""
+    """A cluster or one of its nodes failed to start."""
 
     def __init__(self, problem: ProcessProblem, prefix: str = "") -> None:
         super().__init__(f"{prefix}{problem}")
@@ -106,7 +105,7 @@ class Diagnostics:
         for name, state in looping.items():
             if spec := plan.get_spec(name):
                 log = Path(spec.log_file)
-                message = f"does not stay up (exit status {state.last_status}): {read_last_error(log) or 'no output'}"
+                message = f"keeps exiting (exit status {state.last_status}): {read_last_error(log) or 'no output'}"
                 problems.append(ProcessProblem(name, message, log, fatal=True))
         return tuple(problems)
 
@@ -136,9 +135,9 @@ def _is_stalled(report: NodeReport) -> bool:
 
 
 def read_last_error(log: Path) -> str:
-    """What the last process that ended gave as its reason, else the last line, as people read it.
+    """Return the last exit error in a log file, or else its last line.
 
-    The next process may have written to the log since.
+    A restarted process may have appended to the file since the error.
     """
     try:
         with log.open("rb") as file:
@@ -159,7 +158,7 @@ def read_last_error(log: Path) -> str:
 
 
 class StartupMonitor:
-    """Tells the troubles of a cluster that starts, each once, and gives up on one that does not pass."""
+    """Reports each startup problem once, and fails if a problem persists."""
 
     def __init__(
         self, diagnostics: Diagnostics, progress: Callable[[str], None], fatal_grace_s: float = FATAL_GRACE_S
@@ -173,7 +172,7 @@ class StartupMonitor:
         self._persistent: tuple[ProcessProblem, ...] = ()
 
     async def poll(self, reports: Mapping[str, NodeReport | None], prefix: str = "") -> None:
-        """Look, not too often; raises InTrouble, its message beginning with ``before``."""
+        """Check for problems, at most every `POLL_INTERVAL_S`. Raises `ClusterStartupError` with ``prefix``."""
         now = time.monotonic()
         if now < self._next_poll_at:
             return
@@ -192,6 +191,6 @@ class StartupMonitor:
                 self._progress(str(problem))
 
     def raise_if_unresolved(self, prefix: str = "") -> None:
-        """The time is over; raises InTrouble if there was trouble at the last look."""
+        """Raise `ClusterStartupError` if the last poll found a persistent problem."""
         for problem in self._persistent:
             raise ClusterStartupError(problem, prefix)

@@ -1,4 +1,4 @@
-"""Finds the etcd to run."""
+"""Discovery of an etcd executable."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 ENVIRONMENT_VARIABLE = "HOLDFAST_ETCD"
 FETCHED_ETCD_PATH = Path(sys.prefix, "holdfast-programs", "etcd", "bin", "etcd")
-"""Where ./holdfast puts one if the machine has none; nowhere for who installed Holdfast otherwise."""
+"""The location to which the ./holdfast launcher downloads etcd if the host has none."""
 _INSTALL_HINT = (
     "install etcd 3.4.22, 3.5.6 or newer (Debian, Ubuntu: `apt install etcd-server`; Fedora: `dnf install etcd`; "
     f"macOS: `brew install etcd`), or set {ENVIRONMENT_VARIABLE} to the executable of one"
@@ -26,7 +26,7 @@ _VERSION_TIMEOUT_S = 20
 
 @dataclass(frozen=True, slots=True)
 class EtcdInstallation:
-    """An etcd executable that runs here. ``version`` as in ``3.5.1``, ``source`` for people: where from."""
+    """A working etcd executable. ``version`` is like ``3.5.1``; ``source`` says how it was found."""
 
     path: Path
     version: str
@@ -34,7 +34,7 @@ class EtcdInstallation:
 
     @property
     def survives_kill(self) -> bool:
-        """Whether a SIGKILL may be sent to it while its data matters."""
+        """True if this version keeps its data consistent after SIGKILL."""
         version = parse_version(self.version)
         return version is not None and survives_kill(version)
 
@@ -45,11 +45,11 @@ class EtcdInstallation:
 def find_etcd(
     explicit: Path | None = None, *, os_user: str | None = None, copy_dir: Path | None = None
 ) -> EtcdInstallation:
-    """The etcd to run: ``explicit``, else HOLDFAST_ETCD, else the first on PATH, else the one that ./holdfast fetched.
+    """Find etcd: ``explicit``, else HOLDFAST_ETCD, else the first on PATH, else the launcher's download.
 
-    Of the last two, one that survives a kill comes first. ``os_user`` is who will run it. An executable that this user
-    cannot run where it is (a private environment, no execute permission) is copied into ``copy_dir``. Raises
-    ConfigurationError if what was named does not work, EnvironmentFault if nothing was named and nothing was found.
+    Of the last two, a version that survives SIGKILL is preferred. An executable that ``os_user`` cannot run in place is
+    copied to ``copy_dir``. Raises `ConfigurationError` if a configured path does not work, and `HostEnvironmentError`
+    if none is configured and none is found.
     """
     configured = _get_configured_path(explicit)
     if configured is not None:
@@ -102,8 +102,8 @@ def _probe_executable(path: Path, source: str, os_user: str | None, copy_dir: Pa
             output = _run_version(path, os_user)
         except PermissionError as retry_error:
             raise HostEnvironmentError(
-                f"{path}, a copy for it, cannot be executed{format_user_suffix(os_user)} either: choose a data directory below "
-                "one that everybody may enter, on a file system that is not mounted noexec"
+                f"the copy {path} cannot be executed{format_user_suffix(os_user)} either: choose a data directory "
+                "that all users can enter, on a file system that is not mounted noexec"
             ) from retry_error
     version = parse_version(output) if output.startswith("etcd") else None
     if version is None:
@@ -114,7 +114,7 @@ def _probe_executable(path: Path, source: str, os_user: str | None, copy_dir: Pa
 
 
 def _require_etcd(path: Path) -> None:
-    """Nothing is copied to where everybody can read it but an etcd."""
+    """Verify that a file is etcd before it is copied to a world-readable location."""
     if not os.access(path, os.X_OK):
         raise HostEnvironmentError(f"{path} cannot be executed")
     try:
@@ -126,7 +126,7 @@ def _require_etcd(path: Path) -> None:
 
 
 def _run_version(path: Path, os_user: str | None) -> str:
-    """Raises PermissionError if this user may not execute it, EnvironmentFault for everything else."""
+    """Run ``etcd --version``. Raises `PermissionError` if the user may not, and otherwise `HostEnvironmentError`."""
     user = resolve_os_user(os_user)
     try:
         done = subprocess.run(
@@ -151,10 +151,10 @@ def _run_version(path: Path, os_user: str | None) -> str:
 
 
 def _copy_executable(path: Path, copy_dir: Path) -> Path:
-    """A copy that everybody may execute; made beside its name and renamed, so that it is never half there."""
+    """Create a world-executable copy atomically."""
     try:
         origin = path.stat()
-        # One for each original: what another cluster runs from is never replaced.
+        # The name identifies the original, so a copy that another cluster runs is never replaced.
         target = copy_dir / f"etcd-{origin.st_size:x}-{origin.st_mtime_ns:x}"
         if target.exists() and _is_same_file(origin, target.stat()):
             return target
@@ -179,25 +179,26 @@ def _is_same_file(origin: os.stat_result, copy: os.stat_result) -> bool:
 
 
 def format_user_suffix(os_user: str | None) -> str:
-    """Who was meant to run it, for a message."""
     return f" by user {os_user!r}" if os_user is not None else ""
 
 
 def resolve_os_user(os_user: str | None) -> pwd.struct_passwd | None:
-    """The user to become, None to stay who we are; raises ConfigurationError."""
+    """Return the user to switch to, or None if no switch is needed. Raises `ConfigurationError`."""
     if os_user is None:
         return None
     try:
         entry = pwd.getpwnam(os_user)
     except KeyError as error:
-        raise ConfigurationError(f"os_user {os_user!r} is not a user of this machine: name one that is") from error
+        raise ConfigurationError(
+            f"os_user {os_user!r} is not a user of this machine: specify an existing user"
+        ) from error
     if entry.pw_uid == os.geteuid():
         return None
     if os.geteuid() != 0:
-        raise ConfigurationError(f"os_user {os_user!r}: only root can run a server as another user: leave it out")
+        raise ConfigurationError(f"os_user {os_user!r}: only root can run a server as another user: remove the setting")
     return entry
 
 
 def build_environment() -> dict[str, str]:
-    """Ours without ETCD_*: etcd takes settings from there, and those of somebody's etcdctl are not ours."""
+    """Return the environment without ETCD_* variables, which etcd would interpret as settings."""
     return {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}

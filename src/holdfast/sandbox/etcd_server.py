@@ -1,4 +1,4 @@
-"""Running a private etcd of one member for a cluster on one machine."""
+"""A single-member etcd server for a sandbox."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from holdfast.sandbox.etcd_installation import EtcdInstallation, build_environme
 
 _HEARTBEAT_MS = 50
 _ELECTION_MS = 250
-"""A short election makes etcd grant leases of 1 s, and one member waits for nobody."""
+"""A short election timeout lets etcd grant leases of 1 s, and is safe with a single member."""
 _COMPACT_KEEP_REVISIONS = 10_000
 _QUOTA_BYTES = 512 << 20
 _MIN_FREE_BYTES = 256 << 20
-"""etcd reserves two log segments of 64 MB at once, and its snapshots and backend come on top."""
+"""etcd preallocates two 64 MB log segments, in addition to its snapshots and database."""
 
 
 class PrivateEtcd:
-    """One etcd process with one member, reachable on this machine only."""
+    """A single-member etcd process that listens on loopback."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class PrivateEtcd:
         timeouts: Timeouts | None = None,
         extra_arguments: Sequence[str] = (),
     ) -> None:
-        """``os_user``: run as this user, when we are root. ``extra_arguments`` come last and therefore win."""
+        """Set up the server. ``os_user`` applies when running as root; ``extra_arguments`` override the defaults."""
         self.installation = installation
         self.data_dir = data_dir.absolute()
         self.client_port = client_port
@@ -52,17 +52,14 @@ class PrivateEtcd:
 
     @property
     def endpoint(self) -> str:
-        """For `StoreSettings.endpoints`."""
         return f"http://127.0.0.1:{self.client_port}"
 
     @property
     def pid(self) -> int | None:
-        """The running process, if there is one."""
         process = self._process
         return process.pid if process is not None and process.returncode is None else None
 
     def build_command(self) -> list[str]:
-        """What to execute; for a supervisor, which calls `prepare` first and starts it as ``os_user``."""
         client, peer = self.endpoint, f"http://127.0.0.1:{self.peer_port}"
         options = {
             "name": "holdfast",
@@ -84,9 +81,9 @@ class PrivateEtcd:
         return [str(self.installation.path), *arguments, *self._extra_arguments]
 
     def prepare(self) -> None:
-        """Make the data directory and check what a start needs.
+        """Create the data directory, and check ports and free space.
 
-        Raises EnvironmentFault: a port is in use, no disk space, no right to write; ConfigurationError: no such user.
+        Raises `HostEnvironmentError`, or `ConfigurationError` if the user does not exist.
         """
         for name, port in (("client_port", self.client_port), ("peer_port", self.peer_port)):
             check_port_free(name, port)
@@ -106,7 +103,7 @@ class PrivateEtcd:
             )
 
     async def start(self) -> None:
-        """Start the process in a session of its own; it outlives us. Raises as `prepare`."""
+        """Start etcd in a new session, so that it outlives this process. Raises the errors of `prepare`."""
         if self.pid is not None:
             return
         self.prepare()
@@ -131,41 +128,41 @@ class PrivateEtcd:
             raise HostEnvironmentError(f"{self.installation.path} cannot be started{user_suffix}: {error}") from error
 
     async def wait_until_ready(self) -> None:
-        """Return once it answers requests; raises EnvironmentFault if it ends or does not answer in time."""
+        """Wait until etcd is healthy. Raises `HostEnvironmentError` if it exits or times out."""
         try:
             async with asyncio.timeout(self._timeouts.etcd_start_timeout_ms / 1000), aiohttp.ClientSession() as http:
                 while not await self._is_healthy(http):
                     if self._process is not None and self._process.returncode is not None:
                         raise HostEnvironmentError(
-                            f"etcd ended with status {self._process.returncode}: {self._read_log_tail()} (all of it: "
-                            f"{self.log_file})"
+                            f"etcd exited with status {self._process.returncode}: {self._read_log_tail()} "
+                            f"(see {self.log_file})"
                         )
                     await asyncio.sleep(self._timeouts.etcd_poll_interval_ms / 1000)
         except TimeoutError as error:
             raise HostEnvironmentError(
-                f"etcd does not answer at {self.endpoint} after {self._timeouts.etcd_start_timeout_ms} ms "
-                f"(timeouts.etcd_start_timeout_ms); its log is {self.log_file}"
+                f"etcd does not respond at {self.endpoint} after {self._timeouts.etcd_start_timeout_ms} ms "
+                f"(timeouts.etcd_start_timeout_ms); see {self.log_file}"
             ) from error
 
     async def stop(self, *, kill: bool = False) -> None:
-        """SIGTERM, and wait for its end.
+        """Send SIGTERM and wait for etcd to exit.
 
-        ``kill``: SIGKILL if it has not ended in time; otherwise that raises EnvironmentFault. Data may be lost by a
-        kill if `EtcdInstallation.survives_kill` says so.
+        On timeout, send SIGKILL if ``kill`` is set (see `EtcdInstallation.survives_kill`); otherwise raise
+        `HostEnvironmentError`.
         """
         process = self._process
         if process is None or process.returncode is not None:
             return
         process.send_signal(signal.SIGTERM)
-        process.send_signal(signal.SIGCONT)  # a frozen process takes no other signal
+        process.send_signal(signal.SIGCONT)  # a stopped process must be resumed to handle SIGTERM
         try:
             async with asyncio.timeout(self._timeouts.etcd_stop_timeout_ms / 1000):
                 await process.wait()
         except TimeoutError as error:
             if not kill:
                 raise HostEnvironmentError(
-                    f"etcd (process {process.pid}) does not end after {self._timeouts.etcd_stop_timeout_ms} ms "
-                    f"(timeouts.etcd_stop_timeout_ms); its log is {self.log_file}"
+                    f"etcd (process {process.pid}) did not exit within {self._timeouts.etcd_stop_timeout_ms} ms "
+                    f"(timeouts.etcd_stop_timeout_ms); see {self.log_file}"
                 ) from error
             process.kill()
             await process.wait()
@@ -184,11 +181,11 @@ class PrivateEtcd:
         except OSError as error:
             return str(error)
         fatal_lines = [line for line in lines if '"level":"fatal"' in line or '"level":"panic"' in line]
-        return (fatal_lines or lines or ["it said nothing"])[-1][:500]
+        return (fatal_lines or lines or ["no output"])[-1][:500]
 
 
 def check_port_free(name: str, port: int) -> None:
-    """Raises EnvironmentFault if nobody could listen on this port now."""
+    """Raise `HostEnvironmentError` if the port cannot be bound."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -196,5 +193,5 @@ def check_port_free(name: str, port: int) -> None:
         except OSError as error:
             raise HostEnvironmentError(
                 f"{name} {port} on 127.0.0.1 cannot be used ({error.strerror}): "
-                "choose another, or stop what listens there"
+                "choose another, or stop the program that uses it"
             ) from error

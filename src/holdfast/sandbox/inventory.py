@@ -1,6 +1,6 @@
-"""``python -m holdfast.sandbox.inventory``: which servers this machine has. ./holdfast asks, and fetches what is missing.
+"""Report of the installed PostgreSQL and etcd, from which the ./holdfast launcher decides what to download.
 
-Standard library only, so that the answer is quick.
+Run as ``python -m holdfast.sandbox.inventory``. For speed, it imports no third-party packages.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from holdfast.sandbox.etcd_installation import find_etcd
 
 
 def take_inventory() -> dict[str, dict[str, str]]:
-    """For each server its ``path``, "" if there is none, and ``lacks``: why another would be better, or ""."""
+    """Return each server's ``path`` and, in ``lacks``, the reason to download another. Either may be empty."""
     return {"postgresql": _probe_postgresql(), "etcd": _probe_etcd()}
 
 

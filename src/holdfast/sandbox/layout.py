@@ -1,12 +1,12 @@
-"""The directory of a local cluster: what is where, and the file that says what it is.
+"""Layout of a sandbox directory, and the file that describes its cluster.
 
-cluster.json              what it is: format, nodes, ports, versions (`ClusterFile`)
-config/n1.toml …          configuration of the agents and of the proxy, generated, readable
-secrets/                  random passwords, one per file, readable by the owner alone
+cluster.json              format, nodes, ports and versions (`ClusterFile`)
+config/n1.toml, ...       generated agent and proxy configuration
+secrets/                  random passwords, one per file, readable only by the owner
 etcd/data, etcd/etcd.log
 n1/data, state, socket, log
 proxy/proxy.log
-run/                      lock, plan and state of the supervisor
+run/                      the supervisor's lock, plan and state
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ WITNESS_NAME = "w1"
 MAX_NODES = 9
 
 _SOCKET_PATH_MAX_BYTES = 107
-"""Of a Unix socket's address (unix(7): sun_path holds 108 bytes with its end)."""
+"""Maximum length of a Unix socket path: sun_path holds 108 bytes including the terminator (unix(7))."""
 _SOCKET_NAME_BYTES = len("/.s.PGSQL.65535")
 
 _STRICT = ConfigDict(extra="forbid", strict=True)
@@ -60,8 +60,6 @@ class DirectoryFormatError(ConfigurationError):
 
 @dataclass(frozen=True, slots=True)
 class NodePorts:
-    """Where a node's PostgreSQL and its agent listen."""
-
     postgres: _Port
     api: _Port
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
@@ -69,7 +67,7 @@ class NodePorts:
 
 @dataclass(frozen=True, slots=True)
 class ClusterPorts:
-    """All ports of a cluster; ``seed`` is what they were drawn with."""
+    """All ports of a cluster, and the ``seed`` with which they were chosen."""
 
     seed: int
     write: _Port
@@ -82,7 +80,7 @@ class ClusterPorts:
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
 
     def iter_labelled(self) -> Iterator[tuple[str, int]]:
-        """Every port with the words that name it in cluster.json."""
+        """Yield each port with its path in cluster.json."""
         for name in ("write", "read", "proxy_api", "etcd_client", "etcd_peer"):
             yield f"ports.{name}", getattr(self, name)
         for node, ports in self.nodes.items():
@@ -94,7 +92,7 @@ class ClusterPorts:
 
 @dataclass(frozen=True, slots=True)
 class ServerProgram:
-    """A server that the cluster was made with."""
+    """The PostgreSQL or etcd installation that a cluster was created with."""
 
     version: str
     source: str
@@ -104,7 +102,7 @@ class ServerProgram:
 
 @dataclass(frozen=True, slots=True)
 class ClusterFile:
-    """cluster.json. ``complete`` turns true when the cluster has served for the first time."""
+    """The content of cluster.json. ``complete`` is set once the cluster has accepted writes."""
 
     cluster: ClusterName
     nodes: tuple[NodeName, ...]
@@ -117,25 +115,21 @@ class ClusterFile:
     complete: bool = False
     format: int = FORMAT_VERSION
     addresses: dict[str, str] = field(default_factory=dict)
-    """Of nodes and proxies with hosts of their own, by name; empty if all are on this one."""
+    """Addresses of nodes and proxies in separate network namespaces, by name; empty if all use loopback."""
     witness: NodeName | None = None
-    """A voter without PostgreSQL."""
     pool_mode: PoolMode = "session"
-    """How the proxies share server connections."""
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
 
     def address(self, name: str) -> str:
-        """Where a node or a proxy listens and is reached."""
         return self.addresses.get(name, LOOPBACK)
 
     @property
     def proxies(self) -> tuple[str, ...]:
-        """The names of the proxies."""
         return tuple(name for name in self.addresses if name not in self.nodes) or (PROXY_NAME,)
 
     @classmethod
     def from_json(cls, text: str, origin: Path) -> ClusterFile:
-        """Read the file; raises ConfigurationError if it is not one, or one of another format."""
+        """Parse the file. Raises `DirectoryFormatError` for another format, `ConfigurationError` if it is invalid."""
         try:
             raw = json.loads(text)
             if isinstance(raw, dict) and raw.get("format") not in (FORMAT_VERSION, None):
@@ -157,14 +151,14 @@ class ClusterFile:
         return file
 
     def find_inconsistency(self) -> str | None:
-        """What does not fit together, by the names of the file; None if everything does."""
+        """Describe the first contradiction between fields, if there is one."""
         if len(set(self.nodes)) < len(self.nodes):
-            return f"nodes lists one twice: {', '.join(self.nodes)}"
+            return f"nodes contains a duplicate: {', '.join(self.nodes)}"
         min_nodes = MIN_NODES_WITH_WITNESS if self.witness is not None else MIN_NODES
         if not min_nodes <= len(self.nodes) <= MAX_NODES:
             return f"nodes lists {len(self.nodes)}, not {min_nodes} to {MAX_NODES}"
         if (self.witness is None) != (self.ports.witness_api is None) or self.witness in self.nodes:
-            return "witness and ports.witness_api belong together, and a witness is none of the nodes"
+            return "witness and ports.witness_api must be set together, and the witness must not be a node"
         if set(self.ports.nodes) != set(self.nodes):
             return f"ports.nodes has {', '.join(self.ports.nodes) or 'none'}, and nodes has {', '.join(self.nodes)}"
         labels_by_port: dict[int, str] = {}
@@ -176,131 +170,116 @@ class ClusterFile:
 
 
 _CLUSTER_FILE = TypeAdapter(ClusterFile)
-_REPAIR_HINT = "correct it, restore the file, or choose another --dir"
+_REPAIR_HINT = "correct or restore the file, or choose another --dir"
 
 
 def _format_validation_error(error: ErrorDetails) -> str:
     name = ".".join(str(part) for part in error["loc"])
     if error["type"] in ("missing", "unexpected_keyword_argument"):
-        return f"{name or 'the whole'} is {'missing' if error['type'] == 'missing' else 'not known'}"
+        return f"{name or 'top level'} is {'missing' if error['type'] == 'missing' else 'not known'}"
     shown = "" if isinstance(error["input"], dict) else f", not {error['input']!r}"
-    return f"{name or 'the whole'}: {format_validation_error(error['type'], error['msg'], error.get('ctx'))}{shown}"
+    return f"{name or 'top level'}: {format_validation_error(error['type'], error['msg'], error.get('ctx'))}{shown}"
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterLayout:
-    """Where things are in the directory ``root`` (absolute)."""
+    """Paths within the sandbox directory ``root``, which is absolute and need not exist."""
 
     root: Path
 
     @classmethod
     def from_directory(cls, directory: Path | str) -> ClusterLayout:
-        """The layout of a directory, which need not exist yet."""
         return cls(Path(directory).expanduser().absolute())
 
     @property
     def cluster_file(self) -> Path:
-        """What makes the directory a cluster."""
         return self.root / "cluster.json"
 
     @property
     def config(self) -> Path:
-        """Generated configuration."""
         return self.root / "config"
 
     @property
     def secrets(self) -> Path:
-        """Passwords."""
         return self.root / "secrets"
 
     @property
     def users_file(self) -> Path:
-        """The proxy's users."""
         return self.secrets / "users"
 
     @property
     def run_dir(self) -> Path:
-        """The supervisor's own files."""
         return self.root / "run"
 
     @property
     def etcd_data(self) -> Path:
-        """The store's data."""
         return self.root / "etcd" / "data"
 
     @property
     def etcd_log(self) -> Path:
-        """The store's log."""
         return self.root / "etcd" / "etcd.log"
 
     @property
     def proxy_log(self) -> Path:
-        """The proxy's log."""
         return self.root / "proxy" / "proxy.log"
 
     def node(self, name: str) -> Path:
-        """Everything of one node."""
         return self.root / name
 
     def data_dir(self, name: str) -> Path:
-        """A node's data directory."""
         return self.root / name / "data"
 
     def agent_log(self, name: str) -> Path:
-        """The log of a node's agent and of its PostgreSQL's first words."""
+        """Return the agent's log, which also receives PostgreSQL's early startup messages."""
         return self.root / name / "log" / "agent.log"
 
     def node_config(self, name: str) -> Path:
-        """The configuration of a node's agent."""
         return self.config / f"{name}.toml"
 
     def proxy_config(self, name: str = PROXY_NAME) -> Path:
-        """The configuration of a proxy."""
         return self.config / f"{name}.toml"
 
     def socket_dir(self, file: ClusterFile, name: str) -> Path:
-        """Where a node's Unix socket is: below ``root`` unless that path is too long for one."""
+        """Return a node's socket directory: below ``root``, unless that path is too long for a socket."""
         return Path(file.socket_root) / name if file.socket_root else self.root / name / "socket"
 
     def secret_file(self, name: str) -> Path:
-        """The file of one secret."""
         return self.secrets / name
 
     def read_secret(self, name: str) -> str:
         return read_secret(self.secret_file(name))
 
     def exists(self) -> bool:
-        """Whether there is a cluster here; raises ConfigurationError if that may not be looked at."""
+        """Return whether the directory contains a cluster. Raises `ConfigurationError` if access is denied."""
         try:
             return self.cluster_file.exists()
         except PermissionError as error:
             raise ConfigurationError(f"--dir {self.root}: {error.strerror}: choose a directory of your own") from error
 
     def load(self) -> ClusterFile:
-        """Read cluster.json; raises ConfigurationError if this is no cluster or one of another format."""
+        """Read cluster.json. Raises `ConfigurationError` if it is missing, invalid or of another format."""
         try:
             text = self.cluster_file.read_text()
         except (FileNotFoundError, NotADirectoryError):
             raise ConfigurationError(
-                f"--dir {self.root} holds no Holdfast cluster: create one with `holdfast up --dir {self.root}`"
+                f"--dir {self.root} contains no Holdfast cluster: create one with `holdfast up --dir {self.root}`"
             ) from None
         except PermissionError as error:
-            raise ConfigurationError(f"--dir {self.root}: {error.strerror}: run as the user who made it") from error
+            raise ConfigurationError(f"--dir {self.root}: {error.strerror}: run as the user who created it") from error
         except (OSError, UnicodeDecodeError) as error:
             raise ConfigurationError(f"--dir {self.root}: {self.cluster_file.name} cannot be read: {error}") from error
         return ClusterFile.from_json(text, self.cluster_file)
 
     def save(self, file: ClusterFile) -> None:
-        """Write cluster.json, all or nothing."""
         write_atomically(self.cluster_file, json.dumps(asdict(file), indent=2) + "\n", None, 0o644, synced=True)
 
 
 def make_node_names(count: int, *, witness: bool = False) -> tuple[str, ...]:
-    """The names of the nodes; raises ConfigurationError for a number that makes no cluster."""
+    """Return the names of ``count`` nodes. Raises `ConfigurationError` if the count is out of range."""
     if count < (MIN_NODES_WITH_WITNESS if witness else MIN_NODES):
         raise ConfigurationError(
-            f"--nodes {count}: at least {MIN_NODES}, because of two nodes the one that is left after a loss has "
-            "nobody to confirm a write; two with --witness"
+            f"--nodes {count}: at least {MIN_NODES} are required, so that a standby remains to confirm commits after "
+            "one node fails; two are enough with --witness"
         )
     if count > MAX_NODES:
         raise ConfigurationError(f"--nodes {count}: at most {MAX_NODES} on one machine")
@@ -310,13 +289,13 @@ def make_node_names(count: int, *, witness: bool = False) -> tuple[str, ...]:
 def allocate_ports(
     nodes: tuple[str, ...], requested_port: int | None, *, any_port: bool = False, witness: bool = False
 ) -> ClusterPorts:
-    """Choose the ports of a new cluster; raises EnvironmentFault if ``wish`` (``--port``) is taken.
+    """Choose the ports of a new cluster. Raises `HostEnvironmentError` if ``requested_port`` is in use.
 
-    ``anywhere`` leaves the usual port to others: for a cluster that lives for a minute only.
+    ``any_port`` avoids the default proxy port; it is meant for temporary clusters.
     """
     if requested_port is not None and not is_port_free(requested_port):
         raise HostEnvironmentError(
-            f"--port {requested_port}: the port is in use or not allowed; choose another, or leave it out"
+            f"--port {requested_port}: the port is in use or not allowed; choose another, or omit the option"
         )
     seed = secrets.randbelow(2**31)
     spare = iter_free_ports(seed, taken=() if requested_port is None else (requested_port, requested_port + 1))
@@ -336,28 +315,28 @@ def allocate_ports(
 
 
 _CLAIM_FILE = ".claimed"
-"""Made first in a new directory, by one only."""
+"""Created exclusively, so that only one process initializes a directory."""
 
 
 def check_directory_unused(layout: ClusterLayout) -> None:
-    """Raise ConfigurationError unless a cluster may be made here: an absent or an empty directory."""
+    """Raise `ConfigurationError` unless the directory is absent or empty."""
     if layout.root.exists() and not layout.root.is_dir():
         raise ConfigurationError(f"--dir {layout.root} is not a directory: choose another")
     if layout.root.is_dir() and any(layout.root.iterdir()):
         raise ConfigurationError(
-            f"--dir {layout.root} is not empty and holds no Holdfast cluster: choose another, or empty it"
+            f"--dir {layout.root} is not empty and contains no Holdfast cluster: choose another, or empty it"
         )
 
 
 def needs_short_sockets(layout: ClusterLayout) -> bool:
-    """Whether a socket below the directory would have a longer name than the system allows."""
+    """Return whether a socket path below the directory would exceed the system's limit."""
     longest = len(os.fsencode(layout.root / "n99" / "socket")) + _SOCKET_NAME_BYTES
     return longest > _SOCKET_PATH_MAX_BYTES
 
 
 def make_directories(layout: ClusterLayout, file: ClusterFile, owner: tuple[int, int] | None) -> ClusterFile:
-    """Make the directories and the secrets; servers' directories belong to ``owner`` (uid, gid) if given."""
-    # Enterable by the servers' user, listable by nobody else; the parts are closed one by one.
+    """Create the directories and secrets. Server directories belong to ``owner`` (uid, gid), if given."""
+    # The servers' user may enter the root but not list it. Each subdirectory is protected separately.
     _make_directory(layout.root, 0o711 if owner else 0o700)
     for path in (layout.config, layout.secrets, layout.run_dir, layout.proxy_log.parent):
         _make_directory(path, 0o700)
@@ -375,7 +354,6 @@ def make_directories(layout: ClusterLayout, file: ClusterFile, owner: tuple[int,
 
 
 def make_node_directories(layout: ClusterLayout, file: ClusterFile, name: str, owner: tuple[int, int] | None) -> None:
-    """Make the directories of one node, as on an empty disk."""
     _make_directory(layout.node(name), 0o711 if owner else 0o700)
     _make_directory(layout.node(name) / "state", 0o700)
     _make_directory(layout.node(name) / "log", 0o700, owner)
@@ -383,7 +361,7 @@ def make_node_directories(layout: ClusterLayout, file: ClusterFile, name: str, o
 
 
 def ensure_socket_directories(layout: ClusterLayout, file: ClusterFile, owner: tuple[int, int] | None) -> ClusterFile:
-    """Make the sockets' directories, in a short place if need be (again after a reboot emptied that place)."""
+    """Create the socket directories, in a temporary directory if a shorter path is needed (again after a reboot)."""
     if needs_short_sockets(layout) and not (file.socket_root and Path(file.socket_root).is_dir()):
         file = replace(file, socket_root=tempfile.mkdtemp(prefix="holdfast-"))
         os.chmod(str(file.socket_root), 0o711 if owner else 0o700)
@@ -402,7 +380,7 @@ def _make_directory(path: Path, mode: int, owner: tuple[int, int] | None = None)
 
 
 def remove_cluster(layout: ClusterLayout) -> None:
-    """Remove the whole cluster from the disk; nothing of it may run any more."""
+    """Delete the cluster's files and shared memory. Its processes must have been stopped."""
     socket_root: str | None = None
     if layout.exists():
         try:
@@ -418,9 +396,9 @@ def remove_cluster(layout: ClusterLayout) -> None:
 
 @contextmanager
 def claim_directory(layout: ClusterLayout) -> Iterator[None]:
-    """Make the cluster's directory ours alone, and leave nothing half-made behind when what happens inside fails.
+    """Claim the directory for a new cluster, and remove its content if the block fails.
 
-    Raises ConfigurationError, touching nothing, if somebody else is making a cluster there.
+    Raises `ConfigurationError`, without changing anything, if another process has claimed it.
     """
     existed = layout.root.is_dir()
     layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -428,7 +406,7 @@ def claim_directory(layout: ClusterLayout) -> Iterator[None]:
         os.close(os.open(layout.root / _CLAIM_FILE, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
     except FileExistsError:
         raise ConfigurationError(
-            f"--dir {layout.root}: another `holdfast up` is making a cluster there: wait for it, or choose another"
+            f"--dir {layout.root}: another `holdfast up` is creating a cluster there: wait for it, or choose another"
         ) from None
     try:
         yield

@@ -1,4 +1,4 @@
-"""The logs of a local cluster's processes are bounded: each keeps what it wrote last, and as much of before."""
+"""Size-based rotation of a sandbox's log files."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ MAX_LOG_BYTES = 64 * 2**20
 
 
 def rotate_log(log: Path, max_bytes: int = MAX_LOG_BYTES) -> bool:
-    """Move the content of a log that is too long to ``<log>.1``; returns whether it did.
+    """Copy an oversized log file to ``<log>.1`` and truncate it. Return whether it was rotated.
 
-    Its process goes on appending to the same file. What it writes in the instant between copy and cut is lost.
+    The process keeps appending to the same file. Output written between the copy and the truncation is lost.
     """
     try:
         size = log.stat().st_size
@@ -20,11 +20,11 @@ def rotate_log(log: Path, max_bytes: int = MAX_LOG_BYTES) -> bool:
             return False
         rotated = log.with_name(f"{log.name}.1")
         rotated.unlink(missing_ok=True)
-        if shutil.disk_usage(log.parent).free > 2 * size:  # else it is lost: PostgreSQL may need the room
+        if shutil.disk_usage(log.parent).free > 2 * size:  # otherwise discard it: PostgreSQL may need the space
             shutil.copy(log, rotated)
             with log.open("rb") as source, rotated.open("ab") as target:
                 source.seek(target.tell())
-                shutil.copyfileobj(source, target)  # what came during the long copy
+                shutil.copyfileobj(source, target)  # output appended during the first copy
         os.truncate(log, 0)
     except FileNotFoundError:
         return False

@@ -1,4 +1,4 @@
-"""Ports of a local cluster: free when it is created, kept from then on."""
+"""Port allocation for a sandbox. Ports are chosen at creation and then kept."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from collections.abc import Iterable, Iterator
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 PORTS_ENV_VAR = "HOLDFAST_PORTS"
-"""``first-last``: where the ports of new clusters are sought instead, all of them."""
+"""Environment variable with a range, ``first-last``, for all ports of new clusters."""
 
 DEFAULT_PROXY_PORT = 6432
-"""Where the proxy takes writes if nobody asked for another port; the next one takes reads."""
+"""The default read-write port. The read-only port is the next one."""
 
 _DEFAULT_RANGE = range(20_000, 26_000)
-"""Below the ephemeral ports of Linux (32768 and up), so that no outgoing connection takes a kept port meanwhile."""
+"""Below Linux's ephemeral range (32768 and up), so that no outgoing connection takes a stopped cluster's port."""
 
 
 def get_port_range() -> range:
-    """Where free ports are sought; raises ConfigurationError if HOLDFAST_PORTS names no range."""
+    """Return the range to allocate from. Raises `ConfigurationError` if HOLDFAST_PORTS is invalid."""
     configured = os.environ.get(PORTS_ENV_VAR)
     if not configured:
         return _DEFAULT_RANGE
@@ -31,7 +31,6 @@ def get_port_range() -> range:
 
 
 def is_port_free(port: int, host: str = "127.0.0.1") -> bool:
-    """Whether a server could listen on the port now."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -43,9 +42,9 @@ def is_port_free(port: int, host: str = "127.0.0.1") -> bool:
 
 
 def iter_free_ports(seed: int, taken: Iterable[int] = ()) -> Iterator[int]:
-    """Free ports in an order that ``seed`` fixes, each only once and none of ``taken``.
+    """Yield free ports that are not in ``taken``, in an order determined by ``seed``.
 
-    Raises EnvironmentFault when there are no more.
+    Raises `HostEnvironmentError` when the range is exhausted.
     """
     used = set(taken)
     ports = get_port_range()
@@ -53,13 +52,12 @@ def iter_free_ports(seed: int, taken: Iterable[int] = ()) -> Iterator[int]:
         if port not in used and is_port_free(port):
             yield port
     raise HostEnvironmentError(
-        f"not enough free ports between {ports[0]} and {ports[-1]}: end what listens there, or name another range in "
-        f"{PORTS_ENV_VAR}"
+        f"not enough free ports between {ports[0]} and {ports[-1]}: free some, or set another range in {PORTS_ENV_VAR}"
     )
 
 
 def choose_proxy_ports(requested_port: int | None, spare: Iterator[int]) -> tuple[int, int]:
-    """The ports for writes and for reads: ``wish`` and the next one if they are free, else spare ones."""
+    """Return the read-write and read-only ports: the requested or default port and the next, else spare ones."""
     if requested_port is None and PORTS_ENV_VAR in os.environ:
         return next(spare), next(spare)
     first = DEFAULT_PROXY_PORT if requested_port is None else requested_port

@@ -1,4 +1,4 @@
-"""What a local cluster needs of the machine: a user, a place, space, free ports. Each lack is one clear error."""
+"""Checks that the host can run a sandbox: OS user, directory, free space and ports."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from holdfast.sandbox.layout import ClusterFile, ClusterLayout
 from holdfast.sandbox.ports import is_port_free
 
 SPACE_PER_NODE_BYTES = 150 * 2**20
-"""A new PostgreSQL takes about 40 MB and its first segments of log 16 MB each."""
+"""A new data directory takes about 40 MB, plus 16 MB for each WAL segment."""
 
 
 def check_system() -> None:
-    """Raise EnvironmentFault if the system cannot tell us about processes."""
+    """Raise `HostEnvironmentError` unless pidfd_open(2) and /proc are available."""
     try:
         os.close(os.pidfd_open(os.getpid()))
         Path("/proc/self/stat").read_text()
@@ -29,9 +29,9 @@ def check_system() -> None:
 
 
 def find_server_user() -> str | None:
-    """The user for the servers: None (ourselves), or an unprivileged one when we are root, whom PostgreSQL refuses.
+    """Return an unprivileged user for the servers if running as root, which PostgreSQL refuses; otherwise None.
 
-    Raises EnvironmentFault when we are root and there is no such user.
+    Raises `HostEnvironmentError` if there is no such user.
     """
     if os.geteuid() != 0:
         return None
@@ -42,24 +42,23 @@ def find_server_user() -> str | None:
         except KeyError:
             continue
     raise HostEnvironmentError(
-        "PostgreSQL does not run as root, and there is neither a user `postgres` nor `nobody` to run it as: "
+        "PostgreSQL cannot run as root, and neither the user `postgres` nor `nobody` exists: "
         "run Holdfast as an ordinary user, or create one with `useradd --system postgres`"
     )
 
 
 def get_owner_ids(os_user: str | None) -> tuple[int, int] | None:
-    """(uid, gid) of the servers' user; None if that is ourselves. Raises EnvironmentFault if it does not exist."""
+    """Return the (uid, gid) of the servers' user, or None if they run as the current user."""
     if os_user is None or os.geteuid() != 0:
         return None
     try:
         entry = pwd.getpwnam(os_user)
     except KeyError:
-        raise HostEnvironmentError(f"the user {os_user!r}, whom the cluster's servers run as, does not exist") from None
+        raise HostEnvironmentError(f"the cluster's server user {os_user!r} does not exist") from None
     return entry.pw_uid, entry.pw_gid
 
 
 def get_current_user() -> str:
-    """Our own user's name, or its number if it has none."""
     try:
         return pwd.getpwuid(os.geteuid()).pw_name
     except KeyError:
@@ -73,7 +72,7 @@ def _find_existing_ancestor(path: Path) -> Path:
 
 
 def can_enter(directory: Path, os_user: str | None) -> bool:
-    """Whether the servers' user can enter a directory; asked of the kernel in that user's place."""
+    """Return whether the servers' user can enter a directory, by trying it as that user."""
     owner = get_owner_ids(os_user)
     if owner is None:
         return os.access(directory, os.X_OK)
@@ -91,7 +90,7 @@ def can_enter(directory: Path, os_user: str | None) -> bool:
 
 
 def check_directory(directory: Path, nodes: int, os_user: str | None) -> None:
-    """Raise EnvironmentFault unless ``nodes`` servers can live in ``directory``."""
+    """Raise `HostEnvironmentError` unless ``directory`` is accessible and has space for ``nodes`` servers."""
     base = _find_existing_ancestor(directory)
     if not os.access(base, os.W_OK | os.X_OK):
         raise HostEnvironmentError(
@@ -99,8 +98,8 @@ def check_directory(directory: Path, nodes: int, os_user: str | None) -> None:
         )
     if not can_enter(base, os_user):
         raise HostEnvironmentError(
-            f"--dir {directory}: the user {os_user}, whom the servers run as, cannot enter {base}: "
-            f"choose a directory that everybody can enter, such as --dir /var/lib/holdfast-data, "
+            f"--dir {directory}: the server user {os_user} cannot enter {base}: "
+            "choose a directory that all users can enter, such as --dir /var/lib/holdfast-data, "
             "or run Holdfast as an ordinary user"
         )
     needed = nodes * SPACE_PER_NODE_BYTES
@@ -113,7 +112,7 @@ def check_directory(directory: Path, nodes: int, os_user: str | None) -> None:
 
 
 def make_temporary_root(nodes: int, os_user: str | None) -> Path:
-    """A fresh directory for a cluster that lives for a minute, where its servers can live."""
+    """Create a directory for a temporary cluster in the first suitable location."""
     problem: HostEnvironmentError | None = None
     for base in dict.fromkeys((tempfile.gettempdir(), "/var/tmp", "/tmp")):
         try:
@@ -126,11 +125,11 @@ def make_temporary_root(nodes: int, os_user: str | None) -> Path:
             root.chmod(0o711)
         return root
     reason = str(problem).removeprefix("--dir ")
-    raise HostEnvironmentError(f"no place for a temporary cluster: {reason}; TMPDIR or --dir names another place")
+    raise HostEnvironmentError(f"no usable directory for a temporary cluster: {reason}; set TMPDIR or --dir")
 
 
 def check_ports(layout: ClusterLayout, file: ClusterFile) -> None:
-    """Raise EnvironmentFault if another program listens on a port of the (stopped) cluster."""
+    """Raise `HostEnvironmentError` if another program listens on a port of the stopped cluster."""
     for label, port in file.ports.iter_labelled():
         if is_port_free(port):
             continue
@@ -141,7 +140,7 @@ def check_ports(layout: ClusterLayout, file: ClusterFile) -> None:
 
 
 def get_private_copy_dir(layout: ClusterLayout) -> Path:
-    """Where copies of servers are kept that the servers' user cannot read in their own place (root's virtualenv)."""
+    """Return the directory for copies of server programs that the servers' user cannot read in place."""
     if os.geteuid() == 0:
         cache = Path("/var/cache/holdfast")
         try:

@@ -1,7 +1,4 @@
-"""Processes that are not ours to wait for: told apart by more than a number, signalled without a race.
-
-A process number is reused; a number together with the boot and the tick at which the process started is not.
-"""
+"""Race-free identification and signaling of processes that are not children of this one."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ def _read_boot_id() -> str:
 
 
 def _read_start_ticks(pid: int) -> int | None:
-    """When the process started, in clock ticks since the boot; None if it is gone or a zombie (proc(5), "stat")."""
+    """Return the start time in clock ticks since boot, or None if the process is gone or a zombie (proc(5))."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
@@ -35,7 +32,7 @@ def _read_start_ticks(pid: int) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class ProcessHandle:
-    """One process, for ever: the number, the tick at which it started, and the boot in which it did."""
+    """A process identity that is never reused, unlike a PID: the PID, the start time and the boot ID."""
 
     pid: int
     start_ticks: int
@@ -43,34 +40,30 @@ class ProcessHandle:
 
     @classmethod
     def from_pid(cls, pid: int) -> ProcessHandle | None:
-        """The process that has this number now, or None."""
         ticks = _read_start_ticks(pid)
         return None if ticks is None else cls(pid, ticks, _read_boot_id())
 
     @classmethod
     def from_dict(cls, value: Any) -> ProcessHandle | None:
-        """Read what `to_dict` wrote; None if it is not that."""
+        """Parse the result of `to_dict`; return None if it is invalid."""
         try:
             return cls(int(value["pid"]), int(value["start_ticks"]), str(value["boot_id"]))
         except (TypeError, KeyError, ValueError):
             return None
 
     def to_dict(self) -> dict[str, Any]:
-        """A form for JSON."""
         return asdict(self)
 
     def is_alive(self) -> bool:
-        """Whether this very process still runs."""
         return _read_start_ticks(self.pid) == self.start_ticks and _read_boot_id() == self.boot_id
 
     def age_s(self) -> float:
-        """How long ago it started."""
         return time.clock_gettime(time.CLOCK_BOOTTIME) - self.start_ticks / os.sysconf("SC_CLK_TCK")
 
     def open_pidfd(self) -> int | None:
-        """A descriptor that becomes readable when the process ends (pidfd_open(2)); None if it has ended.
+        """Return a descriptor that becomes readable when the process exits (pidfd_open(2)), or None if it has.
 
-        Raises OSError where Linux is older than 5.3.
+        Raises `OSError` before Linux 5.3.
         """
         try:
             descriptor = os.pidfd_open(self.pid)
@@ -82,7 +75,7 @@ class ProcessHandle:
         return None
 
     def send_signal(self, signum: signal.Signals) -> bool:
-        """Send a signal; False if the process has ended."""
+        """Send a signal. Return False if the process has exited."""
         descriptor = self.open_pidfd()
         if descriptor is None:
             return False
@@ -95,7 +88,7 @@ class ProcessHandle:
         return True
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until it has ended; False if it still runs after ``timeout_s``."""
+        """Wait for the process to exit. Return False on timeout."""
         descriptor = self.open_pidfd()
         if descriptor is None:
             return True
@@ -108,7 +101,6 @@ class ProcessHandle:
 
 
 def find_descendants(*pids: int) -> tuple[int, ...]:
-    """Children, their children and so on, from ``/proc`` (every PostgreSQL backend is a child of the postmaster)."""
     children: dict[int, list[int]] = {}
     for entry in os.listdir("/proc"):
         if entry.isdigit():
@@ -127,7 +119,7 @@ def find_descendants(*pids: int) -> tuple[int, ...]:
 
 
 def find_postmaster(data_dir: Path) -> ProcessHandle | None:
-    """The postmaster that serves ``data_dir`` now, or None. A stale or recycled number is not believed."""
+    """Return the running postmaster of ``data_dir``, ignoring a stale or reused PID in postmaster.pid."""
     try:
         lines = (data_dir / "postmaster.pid").read_text().splitlines()
         process = ProcessHandle.from_pid(int(lines[0]))
@@ -139,13 +131,13 @@ def find_postmaster(data_dir: Path) -> ProcessHandle | None:
 
 
 class PostgresProcessGroup:
-    """All processes of a PostgreSQL, each held by a descriptor, so that they can be killed in one go."""
+    """Process descriptors for all processes of a PostgreSQL server, so that they can be killed together."""
 
     def __init__(self, descriptors: list[int]) -> None:
         self._descriptors = descriptors
 
     def kill(self) -> int:
-        """SIGKILL all of them, the postmaster first; returns how many that were."""
+        """Send SIGKILL to each process, starting with the postmaster, and return the number killed."""
         killed = 0
         for descriptor in self._descriptors:
             try:
@@ -160,10 +152,10 @@ class PostgresProcessGroup:
 
 
 def open_postgres_processes(data_dir: Path) -> PostgresProcessGroup | None:
-    """Take hold of the postmaster of ``data_dir`` and all of its children, to be killed at once; None if there is none.
+    """Open the postmaster of ``data_dir`` and its children for killing. Return None if it is not running.
 
-    The postmaster is stopped first, so that it neither forks nor cleans up meanwhile; its children go on working.
-    Reads all of ``/proc``, which takes some tens of milliseconds: not for an event loop.
+    The postmaster is sent SIGSTOP so that it neither forks nor cleans up; its children keep running. Scanning /proc
+    takes tens of milliseconds, so do not call this in an event loop.
     """
     postmaster = find_postmaster(data_dir)
     if postmaster is None or not postmaster.send_signal(signal.SIGSTOP):
@@ -173,6 +165,6 @@ def open_postgres_processes(data_dir: Path) -> PostgresProcessGroup | None:
 
 
 def kill_postgres(data_dir: Path) -> int:
-    """SIGKILL the postmaster of ``data_dir`` and all of its children; returns how many processes that were."""
+    """Send SIGKILL to the postmaster of ``data_dir`` and its children, and return the number killed."""
     group = open_postgres_processes(data_dir)
     return 0 if group is None else group.kill()

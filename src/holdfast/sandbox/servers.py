@@ -1,4 +1,4 @@
-"""The servers that a local cluster uses, and the plan by which its supervisor runs them."""
+"""Discovery of PostgreSQL and etcd, and the supervisor's plan for running a sandbox."""
 
 from __future__ import annotations
 
@@ -18,16 +18,15 @@ def _format_version(version: object) -> str:
 
 
 def find_servers(private_copy_dir: Path, os_user: str | None) -> tuple[ServerProgram, ServerProgram]:
-    """PostgreSQL and etcd; raises ConfigurationError or EnvironmentFault with the fix.
+    """Find PostgreSQL and etcd. Raises `ConfigurationError` or `HostEnvironmentError`.
 
-    One after the other: each may be copied and then tried, and a program that is forked for the one while the other is
-    being copied keeps that file open for writing, so that it cannot be executed ("text file busy").
+    The searches must not run concurrently. Each may copy a program and run it, and a child forked during the other's
+    copy would keep that file open for writing, so that executing it fails with "text file busy".
     """
     return find_postgresql(private_copy_dir, os_user), find_etcd(private_copy_dir, os_user)
 
 
 def find_postgresql(private_copy_dir: Path, os_user: str | None) -> ServerProgram:
-    """The PostgreSQL to use; raises ConfigurationError or EnvironmentFault with the fix."""
     from holdfast.postgres.installation import find_installation
 
     installation = find_installation(None, private_copy_dir, os_user)
@@ -35,7 +34,6 @@ def find_postgresql(private_copy_dir: Path, os_user: str | None) -> ServerProgra
 
 
 def find_etcd(private_copy_dir: Path, os_user: str | None) -> ServerProgram:
-    """The etcd to use; raises ConfigurationError or EnvironmentFault with the fix."""
     from holdfast.sandbox.etcd_installation import find_etcd as find
 
     installation = find(os_user=os_user, copy_dir=private_copy_dir)
@@ -43,7 +41,6 @@ def find_etcd(private_copy_dir: Path, os_user: str | None) -> ServerProgram:
 
 
 def make_plan(layout: ClusterLayout, file: ClusterFile, timeouts: LocalTimeouts) -> SupervisorPlan:
-    """What has to run: the store, an agent for each node (the first creates the cluster), the proxy."""
     agents = [build_agent_spec(layout, file, name, timeouts) for name in file.nodes]
     if file.witness is not None:
         agents.append(build_witness_spec(layout, file.witness, timeouts))
@@ -52,7 +49,6 @@ def make_plan(layout: ClusterLayout, file: ClusterFile, timeouts: LocalTimeouts)
 
 
 def build_plan(processes: tuple[ProcessSpec, ...], timeouts: LocalTimeouts) -> SupervisorPlan:
-    """A supervisor's plan for these processes."""
     return SupervisorPlan(
         processes=processes,
         restart_min_ms=timeouts.min_restart_delay_ms,
@@ -62,12 +58,12 @@ def build_plan(processes: tuple[ProcessSpec, ...], timeouts: LocalTimeouts) -> S
 
 
 def _get_stagger_ms(file: ClusterFile, timeouts: LocalTimeouts) -> int:
-    """What others wait for, the first data directory, is made sooner if they do not load at the same time."""
+    """Return the start delay that leaves the CPU to the first node's initdb, for which all others wait."""
     return 0 if file.complete else timeouts.local_stagger_ms
 
 
 def build_agent_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeouts: LocalTimeouts) -> ProcessSpec:
-    """A node's agent; the first one's creates the cluster."""
+    """Return the specification of an agent. The first node's agent bootstraps the cluster."""
     is_first = name == file.nodes[0]
     return ProcessSpec(
         name,
@@ -82,7 +78,6 @@ def build_agent_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeou
 
 
 def build_witness_spec(layout: ClusterLayout, name: str, timeouts: LocalTimeouts) -> ProcessSpec:
-    """The witness."""
     return ProcessSpec(
         name,
         _build_command("witness", "--config", str(layout.node_config(name))),
@@ -93,14 +88,14 @@ def build_witness_spec(layout: ClusterLayout, name: str, timeouts: LocalTimeouts
 
 
 def build_proxy_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeouts: LocalTimeouts) -> ProcessSpec:
-    """A proxy."""
     return ProcessSpec(
         name,
-        _build_command("proxy", "--config", str(layout.proxy_config(name)), "--take-over"),  # also from one by hand
+        # replaces a manually started proxy
+        _build_command("proxy", "--config", str(layout.proxy_config(name)), "--take-over"),
         log_file=str(layout.proxy_log if name == PROXY_NAME else layout.node(name) / "proxy.log"),
         stage=PROXY_STAGE,
         stop_ms=timeouts.local_stop_timeout_ms,
-        # Nobody needs it before the first standby is there.
+        # The proxy is not needed until the first standby is up.
         delay_ms=3 * _get_stagger_ms(file, timeouts),
     )
 
@@ -112,7 +107,7 @@ def _build_command(*arguments: str) -> tuple[str, ...]:
 def build_etcd_spec(
     file: ClusterFile, data_dir: Path, log_file: Path, name: str = "etcd", extra_arguments: tuple[str, ...] = ()
 ) -> ProcessSpec:
-    """A member of the store; ``extra_arguments`` come last and win."""
+    """Return the specification of an etcd member. ``extra_arguments`` override the defaults."""
     from holdfast.sandbox.etcd_installation import EtcdInstallation
     from holdfast.sandbox.etcd_server import PrivateEtcd
 
@@ -133,6 +128,6 @@ def build_etcd_spec(
         stop_ms=Timeouts().etcd_stop_timeout_ms,
         user=file.os_user if os.geteuid() == 0 else None,
         may_kill=False,
-        # Settings of somebody's etcdctl are not ours.
+        # etcd would interpret variables that are meant for etcdctl.
         excluded_env_prefix="ETCD_",
     )

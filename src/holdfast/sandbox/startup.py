@@ -1,4 +1,4 @@
-"""Bringing a local cluster up, new or not, so that a failure on the way leaves nothing half-made."""
+"""Starting a new or existing sandbox, with cleanup if the start fails."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ DEFAULT_NODES_WITH_WITNESS = 2
 async def bring_up(
     directory: Path, *, nodes: int | None, port: int | None, progress: StartupProgressCallback, witness: bool = False
 ) -> tuple[LocalCluster, bool]:
-    """Start the cluster of a directory, or make one; returns it serving, and whether it had to be started.
+    """Start the cluster in a directory, creating it if necessary. Return it, and whether it had to be started.
 
-    Raises ConfigurationError or EnvironmentFault with the fix; a new directory is gone then. One that serves, but
-    without all of its nodes, raises InTrouble and goes on serving.
+    On `ConfigurationError` or `HostEnvironmentError`, a new directory is removed. The exception is a cluster that
+    accepts writes but lacks a node: it raises `ClusterStartupError` and keeps running.
     """
     layout = ClusterLayout.from_directory(directory)
     is_new = not layout.exists()
@@ -69,7 +69,7 @@ async def _wait_for_nodes(cluster: LocalCluster, progress: StartupProgressCallba
 
 
 def _preserve_log(error: BaseException) -> ClusterStartupError | None:
-    """The same error, but the log that it names outlives the directory; None if it names none."""
+    """Copy the log that a startup error names out of the directory, and return an error that names the copy."""
     if not isinstance(error, ClusterStartupError):
         return None
     try:
@@ -81,7 +81,6 @@ def _preserve_log(error: BaseException) -> ClusterStartupError | None:
 
 
 def report_components(cluster: LocalCluster, progress: StartupProgressCallback) -> None:
-    """Say what the cluster uses."""
     file = cluster.file
     progress(f"PostgreSQL {file.postgresql.version} ({file.postgresql.source}: {file.postgresql.path})")
     progress(f"etcd {file.etcd.version} ({file.etcd.source}: {file.etcd.path})")
@@ -90,16 +89,15 @@ def report_components(cluster: LocalCluster, progress: StartupProgressCallback) 
 
 
 def _reopen(layout: ClusterLayout, nodes: int | None, port: int | None, witness: bool) -> LocalCluster:
-    """The cluster of an existing directory, its servers found again if they have moved."""
+    """Open an existing cluster, check the options against it, and locate server programs that have moved."""
     file = layout.load()
     if witness and file.witness is None:
         raise ConfigurationError(
-            f"--witness: the cluster in {layout.root} was made without one; leave --witness out, or use another --dir"
+            f"--witness: the cluster in {layout.root} was created without one; omit --witness, or use another --dir"
         )
     if nodes is not None and nodes != len(file.nodes):
         raise ConfigurationError(
-            f"--nodes {nodes}: the cluster in {layout.root} has {len(file.nodes)}; "
-            "leave --nodes out, or use another --dir"
+            f"--nodes {nodes}: the cluster in {layout.root} has {len(file.nodes)}; omit --nodes, or use another --dir"
         )
     cluster = LocalCluster(layout, file)
     if cluster.read_supervisor_state().is_alive:
@@ -108,7 +106,7 @@ def _reopen(layout: ClusterLayout, nodes: int | None, port: int | None, witness:
         return cluster
     if (os.geteuid() == 0) != (file.os_user is not None):
         creator = "root" if file.os_user else "an ordinary user"
-        raise ConfigurationError(f"--dir {layout.root}: {creator} made this cluster, and only they can start it")
+        raise ConfigurationError(f"--dir {layout.root}: the cluster was created by {creator}; start it as that user")
     if port is not None and port != file.ports.write:
         if not is_port_free(port):
             raise HostEnvironmentError(f"--port {port}: the port is in use or not allowed; choose another")
@@ -118,8 +116,9 @@ def _reopen(layout: ClusterLayout, nodes: int | None, port: int | None, witness:
         program = find_postgresql(prerequisites.get_private_copy_dir(layout), file.os_user)
         if program.version.split(".")[0] != file.postgresql.version.split(".")[0]:
             raise HostEnvironmentError(
-                f"the data in {layout.root} are of PostgreSQL {file.postgresql.version}, which is no longer in "
-                f"{file.postgresql.path}; found {program.version} in {program.path}: set HOLDFAST_PG_BINDIR to the former"
+                f"the data in {layout.root} requires PostgreSQL {file.postgresql.version}, which is no longer in "
+                f"{file.postgresql.path}; found {program.version} in {program.path}: "
+                "set HOLDFAST_PG_BINDIR to the required version"
             )
         file = replace(file, postgresql=program)
     if not Path(file.etcd.path).exists():
@@ -136,9 +135,10 @@ async def temporary_cluster(
     parameters: dict[str, str] | None = None,
     on_primary_ready: Callable[[], None] | None = None,
 ) -> AsyncIterator[LocalCluster]:
-    """A cluster that serves; afterwards its processes and files are gone, unless `LocalCluster.detach` was called.
+    """Yield a running cluster, then remove its processes and files unless `LocalCluster.detach` was called.
 
-    Also when we are killed: its supervisor is tied to us. ``meanwhile``: see `LocalCluster.wait_until_serving`.
+    The supervisor also cleans up if this process is killed. For ``on_primary_ready``, see
+    `LocalCluster.wait_until_serving`.
     """
     os_user = prerequisites.find_server_user()
     root = directory or prerequisites.make_temporary_root(nodes, os_user)

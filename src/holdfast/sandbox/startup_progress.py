@@ -1,4 +1,4 @@
-"""What a node does, for people who watch a cluster start."""
+"""Progress messages for a starting cluster."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ PRIMARY_STATUS_TEXT = "is primary"
 
 
 def describe_node(report: NodeReport | None) -> str:
-    """A node as it is now; empty while its agent does not answer."""
+    """Describe a node's state, or return an empty string if its agent does not respond."""
     if report is None:
         return ""
     if report.alarm:
@@ -17,10 +17,10 @@ def describe_node(report: NodeReport | None) -> str:
     if report.status is ServerStatus.PRIMARY:
         return PRIMARY_STATUS_TEXT
     if report.status is ServerStatus.STANDBY:
-        return "streams" if report.streaming else "is a standby"
+        return "is streaming" if report.streaming else "is a standby"
     return {
-        ServerStatus.ABSENT: "is making its data directory",
+        ServerStatus.ABSENT: "is creating its data directory",
         ServerStatus.STOPPED: "is about to start",
         ServerStatus.STARTING: "is starting",
-        ServerStatus.UNRESPONSIVE: "does not answer",
+        ServerStatus.UNRESPONSIVE: "does not respond",
     }[report.status]

@@ -1,11 +1,10 @@
-"""The one background process of a local cluster: it starts the others, starts again what dies, and stops all in order.
+"""The supervisor of a sandbox: starts the processes in plan.json, restarts them, and stops them in order.
 
-It knows nothing of PostgreSQL clusters beyond one thing: the death of an agent must not take its PostgreSQL down, and
-none may be left when everything is to stop. What to run is in plan.json (`holdfast.sandbox.supervisor_plan`). A supervisor that
-comes after one that was killed picks up the processes that are still there, by their command lines.
+The death of an agent must not stop its PostgreSQL, and no PostgreSQL may survive a shutdown. A supervisor that replaces
+a killed one adopts the remaining processes, which it identifies by their command lines.
 
-``tied`` supervisors belong to the process at the other end of their standard input: when it closes that, or dies,
-everything is stopped (and removed, if told so). The line ``keep`` unties.
+A ``tied`` supervisor stops everything, and optionally removes the directory, when its standard input is closed. The
+line ``keep`` on standard input detaches it.
 """
 
 from __future__ import annotations
@@ -40,11 +39,11 @@ _LOG_ROTATION_INTERVAL_S = 60.0
 
 
 class AlreadySupervisedError(Exception):
-    """Another supervisor holds the directory."""
+    """Another supervisor holds the directory's lock."""
 
 
 def find_by_command(commands: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], ProcessHandle]:
-    """Running processes whose command lines begin so; each of ours names a file of its own cluster."""
+    """Find running processes by command line prefix. Each prefix names a file, so it is unique to its cluster."""
     wanted = tuple(commands)
     processes: dict[tuple[str, ...], ProcessHandle] = {}
     for entry in os.listdir("/proc"):
@@ -62,7 +61,7 @@ def find_by_command(commands: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...]
 
 
 async def wait_for_exit(process: ProcessHandle, timeout_s: float | None = None) -> bool:
-    """Wait for the end of any process, child or not; False if it still runs after ``timeout_s``."""
+    """Wait for a process, which need not be a child, to exit. Return False on timeout."""
     descriptor = process.open_pidfd()
     if descriptor is None:
         return True
@@ -81,8 +80,6 @@ async def wait_for_exit(process: ProcessHandle, timeout_s: float | None = None) 
 
 
 class Supervisor:
-    """Keeps the processes of one directory's plan alive until it is told to stop."""
-
     def __init__(self, run: Path, *, tied: bool = False, remove: Path | None = None) -> None:
         self._files = RunFiles(run)
         self._remove_dir = remove
@@ -96,9 +93,9 @@ class Supervisor:
         self._log = _LazyLogger()
 
     async def run(self) -> None:
-        """Start everything and stay until SIGTERM, SIGINT or the end of a tied standard input.
+        """Run until SIGTERM, SIGINT, SIGHUP or, if tied, the end of standard input.
 
-        Raises AlreadySupervised.
+        Raises `AlreadySupervisedError`.
         """
         self._acquire_lock()
         loop = asyncio.get_running_loop()
@@ -108,7 +105,7 @@ class Supervisor:
             os.set_blocking(sys.stdin.fileno(), False)
             loop.add_reader(sys.stdin.fileno(), self._on_stdin)
         orphans = find_by_command(spec.command for spec in self._plan.processes)
-        for spec in self._plan.processes:  # first all of them: whoever reads the state meanwhile misses nobody
+        for spec in self._plan.processes:  # record all orphans before the state is first written
             if spec.command in orphans:
                 self._state.processes[spec.name] = ProcessState(orphans[spec.command], adopted=True)
         monitors = [
@@ -129,20 +126,20 @@ class Supervisor:
             await self._shut_down()
 
     def _on_monitor_done(self, monitor: asyncio.Task[None]) -> None:
-        """A process that nobody keeps any more (its directory was removed, say) ends everything."""
+        """Shut down if a monitor fails, for example because the directory was removed."""
         if not monitor.cancelled() and (error := monitor.exception()) is not None:
             self._log("supervisor.failed", error=str(error))
             self._stop.set()
 
     async def _log_started(self) -> None:
         await self._all_started.wait()
-        self._log("supervisor.started", tied=self._tied, picked_up=[s.name for s in self._list_adopted()])
+        self._log("supervisor.started", tied=self._tied, adopted=[s.name for s in self._list_adopted()])
 
     async def _rotate_logs(self) -> None:
         while True:
             await asyncio.sleep(_LOG_ROTATION_INTERVAL_S)
             for spec in self._plan.processes:
-                with contextlib.suppress(OSError):  # no room, say: there may be some the next time
+                with contextlib.suppress(OSError):  # for example, a full disk; retried next time
                     await asyncio.to_thread(rotate_log, Path(spec.log_file))
 
     def _acquire_lock(self) -> None:
@@ -174,7 +171,6 @@ class Supervisor:
         write_atomically(self._files.state, self._state.to_json(), None, 0o644)
 
     async def _monitor_process(self, name: str, orphan: ProcessHandle | None) -> None:
-        """Keep one process alive for ever."""
         delay_ms = 0
         first = self._plan.get_spec(name)
         if orphan is None and first is not None and first.delay_ms:
@@ -185,7 +181,7 @@ class Supervisor:
             if orphan is not None:
                 state.process, state.adopted, orphan = orphan, True, None
             else:
-                with contextlib.suppress(OSError, ValueError):  # half a plan is no plan: go on with the last one
+                with contextlib.suppress(OSError, ValueError):  # keep the last valid plan
                     self._plan = SupervisorPlan.load(self._files.plan)
                 spec = self._plan.get_spec(name)
                 if spec is None:
@@ -210,7 +206,7 @@ class Supervisor:
             delay_ms = min(max(2 * delay_ms, self._plan.restart_min_ms), self._plan.restart_max_ms)
 
     def _start(self, spec: ProcessSpec) -> ProcessHandle | None:
-        """Start a process in a session of its own, its output appended to its log."""
+        """Start a process in a new session, appending its output to its log file."""
         try:
             with Path(spec.log_file).open("ab") as log:
                 child = subprocess.Popen(
@@ -238,9 +234,8 @@ class Supervisor:
         return child.wait() if child is not None else None
 
     async def _shut_down(self) -> None:
-        """Stop everything; afterwards nothing of the plan runs any more."""
         self._log("supervisor.stopping", remove=str(self._remove_dir) if self._remove_dir else None)
-        # What is about to be removed need not be stopped gently.
+        # A cluster that is about to be removed needs no clean shutdown.
         await (kill_all if self._remove_dir else stop_in_order)(self._plan, self._state, self._log)
         for name in list(self._children):
             self._reap(name)
@@ -270,10 +265,7 @@ async def stop_processes(files: RunFiles) -> bool:
 
 
 async def stop_in_order(plan: SupervisorPlan, state: SupervisorState, log: Callable[..., Any]) -> None:
-    """Stop the processes stage by stage, within a stage the agents of standbys before that of the primary.
-
-    A primary that stopped first would set off a failover among the others.
-    """
+    """Stop the processes stage by stage, and standbys before the primary, to avoid triggering a failover."""
     running = _find_running(plan, state)
     for stage in sorted({spec.stage for spec in plan.processes}):
         specs = [s for s in plan.processes if s.stage == stage]
@@ -285,16 +277,16 @@ async def stop_in_order(plan: SupervisorPlan, state: SupervisorState, log: Calla
 
 
 async def kill_all(plan: SupervisorPlan, state: SupervisorState, log: Callable[..., Any]) -> None:
-    """Kill everything: for a directory that is about to be removed."""
+    """Kill all processes of a cluster that is about to be removed."""
     running = set(_find_running(plan, state).values())
-    # Also initdb, pg_basebackup and the like, which an agent that is killed leaves behind.
+    # A killed agent leaves children such as initdb and pg_basebackup behind.
     helpers = map(ProcessHandle.from_pid, find_descendants(*(process.pid for process in running)))
     targets = running | {helper for helper in helpers if helper is not None}
     servers = {p.pid for spec in plan.processes if spec.data_dir and (p := find_postmaster(Path(spec.data_dir)))}
     shared = find_mapped_shared_memory(*servers, *find_descendants(*servers))
     for spec in plan.processes:
         if spec.data_dir:
-            shared |= find_orphaned_shared_memory(Path(spec.data_dir))  # of a server that was killed before
+            shared |= find_orphaned_shared_memory(Path(spec.data_dir))  # left by a server that was killed earlier
     for process in targets:
         process.send_signal(signal.SIGKILL)
     await asyncio.gather(*(wait_for_exit(process) for process in targets))
@@ -305,7 +297,6 @@ async def kill_all(plan: SupervisorPlan, state: SupervisorState, log: Callable[.
 
 
 def _find_running(plan: SupervisorPlan, state: SupervisorState) -> dict[str, ProcessHandle]:
-    """Every process of the plan that runs, whoever started it."""
     by_command = find_by_command(spec.command for spec in plan.processes)
     running = {spec.name: by_command[spec.command] for spec in plan.processes if spec.command in by_command}
     for name, process_state in state.processes.items():
@@ -316,7 +307,7 @@ def _find_running(plan: SupervisorPlan, state: SupervisorState) -> dict[str, Pro
 
 async def _stop_process(spec: ProcessSpec, process: ProcessHandle, log: Callable[..., Any]) -> None:
     process.send_signal(signal.SIGTERM)
-    process.send_signal(signal.SIGCONT)  # a frozen process takes no other signal
+    process.send_signal(signal.SIGCONT)  # a stopped process must be resumed to handle SIGTERM
     if await wait_for_exit(process, spec.stop_ms / 1000):
         return
     if not spec.may_kill:
@@ -329,7 +320,7 @@ async def _stop_process(spec: ProcessSpec, process: ProcessHandle, log: Callable
 
 
 async def _stop_postgres(data_dir: Path, stop_ms: int, log: Callable[..., Any]) -> None:
-    """Stop a PostgreSQL whose agent is gone: fast, and past the deadline by force."""
+    """Stop a PostgreSQL server that has lost its agent: fast shutdown, then SIGKILL after ``stop_ms``."""
     postmaster = find_postmaster(data_dir)
     if postmaster is None:
         return
@@ -370,7 +361,7 @@ def _remove_cluster(root: Path) -> None:
 
 
 class _LazyLogger:
-    """JSON lines on standard error. structlog is loaded for the first one: it takes longer than to start a process."""
+    """JSON log on standard error. structlog is imported on first use because that is slower than starting a process."""
 
     def __init__(self) -> None:
         self._write: Callable[..., Any] | None = None

@@ -1,6 +1,6 @@
-"""What the supervisor is told (plan.json) and what it tells (state.json). Both are replaced as a whole.
+"""The supervisor's input (plan.json) and output (state.json), each of which is replaced atomically.
 
-Only the standard library: the supervisor starts before anything else can, so it must start quickly.
+This module avoids third-party imports, because every other process waits for the supervisor to start.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from typing import Any
 from holdfast.sandbox.processes import ProcessHandle
 
 STABLE_UPTIME_S = 10.0
-"""A process that ran this long is not in a crash loop: its next restart is quick again."""
+"""Uptime after which a process is no longer in a crash loop, and its restart delay is reset."""
 CRASH_LOOP_EXITS = 3
-"""A process that ended this often without being steady in between will not come up by itself."""
+"""Number of consecutive early exits that make a crash loop."""
 EXIT_BAD_INPUT = 2
-"""Exit status of a process of ours whose settings or environment are wrong: the next one will end so, too."""
+"""Exit status for invalid settings or environment, which a restart will not fix."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessSpec:
-    """One process to keep alive. ``command`` tells it from all others; ``extra`` is only added to it at a start.
+    """A supervised process. ``command`` identifies it; ``extra`` arguments are appended when it starts.
 
-    ``stage``: processes of a lower stage are stopped first. ``data_dir`` is the PostgreSQL that an agent owns.
-    ``may_kill``: whether SIGKILL is allowed when it does not stop in ``stop_ms`` although its data are to be kept.
-    Variables whose name begins with ``hidden_environment`` are not passed on. The first start waits for ``delay_ms``.
+    A lower ``stage`` is stopped first. ``data_dir`` is the data directory that an agent manages. ``may_kill`` allows
+    SIGKILL after ``stop_ms`` even though the data is kept. Environment variables that start with
+    ``excluded_env_prefix`` are not passed on. ``delay_ms`` applies to the first start only.
     """
 
     name: str
@@ -44,7 +44,7 @@ class ProcessSpec:
 
 @dataclass(frozen=True, slots=True)
 class SupervisorPlan:
-    """Everything that a supervisor needs to know. It is read again before each start of a process."""
+    """The processes to supervise. The plan is read again before each process start."""
 
     processes: tuple[ProcessSpec, ...]
     restart_min_ms: int
@@ -52,12 +52,10 @@ class SupervisorPlan:
     postgres_stop_ms: int
 
     def to_json(self) -> str:
-        """The stored form."""
         return json.dumps(asdict(self), indent=2) + "\n"
 
     @classmethod
     def load(cls, path: Path) -> SupervisorPlan:
-        """Read the stored form."""
         raw = json.loads(path.read_text())
         for process in raw["processes"]:
             process.pop("hidden_environment", None)  # directory format 1, which `holdfast down` must still stop
@@ -68,29 +66,26 @@ class SupervisorPlan:
         return cls(processes=specs, **raw)
 
     def get_spec(self, name: str) -> ProcessSpec | None:
-        """One process's part."""
         return next((s for s in self.processes if s.name == name), None)
 
 
 @dataclass(slots=True)
 class ProcessState:
-    """How a process does: its number now (None: not running), how often it was started again, how it ended last."""
+    """The state of a supervised process; ``process`` is None while it is not running."""
 
     process: ProcessHandle | None = None
     restarts: int = 0
     last_status: int | None = None
     adopted: bool = False
     quick_exits: int = 0
-    """How often it ended since it last ran for `STABLE_UPTIME_S` and then ended for another reason than wrong input."""
+    """Number of exits since the last stable run that did not end with `EXIT_BAD_INPUT`."""
 
     def is_crash_looping(self) -> bool:
-        """Whether it has ended again and again, and has not yet run for long since."""
         stable = self.process is not None and self.process.is_alive() and self.process.age_s() >= STABLE_UPTIME_S
         threshold = CRASH_LOOP_EXITS - 1 if self.last_status == EXIT_BAD_INPUT else CRASH_LOOP_EXITS
         return self.quick_exits >= threshold and not stable
 
     def to_dict(self) -> dict[str, Any]:
-        """A form for JSON."""
         return {
             "process": self.process.to_dict() if self.process else None,
             "restarts": self.restarts,
@@ -101,20 +96,18 @@ class ProcessState:
 
     @property
     def is_alive(self) -> bool:
-        """Whether it runs."""
         return self.process is not None and self.process.is_alive()
 
 
 @dataclass(slots=True)
 class SupervisorState:
-    """What state.json says; ``supervisor`` is None if the file is not there or cannot be read."""
+    """The content of state.json."""
 
     supervisor: ProcessHandle | None = None
     stopping: bool = False
     processes: dict[str, ProcessState] = field(default_factory=dict)
 
     def to_json(self) -> str:
-        """The stored form."""
         return json.dumps(
             {
                 "supervisor": self.supervisor.to_dict() if self.supervisor else None,
@@ -126,7 +119,7 @@ class SupervisorState:
 
     @classmethod
     def load(cls, path: Path) -> SupervisorState:
-        """Read the stored form; an absent or unreadable file is a supervisor that does not run."""
+        """Read the state. A missing or unreadable file means that no supervisor is running."""
         try:
             raw = json.loads(path.read_text())
             processes = {
@@ -145,7 +138,6 @@ class SupervisorState:
 
     @property
     def is_alive(self) -> bool:
-        """Whether that supervisor runs."""
         return self.supervisor is not None and self.supervisor.is_alive()
 
 
