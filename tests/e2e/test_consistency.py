@@ -110,7 +110,7 @@ async def test_a_hostile_database_is_compared_without_elevating_its_code(cluster
     try:
         await (await database.create(dsn)).close()
         status, report = await holdfast(
-            cluster, "check", "consistency", "--share=1", "--table", format_name(DATABASE, SCHEMA, TABLE)
+            cluster, "check", "consistency", "--time-fraction=1", "--table", format_name(DATABASE, SCHEMA, TABLE)
         )
         assert status == 0
         assert {(node["rows"], len(node["skipped"])) for node in report["nodes"]} == {(3, 0)}
@@ -136,8 +136,8 @@ async def test_what_cannot_be_compared_is_said(cluster: LocalCluster) -> None:
 async def test_a_forged_loss_is_found_and_nobody_reads_there(cluster: LocalCluster, installation: Installation) -> None:
     victim = another(cluster, await the_leader(cluster))
     block = await forged(cluster, installation, "paid", victim, seal=True)
-    status, said = await holdfast(cluster, "check", "consistency", "--share", "1.0")
-    assert (status, said["holds"], said["taken_out"]) == (1, False, [victim])
+    status, said = await holdfast(cluster, "check", "consistency", "--time-fraction", "1.0")
+    assert (status, said["consistent"], said["excluded"]) == (1, False, [victim])
     found = {node["node"]: node for node in said["nodes"]}
     (mismatch,) = found.pop(victim)["mismatches"]
     assert mismatch["table"] == f"{database_of(cluster)}.public.paid"
@@ -153,7 +153,7 @@ async def test_a_forged_loss_is_found_and_nobody_reads_there(cluster: LocalClust
             continue
     assert port not in [await read_port(cluster) for _ in range(10)]
     status, _ = await holdfast(
-        cluster, "check", "consistency", "--table", f"{database_of(cluster)}.public.busy", "--share", "1.0"
+        cluster, "check", "consistency", "--table", f"{database_of(cluster)}.public.busy", "--time-fraction", "1.0"
     )
     assert status == 0, "the other tables are whole"
 
@@ -161,8 +161,8 @@ async def test_a_forged_loss_is_found_and_nobody_reads_there(cluster: LocalClust
 async def test_what_a_standby_cannot_read_is_damaged(cluster: LocalCluster, installation: Installation) -> None:
     victim = cluster.nodes[-1] if await the_leader(cluster) != cluster.nodes[-1] else cluster.nodes[0]
     block = await forged(cluster, installation, "owed", victim, seal=False)
-    status, said = await holdfast(cluster, "check", "consistency", victim, "--share", "1.0")
-    assert (status, said["holds"], said["taken_out"]) == (1, False, [victim])
+    status, said = await holdfast(cluster, "check", "consistency", victim, "--time-fraction", "1.0")
+    assert (status, said["consistent"], said["excluded"]) == (1, False, [victim])
     (damage,) = said["nodes"][0]["corruptions"]
     assert damage["node"] == victim
     assert f"{database_of(cluster)}.public.owed: invalid page in block {block}" in damage["what"]

@@ -49,11 +49,15 @@ async def test_the_forecast_comes_true_and_the_story_says_why(cluster: LocalClus
     await cluster.kill_postgres(leader)
     await wait_until_told(cluster, before.epoch + 1)
     story = (await told(cluster, "incident", "show"))["history"]
-    assert (story["old"], story["new"], story["switchover"]) == (leader, await the_leader(cluster), False)
-    opened = next(at for at, line in enumerate(story["lines"]) if line["kind"] == "epoch.opened")
-    noticed = [line["rule"] for line in story["lines"][:opened] if line["rule"] != "health.slow"]  # maybe long before
+    assert (story["old_primary"], story["new_primary"], story["switchover"]) == (
+        leader,
+        await the_leader(cluster),
+        False,
+    )
+    opened = next(at for at, line in enumerate(story["entries"]) if line["kind"] == "epoch.opened")
+    noticed = [line["rule"] for line in story["entries"][:opened] if line["rule"] != "health.slow"]  # maybe long before
     assert noticed[0] == "health.process-gone"
-    kinds = [line["kind"] for line in story["lines"]]
+    kinds = [line["kind"] for line in story["entries"]]
     assert [kind for kind in dict.fromkeys(kinds) if kind in STEPS] == STEPS
     again = await told(cluster, "check", "failover")
     assert again["on_primary_loss"]["rto"]["ms"] == story["serving_ms"] - story["opened_ms"]
@@ -66,14 +70,14 @@ async def test_status_says_what_each_voter_thinks(cluster: LocalCluster) -> None
         while True:  # until each has asked twice (a session is held only after it was fresh) and finds nobody slow
             found = await told(cluster, "status")
             seen = {v["name"]: {r["source"] for r in v["readings"]} for v in found["voters"]}
-            verdicts = {v["verdict"] for v in found["voters"]}
+            verdicts = {v["health_status"] for v in found["voters"]}
             if all(evidence <= seen[name] for name in set(cluster.nodes) - {leader}) and verdicts == {"healthy"}:
                 break
     assert (found["votes_needed"], [v["name"] for v in found["voters"]]) == (2, list(cluster.nodes))
     by_name = {v["name"]: v for v in found["voters"]}
     assert by_name[leader]["rule"] == "health.running"
     done = await asyncio.to_thread(holdfast, "status", "--dir", cluster.layout.root)
-    assert "0 of 3 voters hold the primary for lost; 2 must agree" in done.stdout
+    assert "0 of 3 voters consider the primary failed; 2 must agree" in done.stdout
 
 
 async def test_the_agents_tell_the_story_while_the_store_is_away(cluster: LocalCluster) -> None:
@@ -89,5 +93,14 @@ async def test_the_agents_tell_the_story_while_the_store_is_away(cluster: LocalC
     finally:
         etcd.send_signal(signal.SIGCONT)
     assert (by_store["source"], by_agents["source"]) == ("dcs", "agents")
-    for field in ("old", "new", "epoch", "began_at_ms", "opened_ms", "chosen_ms", "promoted_ms", "serving_ms"):
+    for field in (
+        "old_primary",
+        "new_primary",
+        "epoch",
+        "began_at_ms",
+        "opened_ms",
+        "chosen_ms",
+        "promoted_ms",
+        "serving_ms",
+    ):
         assert by_agents["history"][field] == by_store["history"][field]

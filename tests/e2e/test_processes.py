@@ -106,7 +106,7 @@ async def test_an_agent_that_has_just_started_leaves_orders_to_the_next(cluster:
 
 async def test_an_order_that_no_agent_can_take_yet_says_so_and_changes_nothing(cluster: LocalCluster) -> None:
     async with just_started(cluster, *cluster.nodes):
-        with pytest.raises(HoldfastError, match=r"nothing was done: .*\(n1, n2, n3\) .*only just started"):
+        with pytest.raises(HoldfastError, match=r"request was not applied: .*\(n1, n2, n3\) .*since they started"):
             await send_request(cluster, "/policy", {"paused": True})
     assert not (await cluster.read_policy()).paused
 

@@ -57,7 +57,7 @@ async def test_readings_of_the_new_primary_reach_the_ramp_and_who_looks_at_it(cl
         assert 0 <= load["io_wait_percent"] <= 100
         assert 0 <= load["cache_miss_percent"] <= 100
         shown = await asyncio.to_thread(holdfast, "ramp", "show", "--dir", cluster.layout.root)
-        assert "the primary says: commits wait" in shown.stdout
+        assert "primary load: commits wait" in shown.stdout
         await send_request(cluster, "/ramp", {"action": "end"})
     finally:
         for client in clients:

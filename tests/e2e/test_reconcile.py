@@ -85,7 +85,7 @@ async def test_what_the_ledger_has_is_brought_back_and_nothing_is_left(ordered: 
     script = tmp_path / "again.sql"
     everything = tmp_path / "found.jsonl"
 
-    found = match(ordered, "--ledger", ledger, *ours, "--sql", script, "--list", everything)
+    found = match(ordered, "--ledger", ledger, *ours, "--sql", script, "--output", everything)
     assert some(found["entries"]) == {"re-apply": 1, "refund": 1, "nothing to do": 1}
     assert some(found["rows"]) == {"re-apply": 1, "ignore": 1}
     assert found["rules"]["refund.not-found"] == {"entries": 1, "rows": 0}
@@ -96,7 +96,7 @@ async def test_what_the_ledger_has_is_brought_back_and_nothing_is_left(ordered: 
     said = holdfast("lost", "reconcile", "--dir", ordered.layout.root, "--table", "app.public.payments",
                     "--ledger", ledger, *ours).stdout  # fmt: skip
     assert f"line 3: reference '{number(1).upper()}', charged '20.000', at '2026-11-21 06:00:00-05'" in said
-    assert "1 transaction to re-apply, each of them whole" in said
+    assert "1 transaction to re-apply in full" in said
 
     leader = await the_leader(ordered)
     psql = Path(ordered.file.postgresql.path, "psql")
@@ -111,7 +111,7 @@ async def test_what_the_ledger_has_is_brought_back_and_nothing_is_left(ordered: 
 
     ledger.write_text("".join(ledger.read_text().splitlines(keepends=True)[:3]))  # the third was refunded
     left = match(ordered, "--ledger", ledger, *ours, "--sql", script, status=0)
-    assert left["left"] == 0
+    assert left["unresolved"] == 0
     assert some(left["entries"]) == {"nothing to do": 2}
     assert some(left["rows"]) == {"ignore": 1, "nothing to do": 1}
 

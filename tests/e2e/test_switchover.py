@@ -101,7 +101,7 @@ async def test_a_target_that_does_not_get_the_last_record_leaves_the_leader_lead
         await connection.execute("CREATE TABLE IF NOT EXISTS gone_on (id int)")
         with frozen(walreceiver(cluster, target)):
             await connection.execute("INSERT INTO gone_on VALUES (1)")
-            with pytest.raises(HoldfastError, match=f"given up, and {leader} goes on as primary"):
+            with pytest.raises(HoldfastError, match=f"aborted, and {leader} remains primary"):
                 await switch_over(cluster, target)
         await connection.execute("INSERT INTO gone_on VALUES (2)")
     after = await the_register(cluster)

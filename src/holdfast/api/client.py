@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class NodeAddress:
+    """The addresses of a node's agent and PostgreSQL server."""
+
     api_url: str
     postgres_host: str
     postgres_port: int

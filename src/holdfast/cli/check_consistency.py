@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     "--table", "tables", multiple=True, metavar="DATABASE.SCHEMA.TABLE", help="Only this table; may be repeated."
 )
 @click.option(
-    "--duty-cycle",
+    "--time-fraction",
     type=click.FloatRange(0.01, 1.0),
     default=0.5,
     show_default=True,
@@ -40,7 +40,7 @@ def consistency(
     ctx: click.Context,
     nodes: tuple[str, ...],
     tables: tuple[str, ...],
-    duty_cycle: float,
+    time_fraction: float,
     indexes: bool,
     keep_reading: bool,
     directory: Path,
@@ -63,7 +63,7 @@ def consistency(
     async def work(cluster: ClusterClient) -> tuple[list[ConsistencyReport], list[str]]:
         try:
             results = await compare_standbys(
-                cluster, nodes, tables, Throttle(duty_cycle), check_indexes=indexes, progress=show
+                cluster, nodes, tables, Throttle(time_fraction), check_indexes=indexes, progress=show
             )
             inconsistent = [] if keep_reading else [r.node for r in results if not r.is_standby_intact]
             for node in inconsistent:

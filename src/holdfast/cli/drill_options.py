@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DrillArguments:
+    """The values of the options that `drill_options` adds."""
+
     seed: int
     plain: bool
     hard: bool

@@ -108,7 +108,7 @@ def show(
     """Show an incident: summary, steps, timing, probable causes, recommendations and timeline.
 
     NUMBER defaults to the latest incident. The steps are F (failover), A (pools shed), I (isolate), L (load shed), O
-    (offline snapshot), V (verify consistency), E (ease traffic back) and R (retrospective). Each is shown with its
+    (offline snapshot), V (verify consistency), E (ease traffic back) and R (report). Each is shown with its
     state and evidence.
     """
     if follow:
@@ -259,7 +259,7 @@ async def _record_report(cluster: ClusterClient, number: int, files: list[str]) 
 
 
 async def _follow(cluster: ClusterClient, number: int | None) -> None:
-    """Redraw the steps after each event and every second. Do not wait for the retrospective step."""
+    """Redraw the steps after each event and every second. Do not wait for the report step."""
     from holdfast.incident.event_export import wait_for_events
     from holdfast.incident.operations import read_incident_log
 

@@ -81,7 +81,7 @@ def _format_port(port: str, state: dict[str, Any]) -> Iterator[str]:
         yield from _format_server_load(ramp_state.get("server") or {}, ramp_state.get("saturation_signals") or [])
     adaptive = state["adaptive"]
     if adaptive is not None:
-        trial = f", one step {adaptive['trial']} on trial" if adaptive["trial"] is not None else ""
+        trial = f", one step {adaptive['trial']} under test" if adaptive["trial"] is not None else ""
         latency = f" at {adaptive['latency_ms']:.1f} ms latency" if adaptive["latency_ms"] is not None else ""
         yield f"  adaptive limit: {adaptive['limit']}{latency}{trial}"
     for name, class_state in state["classes"].items():

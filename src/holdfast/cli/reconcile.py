@@ -256,9 +256,7 @@ def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled
     if sql_file is not None:
         echo(f"The script is in {sql_file}: review it, then run it on the primary with psql -f")
         if rolled_back:
-            echo(
-                f"  ends with ROLLBACK and needs your decision: {pluralize(rolled_back, 'transaction')}; see its comment"
-            )
+            echo(f"  ending with ROLLBACK for your review: {pluralize(rolled_back, 'transaction')}; see the comments")
     elif chosen:
         echo("Add --sql FILE to write a script for them.")
 

@@ -87,14 +87,14 @@ def down(directory: Path, as_json: bool) -> None:
 async def _stop(directory: Path, steps: StepPrinter) -> bool:
     from holdfast.api.requests import record_audit_event
     from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.layout import ClusterLayout, DirectoryFormatError
+    from holdfast.sandbox.layout import ClusterLayout, OutdatedDirectoryError
     from holdfast.sandbox.supervisor import stop_processes
     from holdfast.sandbox.supervisor_plan import RunFiles
 
     try:
         cluster = LocalCluster.open(directory)
-    except DirectoryFormatError:
-        steps("stopping a cluster that was created by another version of Holdfast")
+    except OutdatedDirectoryError:
+        steps("stopping a cluster that was created by an earlier version of Holdfast")
         return await stop_processes(RunFiles(ClusterLayout.from_directory(directory).run_dir))
     steps("stopping the proxy, the nodes and etcd")
     try:

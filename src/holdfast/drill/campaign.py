@@ -100,7 +100,7 @@ class Campaign:
                 pass
             except (OSError, ValueError, KeyError, TypeError) as error:
                 raise ConfigurationError(
-                    f"could not read {state_path}: {error}. Remove the file, or use --afresh"
+                    f"could not read {state_path}: {error}. Remove the file, or use --no-resume"
                 ) from error
         return cls(state_path, runs, done)
 

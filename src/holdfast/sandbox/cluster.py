@@ -16,11 +16,23 @@ from urllib.parse import quote
 from holdfast.api.client import ClusterClient
 from holdfast.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.model.node_report import NodeReport
-from holdfast.sandbox import layout as rooms
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.configs import build_description, compute_settings_hash, write_configs
 from holdfast.sandbox.diagnostics import ClusterStartupError, Diagnostics, StartupMonitor, read_last_error
-from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, ClusterFile, ClusterLayout
+from holdfast.sandbox.layout import (
+    APP_DATABASE,
+    APP_USER,
+    LOOPBACK,
+    WITNESS_NAME,
+    ClusterFile,
+    ClusterLayout,
+    allocate_ports,
+    check_directory_unused,
+    claim_directory,
+    ensure_socket_directories,
+    make_directories,
+    make_node_names,
+)
 from holdfast.sandbox.processes import find_postmaster, open_postgres_processes
 from holdfast.sandbox.servers import find_servers, make_plan
 from holdfast.sandbox.startup_progress import PRIMARY_STATUS_TEXT, describe_node
@@ -64,17 +76,17 @@ class LocalCluster(ClusterClient):
         `ConfigurationError` or `HostEnvironmentError`, and then leaves no files behind.
         """
         layout = ClusterLayout.from_directory(directory)
-        names = rooms.make_node_names(nodes, witness=witness)
-        rooms.check_directory_unused(layout)
+        names = make_node_names(nodes, witness=witness)
+        check_directory_unused(layout)
         prerequisites.check_system()
         os_user = prerequisites.find_server_user()
         prerequisites.check_directory(layout.root, nodes, os_user)
-        with rooms.claim_directory(layout):
-            ports = rooms.allocate_ports(names, port, any_port=temporary, witness=witness)
+        with claim_directory(layout):
+            ports = allocate_ports(names, port, any_port=temporary, witness=witness)
             postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
             file = ClusterFile("main", names, ports, postgresql, etcd, os_user, parameters=dict(parameters or {}))
-            file = replace(file, witness=rooms.WITNESS_NAME if witness else None)
-            file = rooms.make_directories(layout, file, prerequisites.get_owner_ids(os_user))
+            file = replace(file, witness=WITNESS_NAME if witness else None)
+            file = make_directories(layout, file, prerequisites.get_owner_ids(os_user))
             write_configs(layout, file)
         return cls(layout, file)
 
@@ -155,9 +167,7 @@ class LocalCluster(ClusterClient):
         in use.
         """
         self.layout.load()  # fail rather than partly recreate a directory that has been removed
-        self.file = rooms.ensure_socket_directories(
-            self.layout, self.file, prerequisites.get_owner_ids(self.file.os_user)
-        )
+        self.file = ensure_socket_directories(self.layout, self.file, prerequisites.get_owner_ids(self.file.os_user))
         if not self.has_running_processes():
             prerequisites.check_ports(self.layout, self.file)
         write_configs(self.layout, self.file)

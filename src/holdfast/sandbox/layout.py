@@ -54,12 +54,14 @@ PROXY_NAME = "proxy"
 LOOPBACK = "127.0.0.1"
 
 
-class DirectoryFormatError(ConfigurationError):
-    """A sandbox directory was created by a version of Holdfast with another format."""
+class OutdatedDirectoryError(ConfigurationError):
+    """A sandbox directory was created by an earlier, incompatible version of Holdfast."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodePorts:
+    """The ports of a node's PostgreSQL server and agent."""
+
     postgres: _Port
     api: _Port
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
@@ -129,16 +131,11 @@ class ClusterFile:
 
     @classmethod
     def from_json(cls, text: str, origin: Path) -> ClusterFile:
-        """Parse the file. Raises `DirectoryFormatError` for another format, `ConfigurationError` if it is invalid."""
+        """Parse the file. Raises `ConfigurationError` if it is invalid or has another format."""
         try:
             raw = json.loads(text)
-            if isinstance(raw, dict) and raw.get("format") not in (FORMAT_VERSION, None):
-                raise DirectoryFormatError(
-                    f"{origin}: the directory has format {raw['format']}, but this version of Holdfast requires format "
-                    f"{FORMAT_VERSION}. Nothing was changed. To keep the data, run the version that created the "
-                    f"directory and export it with pg_dump. Stop the cluster with `holdfast down --dir {origin.parent}`, "
-                    "and create a new one with another --dir"
-                )
+            if isinstance(raw, dict):
+                _check_format(raw.get("format"), origin)
             file = _CLUSTER_FILE.validate_json(text)
         except json.JSONDecodeError as error:
             raise ConfigurationError(f"{origin} is not JSON ({error}): {_REPAIR_HINT}") from error
@@ -171,6 +168,19 @@ class ClusterFile:
 
 _CLUSTER_FILE = TypeAdapter(ClusterFile)
 _REPAIR_HINT = "correct or restore the file, or choose another --dir"
+
+
+def _check_format(version: object, origin: Path) -> None:
+    if version in (FORMAT_VERSION, None):
+        return
+    message = f"{origin}: the directory has format {version}, but this version of Holdfast requires {FORMAT_VERSION}"
+    if isinstance(version, int) and version < FORMAT_VERSION:
+        raise OutdatedDirectoryError(
+            f"{message}. Nothing was changed. To keep the data, export it with pg_dump while the cluster runs under "
+            f"the version that created it. Then stop it with `holdfast down --dir {origin.parent}`, and create a new "
+            "cluster with another --dir"
+        )
+    raise ConfigurationError(f"{message}: use the version that created it, or another --dir")
 
 
 def _format_validation_error(error: ErrorDetails) -> str:

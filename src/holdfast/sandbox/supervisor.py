@@ -80,6 +80,8 @@ async def wait_for_exit(process: ProcessHandle, timeout_s: float | None = None) 
 
 
 class Supervisor:
+    """Keeps the processes of one plan running until it is stopped."""
+
     def __init__(self, run: Path, *, tied: bool = False, remove: Path | None = None) -> None:
         self._files = RunFiles(run)
         self._remove_dir = remove

@@ -17,6 +17,8 @@ from typing import Any
 import psycopg
 import pytest
 
+from holdfast.api.client import ClusterClient
+from holdfast.api.events import read_agent_events
 from holdfast.api.requests import describe_requester
 from holdfast.model.cluster_state import Member
 from holdfast.model.dcs_keys import DcsKeys
@@ -29,6 +31,7 @@ from holdfast.model.lost_transactions import (
 )
 from holdfast.model.lsn import Lsn
 from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.ops.status import read_status
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import ProcessHandle, find_postmaster
 from holdfast.sql.fingerprint import fingerprint
@@ -105,11 +108,11 @@ def running() -> Iterator[Running]:
 
 def test_status_says_what_may_be_lost(running: Running) -> None:
     found = running.wait_until_healthy()
-    assert found["tolerates"] == "the primary or one standby may be lost"
+    assert found["tolerates"] == "the primary or one standby may fail"
     assert {node["name"]: node["role"] for node in found["nodes"]}[found["primary"]] == "primary"
     assert all(node["agent_alive"] for node in found["nodes"])
     text = holdfast("status", "--dir", running.root).stdout
-    assert "tolerates   the primary or one standby may be lost" in text
+    assert "tolerates   the primary or one standby may fail" in text
 
 
 def test_up_again_finds_it_running(running: Running) -> None:
@@ -178,7 +181,7 @@ def test_a_killed_supervisor_takes_nothing_with_it(running: Running) -> None:
     assert (found["running"], found["supervised"], found["healthy"]) == (True, False, False)
     assert found["primary"] is not None
     text = holdfast("status", "--dir", running.root, environment={"HOLDFAST_COMMAND": "./holdfast"}).stdout
-    assert f"its supervisor is gone: what dies stays dead until `./holdfast up --dir {running.root}`" in " ".join(
+    assert f"the supervisor is not running: restart it with `./holdfast up --dir {running.root}`" in " ".join(
         text.split()
     )
     assert answer("up", "--dir", running.root)["started"] is True
@@ -200,13 +203,13 @@ def test_switchover(running: Running) -> None:
 def test_what_is_let_in_is_decided_and_shown(running: Running) -> None:
     running.wait_until_healthy()
     place = ("--dir", running.root)
-    wanted = ("max_concurrent_statements=50", "classes.background.users=etl, reports", "classes.nightly.share=3")
+    wanted = ("max_concurrent_statements=50", "classes.background.users=etl, reports", "classes.nightly.weight=3")
     assert answer("policy", "set", *wanted, *place)["ok"] is True
     shown = holdfast("policy", "show", *place).stdout
-    assert re.search(r'classes.background +share=10 +max_concurrency_percent=30 .*users=\["etl", "reports"\]', shown)
+    assert re.search(r'classes.background +weight=10 +max_concurrency_percent=30 .*users=\["etl", "reports"\]', shown)
     until(lambda: answer("ramp", "show", *place)["write"]["limit"] == 50, "the proxy has heard", deadline_s=DEADLINE_S)
     assert set(answer("ramp", "show", *place)["read"]["classes"]) == {"critical", "normal", "background", "nightly"}
-    assert "write: at most 50 at once; 0 inside, 0 wait" in holdfast("ramp", "show", *place).stdout
+    assert "write: limit 50; 0 in flight, 0 waiting" in holdfast("ramp", "show", *place).stdout
     for order in ("hold", "resume", "faster", "end"):
         assert order in answer("ramp", order, *place)["message"]
     journal = holdfast("incident", "export", "--everything", *place).stdout.splitlines()
@@ -215,10 +218,10 @@ def test_what_is_let_in_is_decided_and_shown(running: Running) -> None:
     assert {detail["author"] for detail in ordered} == {describe_requester()}
     assert {detail["address"] for detail in ordered} == {"127.0.0.1"}
     for wrong, *words in (
-        ("classes.background.share=much", "classes.background.share", "'much'"),
+        ("classes.background.weight=much", "classes.background.weight", "'much'"),
         ("classes.background.speed=1", "classes.background.speed is not known"),
-        ("classes.Background.share=1", "classes.Background"),
-        ("classes.background=10", "classes.background.share=20"),
+        ("classes.Background.weight=1", "classes.Background"),
+        ("classes.background=10", "classes.background.weight=20"),
         ("ramp_start_percent=0", "ramp_start_percent", "not 0"),
     ):
         assert_refused(holdfast("policy", "set", wrong, *place), *words, status=2 if "=10" in wrong else 1)
@@ -231,7 +234,7 @@ def test_a_person_decides_about_suspects(running: Running) -> None:
     running.wait_until_healthy()
     place = ("--dir", running.root)
     assert answer("quarantine", "list", *place) == []
-    assert "no statement is suspected" in holdfast("quarantine", "list", *place).stdout
+    assert "no statements are quarantined" in holdfast("quarantine", "list", *place).stdout
     assert_refused(
         holdfast("quarantine", "release", "0123456789ab", *place), "0123456789ab", "quarantine list", status=1
     )
@@ -266,7 +269,7 @@ def test_a_person_decides_about_suspects(running: Running) -> None:
 
 def has_unreplicated_commits(running: Running) -> bool:
     """Whether commits were in flight at a crash, which is a matter of chance."""
-    return any(account["transactions"] for account in answer("lost", "show", "--dir", running.root)["accounts"])
+    return any(account["transactions"] for account in answer("lost", "show", "--dir", running.root)["reports"])
 
 
 def test_a_drill_on_a_running_cluster(running: Running) -> None:
@@ -290,11 +293,11 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     planned, crash = answer("incident", "list", "--dir", running.root)[-2:]
     assert (planned["switchover"], crash["switchover"]) == (True, False)
     proved = not has_unreplicated_commits(running)
-    assert (crash["nothing_lost"], crash["old"]) == (proved, planned["new"])
+    assert (crash["nothing_lost"], crash["old_primary"]) == (proved, planned["new_primary"])
     told = answer("incident", "show", crash["number"], "--rto", "30s", "--dir", running.root)
     assert told["causes"][0]["description"].startswith("PostgreSQL exited")
     assert sum(each["held"] for each in told["impact"]["classes"]) == told["impact"]["held"] > 0
-    assert sum(part["ms"] for part in told["parts"]) == pytest.approx(told["history"]["serving_ms"], abs=2)
+    assert sum(part["ms"] for part in told["phases"]) == pytest.approx(told["history"]["serving_ms"], abs=2)
     assert any("holdfast drill run primary-crash" in g["command"] for g in told["recommendations"])
     assert "kept." in told["against_objectives"][0]
     assert answer("policy", "set", "objective_rpo_ms=0", "--dir", running.root)["ok"]
@@ -304,10 +307,10 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     assert crash["summary"][0] in holdfast("incident", "show", "--dir", running.root).stdout
     steps = {s["step"]["letter"]: s for s in told["steps"]}
     assert {steps[letter]["state"] for letter in "FAIV"} == {"done"}
-    assert (steps["F"]["evidence"]["leader"], steps["V"]["evidence"]["nothing_lost"]) == (crash["new"], proved)
+    assert (steps["F"]["evidence"]["leader"], steps["V"]["evidence"]["nothing_lost"]) == (crash["new_primary"], proved)
     assert steps["R"]["state"] != "done"
     page, text = tmp_path / "incident.html", tmp_path / "incident.md"
-    written = answer("incident", "report", "--html", page, "--markdown", text, "--dir", running.root)
+    written = answer("incident", "report", "--output", page, "--output", text, "--dir", running.root)
     assert written == {"incident": crash["number"], "html": str(page), "markdown": str(text)}
     assert all(crash["summary"][0] in file.read_text() for file in (page, text))
     shown = holdfast("incident", "show", "--dir", running.root).stdout
@@ -325,11 +328,11 @@ def test_what_people_did_is_in_the_journal_with_who_and_from_where(running: Runn
         change = ("policy", "set", f"max_concurrent_statements={limit}", "--dir", running.root)
         assert holdfast(*change, environment=over_ssh).returncode == 0
     mine = {"author": describe_requester(), "address": "127.0.0.1", "origin": "192.0.2.7"}
-    found = answer("events", "--people", "--last", 2, "--dir", running.root)
+    found = answer("events", "--audit", "--last", 2, "--dir", running.root)
     assert [event["detail"] for event in found] == [
         {**mine, "changes": {"max_concurrent_statements": limit}} for limit in (51, None)
     ]
-    told = holdfast("events", "--people", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
+    told = holdfast("events", "--audit", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
     assert f"received a policy change by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in told
     everything = answer("events", "--dir", running.root)
     assert [e["timestamp"] for e in everything] == sorted(
@@ -337,7 +340,7 @@ def test_what_people_did_is_in_the_journal_with_who_and_from_where(running: Runn
     )
     assert {"n1", "n2", "n3", "commands"} <= {event["source"] for event in everything}
     assert answer("events", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", "--dir", running.root) == []
-    opened = answer("events", "--host", "n*", "--kind", "epoch.opened", "--since", "1d", "--dir", running.root)
+    opened = answer("events", "--source", "n*", "--kind", "epoch.opened", "--since", "1d", "--dir", running.root)
     assert {event["kind"] for event in opened} == {"epoch.opened"}
     assert_refused(holdfast("events", "--since", "soon", "--dir", running.root), "--since", "'soon'")
 
@@ -398,8 +401,8 @@ def test_lost_show_claims_proof_only_without_unreplicated_commits(running: Runni
     proved = not has_unreplicated_commits(running)
     assert (found["nothing_lost"], found["unreachable"]) == (proved, [])
     assert all("did not wait for the quorum" in doubt for doubt in found["doubts"])
-    assert all(account["quorum_required"] for account in found["accounts"])
-    assert ("Nothing that was acknowledged is lost" in holdfast("lost", "show", "--dir", running.root).stdout) is proved
+    assert all(account["quorum_required"] for account in found["reports"])
+    assert ("No acknowledged commit was lost" in holdfast("lost", "show", "--dir", running.root).stdout) is proved
 
 
 SALVAGED = SalvageResult(True, 1, {"app.public.t": "rows/app.public.t.jsonl"}, (), 5)
@@ -429,12 +432,12 @@ def test_rows_of_lost_transactions_and_their_script_are_shown(running: Running) 
         shown = answer("lost", "show", "--dir", running.root)
         assert shown["nothing_lost"] is False
         assert "n2 may have acknowledged 1 transactions that are not in epoch 901" in shown["doubts"]
-        listed = shown["accounts"][-1]
+        listed = shown["reports"][-1]
         assert (listed["node"], listed["proved_unacknowledged"], listed["rows"]["rows"]) == ("n2", False, 1)
         said = holdfast("lost", "show", "--dir", running.root).stdout
-        assert "rows: 1 changes of 1 tables were read in 0.0 s\n  not whole: one row is missing\n" in said
+        assert "rows: 1 changes in 1 tables extracted in 0.0 s\n  incomplete: one row is missing\n" in said
         found = answer("lost", "rows", *where)
-        assert (found["is_whole"], found["rows"]) == (False, [{"table": "app.public.t", **ROW}])
+        assert (found["is_complete"], found["rows"]) == (False, [{"table": "app.public.t", **ROW}])
         told = holdfast("lost", "rows", *where, "--table", "app.public.t").stdout
         assert told == """app.public.t  xid 7  update  (id '1', note NULL) -> (id '1', note "it's new")\n"""
         assert_refused(holdfast("lost", "rows", *where, "--table", "app.public.u"), "app.public.u", "app.public.t")
@@ -442,13 +445,40 @@ def test_rows_of_lost_transactions_and_their_script_are_shown(running: Running) 
         script = holdfast("lost", "sql", *where)
         assert (script.stdout, script.stderr) == (
             (evidence / RECOVERY_SCRIPT).read_text(),
-            "not whole: one row is missing\n",
+            "incomplete: one row is missing\n",
         )
         assert answer("lost", "sql", *where)["sql"] == script.stdout
         (evidence / RECOVERY_SCRIPT).unlink()
         assert_refused(holdfast("lost", "sql", *where), "could not read", "the host of n2")
     finally:
         shutil.rmtree(evidence)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "status", "events", "check failover", "check consistency", "capture list", "incident list", "incident verify",
+        "incident export --everything", "index list", "index drop-invalid", "lost show", "outcome 3", "policy show",
+        "quarantine list", "ramp show", "resume", "switchover --dry-run", "up",
+    ],
+)  # fmt: skip
+def test_json_option_prints_only_json_on_stdout(running: Running, command: str) -> None:
+    running.wait_until_healthy()
+    done = holdfast(*command.split(), "--dir", running.root, "--json")
+    assert done.returncode in (0, 1), done.stderr
+    assert isinstance(json.loads(done.stdout), dict | list)
+
+
+async def test_client_built_from_description_operates_cluster(running: Running) -> None:
+    before = running.wait_until_healthy()
+    client = ClusterClient(running.cluster.description)
+    try:
+        await client.wait_until_serving(lambda message: None)
+        status = await read_status(client)
+        assert (status.primary, status.epoch, status.problems) == (before["primary"], before["epoch"], ())
+        assert await read_agent_events(client)
+    finally:
+        await client.close()
 
 
 def test_down_stops_everything_and_up_brings_it_back(running: Running) -> None:
@@ -481,9 +511,9 @@ def test_a_node_that_keeps_dying_is_told_and_the_others_serve(running: Running) 
     settings = running.cluster.layout.data_dir(broken) / "postgresql.conf"
     right = settings.read_text()
     settings.write_text(f"{right}\nno_such_setting = on\n")
-    words = f"{broken}: does not stay up (exit status 2): ", "no_such_setting", "its log is "
+    words = f"{broken}: keeps exiting (exit status 2): ", "no_such_setting", "; see "
     try:
-        assert_refused(holdfast("up", "--dir", running.root), "the cluster serves without ", *words)
+        assert_refused(holdfast("up", "--dir", running.root), "the cluster is running without ", *words)
         running.write("without one node")
         (trouble,) = running.status()["problems"]
         assert all(word in trouble for word in words)

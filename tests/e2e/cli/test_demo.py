@@ -57,9 +57,9 @@ def test_a_demo_passes_and_can_be_kept(place: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "moment", "status"),
     [
-        (signal.SIGINT, "n1: is making its data directory", 130),
+        (signal.SIGINT, "n1: is creating its data directory", 130),
         (signal.SIGTERM, "n1: is primary", 143),
-        (signal.SIGKILL, "n1: is making its data directory", -signal.SIGKILL),
+        (signal.SIGKILL, "n1: is creating its data directory", -signal.SIGKILL),
         (signal.SIGINT, "writes acknowledged", 130),
         (signal.SIGKILL, "writes acknowledged", -signal.SIGKILL),
     ],

@@ -31,14 +31,14 @@ def stopped(place: Path) -> ClusterLayout:
 def test_commands_that_need_a_cluster(place: Path, command: str) -> None:
     typed = {"HOLDFAST_COMMAND": "../clone/holdfast"}
     done = holdfast(*command.split(), "--dir", place / "none", environment=typed)
-    assert_refused(done, "holds no Holdfast cluster", "`../clone/holdfast up --dir")
+    assert_refused(done, "contains no Holdfast cluster", "`../clone/holdfast up --dir")
     assert not (place / "none").exists()
 
 
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("--nodes", "2"), ("--nodes 2", "nobody to confirm a write")),
+        (("--nodes", "2"), ("--nodes 2", "a standby remains to confirm commits")),
         (("--nodes", "10"), ("--nodes 10", "at most 9")),
         (("--nodes", "three"), ("--nodes", "not a valid integer")),
         (("--port", "70000"), ("--port", "70000")),
@@ -102,7 +102,7 @@ def test_up_without_a_usable_etcd(place: Path) -> None:
 def test_up_by_somebody_else_than_who_made_it(stopped: ClusterLayout) -> None:
     file = stopped.load()
     stopped.save(replace(file, os_user=None if file.os_user else "postgres"))
-    assert_refused(holdfast("up", "--dir", stopped.root), "made this cluster, and only they can start it")
+    assert_refused(holdfast("up", "--dir", stopped.root), "start it as that user")
 
 
 def test_up_with_another_number_of_nodes_than_there_are(stopped: ClusterLayout) -> None:
@@ -110,10 +110,10 @@ def test_up_with_another_number_of_nodes_than_there_are(stopped: ClusterLayout) 
 
 
 def test_a_directory_of_a_newer_version(stopped: ClusterLayout) -> None:
-    text = stopped.cluster_file.read_text().replace('"format": 1', '"format": 2')
+    text = stopped.cluster_file.read_text().replace('"format": 2', '"format": 3')
     stopped.cluster_file.write_text(text)
     for command in ("up", "status", "down"):
-        assert_refused(holdfast(command, "--dir", stopped.root), "has format 2", "use the version that made it")
+        assert_refused(holdfast(command, "--dir", stopped.root), "has format 3", "use the version that created it")
 
 
 def test_a_drill_on_a_cluster_that_does_not_run(stopped: ClusterLayout) -> None:
@@ -170,7 +170,7 @@ def test_wrong_configuration(place: Path, command: str, text: bytes | None, word
         (("--ledger", "l.csv", "--key", "id="), ("--key 'id='", "COLUMN=LEDGER_COLUMN")),
         (("--ledger", "l.csv", "--key", "id", "--key", "id=x"), ("--key id", "given twice")),
         (("--ledger", "l.txt", "--key", "id"), ("--format csv",)),
-        (("--ledger", "l.csv", "--key", "id", "--list", "/proc/no"), ("--list /proc/no", "cannot be written")),
+        (("--ledger", "l.csv", "--key", "id", "--output", "/proc/no"), ("--output /proc/no", "cannot be written")),
     ],
 )
 def test_a_match_that_cannot_be_made(

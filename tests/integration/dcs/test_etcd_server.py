@@ -292,13 +292,13 @@ async def test_a_frozen_one_can_be_stopped(server: MakeServer) -> None:
 async def test_one_that_ends_at_once_tells_why(server: MakeServer) -> None:
     etcd = server(extra_arguments=["--no-such-flag"])
     await etcd.start()
-    with pytest.raises(HostEnvironmentError, match=r"etcd ended with status \d+: .*etcd\.log"):
+    with pytest.raises(HostEnvironmentError, match=r"etcd exited with status \d+: .*etcd\.log"):
         await etcd.wait_until_ready()
     damaged = server()
     (damaged.data_dir / "member" / "snap").mkdir(parents=True)
     (damaged.data_dir / "member" / "snap" / "db").write_bytes(b"\0" * 8192)
     await damaged.start()
-    with pytest.raises(HostEnvironmentError, match=r"etcd ended with status"):
+    with pytest.raises(HostEnvironmentError, match=r"etcd exited with status"):
         await damaged.wait_until_ready()
 
 
@@ -312,12 +312,12 @@ async def test_one_that_does_not_end_is_killed_only_on_demand(server: MakeServer
         timeouts=Timeouts(etcd_stop_timeout_ms=500, etcd_start_timeout_ms=500),
     )
     await etcd.start()
-    with pytest.raises(HostEnvironmentError, match=r"does not answer at .*timeouts\.etcd_start_timeout_ms.*etcd\.log"):
+    with pytest.raises(HostEnvironmentError, match=r"does not respond at .*timeouts\.etcd_start_timeout_ms.*etcd\.log"):
         await etcd.wait_until_ready()
     async with asyncio.timeout(PATIENCE_S):
         while "deaf" not in etcd.log_file.read_text():  # noqa: ASYNC110 - a file tells nobody that it has grown
             await asyncio.sleep(0.02)
-    with pytest.raises(HostEnvironmentError, match=r"does not end after 500 ms \(timeouts\.etcd_stop_timeout_ms\)"):
+    with pytest.raises(HostEnvironmentError, match=r"did not exit within 500 ms \(timeouts\.etcd_stop_timeout_ms\)"):
         await etcd.stop()
     assert etcd.pid is not None
     await etcd.stop(kill=True)

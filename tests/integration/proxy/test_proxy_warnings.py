@@ -59,5 +59,5 @@ async def test_refusals_are_told_for_a_while(cluster: Cluster, lasting: Server) 
                 await second.execute("select 1")
         await until(lambda: bool(said(proxy)))
     assert said(proxy) == (
-        "the write port lets in at most 1 statement at once; 1 refused in the last minute (`holdfast ramp show`)"
+        "the write port admits at most 1 statement at once; 1 refused in the last minute (`holdfast ramp show`)"
     )

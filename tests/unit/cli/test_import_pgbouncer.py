@@ -82,7 +82,7 @@ def test_nothing_is_overwritten(ini: Path) -> None:
     before = ini.read_text()
     result = run(str(ini), "--output", str(ini))
     assert result.exit_code == 2
-    assert "exists already" in result.output
+    assert "already exists" in result.output
     assert ini.read_text() == before
 
 
@@ -127,7 +127,7 @@ def test_how_users_are_looked_up_is_taken_over() -> None:
         ("[pgbouncer]\nlisten_port", "line 2: expected name = value"),
         ("[pgbuoncer]\n", "unknown section [pgbuoncer]"),
         ("[databases]\napp = host='x", "[databases] app: expected name=value pairs"),
-        ("%include pgbouncer.ini", "include each other"),
+        ("%include pgbouncer.ini", "nested %include"),
         ("%include none.ini", "none.ini: No such file or directory"),
     ],
 )

@@ -63,7 +63,7 @@ def test_status_and_down_of_a_cluster_that_does_not_run(place: Path) -> None:
     done = holdfast("status", "--dir", layout.root, "--json")
     assert done.returncode == 1
     found = json.loads(done.stdout)
-    assert (found["running"], found["healthy"], found["tolerates"]) == (False, False, "nothing runs")
+    assert (found["running"], found["healthy"], found["tolerates"]) == (False, False, "the cluster is stopped")
     done = holdfast("status", "--dir", layout.root)
     assert done.returncode == 1
     assert "stopped" in done.stdout

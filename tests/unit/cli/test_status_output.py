@@ -49,8 +49,8 @@ def test_how_warm_caches_are_is_told_and_what_is_missing_for_it_once() -> None:
             ),
         )
     )
-    assert page.count("caches are not kept warm: CREATE EXTENSION pg_prewarm") == 1
-    assert "caches      n2 has 97 % of what is hot on the primary" in page
+    assert page.count("cache prewarming is unavailable: CREATE EXTENSION pg_prewarm") == 1
+    assert "caches      n2 has 97 % of the primary's hot blocks" in page
 
 
 def test_a_copy_under_way_says_how_far_it_is() -> None:
@@ -61,16 +61,18 @@ def test_a_cluster_without_its_supervisor_is_not_stopped(monkeypatch: pytest.Mon
     monkeypatch.setenv("HOLDFAST_COMMAND", "./holdfast")
     lines = shown(replace(NOW, supervised=False, healthy=False))
     assert lines[0] == "/data: epoch 3, serving"
-    assert "its supervisor is gone: what dies stays dead until `./holdfast up --dir /data`" in lines
+    assert "the supervisor is not running: restart it with `./holdfast up --dir /data`" in lines
     assert shown(replace(NOW, running=False, supervised=False))[0] == "/data: stopped"
 
 
 def test_a_failover_under_way_reads_as_one() -> None:
     silent = replace(PRIMARY, agent_alive=False)
     lines = shown(replace(NOW, primary_lost="unreachable", nodes=(silent, COPIED)))
-    assert lines[0] == "/data: epoch 3, n1 is lost (unreachable)"
-    assert any(line.startswith("n1") and "was primary" in line and "silent" in line for line in lines)
-    assert shown(replace(NOW, epoch=4, phase="promoting"))[0].endswith("promoting: the chosen one is taking over")
+    assert lines[0] == "/data: epoch 3, n1 has failed (unreachable)"
+    assert any(line.startswith("n1") and "was primary" in line and "no response" in line for line in lines)
+    assert shown(replace(NOW, epoch=4, phase="promoting"))[0].endswith(
+        "promoting: the chosen standby is being promoted"
+    )
 
 
 @click.command()

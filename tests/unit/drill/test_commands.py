@@ -15,9 +15,9 @@ from tests.support.cli.runner import holdfast
     [
         (("host-loss", "--hard"), "primary-crash on loopback"),
         (("host-loss", "--nodes", "5"), "primary-crash on loopback"),
-        (("host-loss", "--on", "loopback"), "needs hosts of its own"),
-        (("all", "--dir", "somewhere"), "needs hosts of its own"),
-        (("primary-crash", "--runs", "2", "--on", "loopback"), "--runs is for hosts"),
+        (("host-loss", "--on", "loopback"), "requires simulated hosts"),
+        (("all", "--dir", "somewhere"), "requires simulated hosts"),
+        (("primary-crash", "--runs", "2", "--on", "loopback"), "--runs requires simulated hosts"),
         (("primary-crash", "--runs", "0"), "--runs"),
         (("flood",), "there are primary-crash, host-loss"),
     ],

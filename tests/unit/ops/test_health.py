@@ -32,7 +32,7 @@ FAULTS: dict[str, dict[str, Any] | None] = {
     "alarm": {"alarm": "the cluster state cannot be read"},
     "disconnected": {"dcs_connected": False},
     "finding": {"findings": (HealthCondition.HA_LOOP_STALLED.describe(),)},
-    "commits wait": {"verdict": verdict(HealthState.REPLICATION_STALLED)},
+    "commits wait": {"health_status": verdict(HealthState.REPLICATION_STALLED)},
 }
 
 

@@ -21,11 +21,15 @@ N2 = Member("n2", "00000002")
 @pytest.mark.parametrize(
     ("primary", "standbys", "words"),
     [
-        (True, 1, "the primary or one standby may be lost"),
-        (True, 2, "the primary or 2 standbys may be lost"),
-        (True, 0, "the primary may be lost; no standby may be lost: writes would wait"),
-        (False, 1, "the primary may not be lost: nobody could take over without risk; one standby may be lost"),
-        (False, 0, "the primary may not be lost: nobody could take over without risk; no standby may be lost"),
+        (True, 1, "the primary or one standby may fail"),
+        (True, 2, "the primary or 2 standbys may fail"),
+        (True, 0, "the primary may fail; a standby failure would block writes"),
+        (False, 1, "the primary must not fail: no standby can be promoted safely; one standby may fail"),
+        (
+            False,
+            0,
+            "the primary must not fail: no standby can be promoted safely; a standby failure would block writes",
+        ),
     ],
 )
 def test_in_words(primary: bool, standbys: int, words: str) -> None:
@@ -38,17 +42,17 @@ def test_a_cluster_that_may_degrade_can_lose_every_standby() -> None:
     words = describe_tolerance(
         FaultTolerance(survives_primary_loss=True, tolerated_standby_losses=2), None, serving=True, may_degrade=True
     )
-    assert words.startswith("the primary or 2 standbys may be lost; without any standby, writes go on")
-    assert "wait" not in describe_tolerance(
+    assert words.startswith("the primary or 2 standbys may fail; with no standby left, writes continue")
+    assert "block" not in describe_tolerance(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), None, serving=True, may_degrade=True
     )
 
 
 def test_in_words_when_something_is_missing() -> None:
     nothing = FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0)
-    assert describe_tolerance(nothing, None, serving=False) == "no primary serves at the moment: writes wait"
-    assert describe_tolerance(nothing, None, serving=True, running=False) == "nothing runs"
-    assert "nobody can be promoted" in describe_tolerance(
+    assert describe_tolerance(nothing, None, serving=False) == "there is no primary: writes are blocked"
+    assert describe_tolerance(nothing, None, serving=True, running=False) == "the cluster is stopped"
+    assert "failover is impossible" in describe_tolerance(
         FaultTolerance(True, 1), None, serving=True, dcs_reachable=False
     )
 
@@ -58,17 +62,17 @@ def test_a_lost_primary_in_words() -> None:
     assert describe_lost_primary(ClusterForecast("n1", found, ())) is None
     assert (
         describe_lost_primary(ClusterForecast("n1", found, (), "dead"))
-        == "the primary n1 is lost (dead); n3 can take over"
+        == "the primary n1 has failed (dead); n3 can be promoted"
     )
     nobody = FailoverForecast(None, "nobody would be left", None, None, ())
     assert describe_lost_primary(ClusterForecast("n1", nobody, (), "dead")) == (
-        "the primary n1 is lost (dead); nobody can take over: nobody would be left"
+        "the primary n1 has failed (dead); no standby can be promoted: nobody would be left"
     )
     assert describe_lost_primary(None) is None
 
 
 def test_a_primary_that_goes_on_without_a_register_in_words() -> None:
-    words = "the store has no register, so nobody can be promoted; n1 goes on as primary; of its standbys 1 may be lost"
+    words = "the DCS has no cluster state, so failover is impossible; n1 remains primary; one standby may fail"
     assert (
         describe_tolerance_without_cluster_state(
             FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=1), "n1", dcs_reachable=True
@@ -78,8 +82,8 @@ def test_a_primary_that_goes_on_without_a_register_in_words() -> None:
     away = describe_tolerance_without_cluster_state(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), "n1", dcs_reachable=False
     )
-    assert away.startswith("the store does not answer")
-    assert away.endswith("no standby may be lost")
+    assert away.startswith("the DCS is unavailable")
+    assert away.endswith("a standby failure would block writes")
 
 
 def test_local_commits_in_words() -> None:
@@ -87,14 +91,17 @@ def test_local_commits_in_words() -> None:
     local = Quorum(both.members, 0)
     assert describe_durability(Policy(), both) == "strict: each commit is confirmed by 1 of n2, n3"
     asynchronous = Policy(durability=Durability.ASYNCHRONOUS)
-    assert describe_durability(asynchronous, local) == "asynchronous: commits are on the primary only; n2, n3 follow"
+    assert (
+        describe_durability(asynchronous, local)
+        == "asynchronous: commits are on the primary only; replicating to n2, n3"
+    )
     degrading = Policy(durability=Durability.DEGRADING)
     assert describe_durability(degrading, local).endswith("on the primary only until a standby is back")
     words = describe_tolerance(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=2), 1024, serving=True
     )
-    assert words == "if the primary is lost, up to 1,024 bytes of its log are; writes go on without standbys"
+    assert words == "a primary failure can lose up to 1,024 bytes of WAL; writes continue without standbys"
     alone = describe_tolerance(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), 1024, serving=True, has_successor=False
     )
-    assert alone == "the primary may not be lost: nobody could take over; writes go on without standbys"
+    assert alone == "the primary must not fail: no standby can be promoted; writes continue without standbys"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from holdfast.config.settings import NodeSettings, ProxySettings, parse_settings
@@ -47,6 +47,7 @@ def test_a_cluster_of_before_there_was_a_token_for_readers_has_none(place: Path)
 
 
 @given(st.dictionaries(st.text(), st.text(st.characters(exclude_categories=["Cs"]))))
+@example({"\x1b": "\x1b \\e \x7f"})
 def test_any_text_survives(parameters: dict[str, str]) -> None:
     layout, file = _somewhere()
     settings = build_node_settings(layout, replace(file, parameters=parameters), "n1")

@@ -57,14 +57,14 @@ def test_every_port_is_another_one() -> None:
 
 
 def test_a_directory_that_is_none(place: Path) -> None:
-    with pytest.raises(ConfigurationError, match="holds no Holdfast cluster: create one with `holdfast up"):
+    with pytest.raises(ConfigurationError, match="contains no Holdfast cluster: create one with `holdfast up"):
         ClusterLayout.from_directory(place / "nothing").load()
     (place / "file").write_text("x")
-    with pytest.raises(ConfigurationError, match="holds no Holdfast cluster"):
+    with pytest.raises(ConfigurationError, match="contains no Holdfast cluster"):
         ClusterLayout.from_directory(place / "file").load()
     with pytest.raises(ConfigurationError, match="is not a directory"):
         rooms.check_directory_unused(ClusterLayout.from_directory(place / "file"))
-    with pytest.raises(ConfigurationError, match="is not empty and holds no Holdfast cluster"):
+    with pytest.raises(ConfigurationError, match="is not empty and contains no Holdfast cluster"):
         rooms.check_directory_unused(ClusterLayout.from_directory(place))
 
 
@@ -72,16 +72,16 @@ def test_a_newer_format_is_refused(place: Path) -> None:
     layout, file = made(place / "c")
     layout.save(replace(file, format=rooms.FORMAT_VERSION + 1))
     with pytest.raises(
-        ConfigurationError, match=f"has format {rooms.FORMAT_VERSION + 1}, this version of Holdfast reads"
+        ConfigurationError, match=f"has format {rooms.FORMAT_VERSION + 1}, but this version of Holdfast requires"
     ):
         layout.load()
 
 
-@pytest.mark.parametrize("text", ["", "[]", "{}", "null", '{"format": 1}', '{"format": 1, "nodes": 3, "ports": []}'])
+@pytest.mark.parametrize("text", ["", "[]", "{}", "null", '{"format": 2}', '{"format": 2, "nodes": 3, "ports": []}'])
 def test_a_damaged_file_is_refused(place: Path, text: str) -> None:
     layout, _ = made(place / "c")
     layout.cluster_file.write_text(text)
-    with pytest.raises(ConfigurationError, match=r"cluster\.json.*correct it, restore the file"):
+    with pytest.raises(ConfigurationError, match=r"cluster\.json.*correct or restore the file"):
         layout.load()
 
 
@@ -89,7 +89,7 @@ def test_a_damaged_file_is_refused(place: Path, text: str) -> None:
     ("path", "value", "words"),
     [
         ("cluster", "../x", r"cluster: should be 1 to 32 of a-z, 0-9 and -"),
-        ("nodes", ["n1", "n2", "n2"], r"nodes lists one twice"),
+        ("nodes", ["n1", "n2", "n2"], r"nodes contains a duplicate"),
         ("nodes", ["n1"], r"nodes lists 1, not 3 to 9"),
         ("nodes", ["n1", "n2", "N3!"], r"nodes\.2"),
         ("nodes", ["n1", "n2", "n4"], r"ports\.nodes has n1, n2, n3, and nodes has n1, n2, n4"),
@@ -138,7 +138,7 @@ def test_an_unknown_entry_is_refused(place: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "words"), [(2, "has nobody to confirm a write"), (0, "at least 3"), (10, "at most 9")]
+    ("count", "words"), [(2, "a standby remains to confirm commits"), (0, "at least 3"), (10, "at most 9")]
 )
 def test_numbers_of_nodes_that_make_no_cluster(count: int, words: str) -> None:
     with pytest.raises(ConfigurationError, match=words):
@@ -155,7 +155,7 @@ def test_two_who_make_the_same_directory_do_not_harm_each_other(place: Path) -> 
     layout = ClusterLayout.from_directory(place / "c")
     with rooms.claim_directory(layout):
         rooms.make_directories(layout, cluster_file(), None)
-        with pytest.raises(ConfigurationError, match="another `holdfast up` is making a cluster there"):
+        with pytest.raises(ConfigurationError, match="another `holdfast up` is creating a cluster there"):
             fail_half_way(layout)
     assert layout.exists()
 
@@ -252,7 +252,7 @@ def test_a_place_that_the_servers_user_cannot_enter_is_refused(place: Path) -> N
     closed = place / "closed"
     closed.mkdir(mode=0o700)
     with pytest.raises(
-        HostEnvironmentError, match=r"cannot enter .*closed: choose a directory that everybody can enter"
+        HostEnvironmentError, match=r"cannot enter .*closed: choose a directory that all users can enter"
     ):
         prerequisites.check_directory(closed / "a", 3, os_user)
 

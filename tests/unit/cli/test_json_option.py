@@ -1,0 +1,50 @@
+"""The meaning of --json and --output is the same for every command."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+from holdfast.cli import main
+from tests.support.cli.runner import holdfast
+
+DAEMONS = {"agent", "proxy", "supervise", "witness"}
+
+
+def walk(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, click.Command]]:
+    if not isinstance(command, click.Group):
+        yield " ".join(path), command
+        return
+    ctx = click.Context(command)
+    for name in command.list_commands(ctx):
+        child = command.get_command(ctx, name)
+        assert child is not None
+        yield from walk(child, (*path, name))
+
+
+COMMANDS = dict(walk(main))
+
+
+@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - DAEMONS))
+def test_command_has_json_flag(name: str) -> None:
+    (option,) = (parameter for parameter in COMMANDS[name].params if "--json" in parameter.opts)
+    assert isinstance(option, click.Option)
+    assert option.is_flag
+
+
+@pytest.mark.parametrize(
+    "name", ["node", "history", "recover", "parity", "forecast", "explain", "import", "lost match"]
+)
+def test_former_command_name_is_rejected(name: str) -> None:
+    assert "No such command" in holdfast(*name.split()).stderr
+
+
+@pytest.mark.parametrize("seeds", [("--seed", 1), ("--seeds", 1, "--jobs", 1)])
+def test_sim_run_prints_json_and_writes_same_result_to_output(tmp_path: Path, seeds: tuple[object, ...]) -> None:
+    done = holdfast("sim", "run", *seeds, "--json", "--output", tmp_path / "result.json")
+    assert json.loads(done.stdout)["seeds"] == 1
+    assert (tmp_path / "result.json").read_text() == done.stdout
