@@ -19,7 +19,7 @@ from tests.support.cli.runner import holdfast
         (("all", "--dir", "somewhere"), "requires simulated hosts"),
         (("primary-crash", "--runs", "2", "--on", "loopback"), "--runs requires simulated hosts"),
         (("primary-crash", "--runs", "0"), "--runs"),
-        (("flood",), "there are primary-crash, host-loss"),
+        (("flood",), "choose from primary-crash, host-loss"),
     ],
 )
 def test_what_makes_no_sense_is_refused(arguments: tuple[str, ...], words: str) -> None:
