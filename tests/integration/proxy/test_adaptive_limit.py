@@ -1,4 +1,4 @@
-"""The limit that is found by trial, with a real server behind it."""
+"""Adaptive concurrency limit against a real server."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ pytestmark = pytest.mark.live
 
 CLIENTS = 40
 ALONE = "select pg_sleep(0.04)"
-"""Nobody is in another's way: the more are let in, the more are done."""
+"""A statement whose throughput grows with concurrency."""
 ONE_BY_ONE = "select pg_advisory_xact_lock(1), pg_sleep(0.003)"
-"""One after the other, however many are let in."""
+"""A statement that runs serially at any concurrency."""
 
 
 def settled(cluster: Cluster) -> int:
@@ -27,7 +27,7 @@ def settled(cluster: Cluster) -> int:
 
 
 async def load(made: list[Connection], sql: list[str]) -> None:
-    """The statement that is the list's only one now, without a pause on every connection, until it is empty."""
+    """Run ``sql[0]`` continuously on every connection until the list is empty."""
 
     async def one(connection: Connection) -> None:
         while sql:
@@ -36,9 +36,9 @@ async def load(made: list[Connection], sql: list[str]) -> None:
     await asyncio.gather(*(one(connection) for connection in made))
 
 
-async def test_the_limit_rises_while_nobody_is_in_the_way_and_falls_where_all_queue(served: Cluster) -> None:
+async def test_limit_rises_without_contention_and_falls_with_it(served: Cluster) -> None:
     await rule(served, adaptive_concurrency=True, max_concurrent_statements=32)
-    assert settled(served) == MIN_CONCURRENCY  # nothing is usual yet
+    assert settled(served) == MIN_CONCURRENCY  # no baseline yet
     async with connections(served, CLIENTS) as made:
         sql = [ALONE]
         loading = asyncio.create_task(load(made, sql))
@@ -59,7 +59,7 @@ async def test_the_limit_rises_while_nobody_is_in_the_way_and_falls_where_all_qu
     assert served.proxy.endpoints[EndpointKind.WRITE].counters.statements_shed == 0
 
 
-async def test_it_is_switched_on_and_off_at_run_time_and_stays_below_the_bound(served: Cluster) -> None:
+async def test_adaptive_limit_can_be_toggled_and_respects_fixed_limit(served: Cluster) -> None:
     await rule(served, adaptive_concurrency=True)
     assert admission(served).limiter.limit == MIN_CONCURRENCY
     await rule(served, adaptive_concurrency=True, max_concurrent_statements=3)

@@ -1,4 +1,4 @@
-"""The console beside the real PgBouncer, with the clients that people use."""
+"""Admin console: comparison with a real PgBouncer, and use from common clients."""
 
 from __future__ import annotations
 
@@ -27,43 +27,45 @@ SAME = [
     "disable app", "enable app", "reconnect", "reconnect app", "wait_close", "wait_close app", "kill app",
     "resume app", "pause", "pause", "resume", "reload", "show help", "reload now",
 ]  # fmt: skip
-"""What is answered alike: with the same tag, or refused."""
+"""Commands that both consoles must reject, or complete with the same tag."""
 
 
 @pytest.fixture
 async def console(cluster: Cluster, lasting: Server) -> Cluster:
-    """A proxy with users of the console."""
+    """Start a proxy with admin and stats users."""
     await cluster.serve(lasting, 1)
     await cluster.start(admin_users=(USER,), stats_users=("trusted",))
     return cluster
 
 
-@pytest.mark.skipif(PGBOUNCER is None, reason="no pgbouncer here")
-async def test_tables_and_commands_are_those_of_pgbouncer(console: Cluster) -> None:
+@pytest.mark.skipif(PGBOUNCER is None, reason="pgbouncer is not installed")
+async def test_tables_and_commands_match_pgbouncer(console: Cluster) -> None:
     with pgbouncer() as port:
         dsn = f"host=127.0.0.1 port={port} user=admin dbname=pgbouncer"
         ours = await console.connect(dbname="pgbouncer")
         theirs = await psycopg.AsyncConnection.connect(dsn, autocommit=True)
-        is_spoken = PGBOUNCER_VERSION in await fetch(theirs, "show version")
+        is_same_version = PGBOUNCER_VERSION in await fetch(theirs, "show version")
         for table in TABLES:
             own, real = await answer(ours, f"show {table}"), await answer(theirs, f"show {table}")
             assert own.columns, table
-            assert own.columns == [c for c in real.columns if is_spoken or c in own.columns], table
+            assert own.columns == [c for c in real.columns if is_same_version or c in own.columns], table
         for command in SAME:
             own, real = await answer(ours, command), await answer(theirs, command)
             assert (own.status, own.tag) == (real.status, real.tag), command
-        if is_spoken:
+        if is_same_version:
             reported = ("server_version", "client_encoding", "DateStyle", "TimeZone", "standard_conforming_strings")
             for name in reported:
                 assert ours.info.parameter_status(name) == theirs.info.parameter_status(name)
         await asyncio.gather(ours.close(), theirs.close())
 
 
-async def test_psql_as_in_scripts(console: Cluster, bin_dir: Path) -> None:
+async def test_console_works_with_psql_scripts(console: Cluster, bin_dir: Path) -> None:
     def psql(*commands: str) -> subprocess.CompletedProcess[str]:
-        words = [word for command in commands for word in ("-c", command)]
+        arguments = [word for command in commands for word in ("-c", command)]
         dsn = console.dsn(dbname="pgbouncer")
-        return subprocess.run([str(bin_dir / "psql"), "-XAt", dsn, *words], capture_output=True, text=True, timeout=60)
+        return subprocess.run(
+            [str(bin_dir / "psql"), "-XAt", dsn, *arguments], capture_output=True, text=True, timeout=60
+        )
 
     shown = await asyncio.to_thread(psql, "show pools")
     assert shown.stdout == "pgbouncer|pgbouncer|1|0|0|0|0|0|0|0|0|0|0|0|0|statement\n", shown.stderr
@@ -76,8 +78,8 @@ async def test_psql_as_in_scripts(console: Cluster, bin_dir: Path) -> None:
     assert "PAUSE [<db>]" in help_.stderr
 
 
-async def test_drivers_that_prepare_what_they_ask(console: Cluster) -> None:
-    """asyncpg wants binary columns; psycopg begins a transaction unless told otherwise."""
+async def test_console_supports_extended_protocol_drivers(console: Cluster) -> None:
+    """asyncpg requests binary results, and psycopg opens a transaction by default."""
     port = console.write_port
     connection = await asyncpg.connect(host="127.0.0.1", port=port, user=USER, password=PASSWORD, database="pgbouncer")
     rows = {row["key"]: row["value"] for row in await connection.fetch("show config")}
@@ -90,25 +92,25 @@ async def test_drivers_that_prepare_what_they_ask(console: Cluster) -> None:
     (pool, _) = await connection.fetch("show pools")
     assert (pool["cl_active"], pool["sv_active"]) == (1, 1)
     await connection.close()
-    async with await psycopg.AsyncConnection.connect(console.dsn(dbname="pgbouncer")) as wary:
-        cursor = await wary.execute("show databases")
+    async with await psycopg.AsyncConnection.connect(console.dsn(dbname="pgbouncer")) as transactional:
+        cursor = await transactional.execute("show databases")
         assert [row[0] for row in await cursor.fetchall()] == ["app", "pgbouncer"]
-        binary = wary.cursor(binary=True)
+        binary = transactional.cursor(binary=True)
         await binary.execute("show lists", prepare=True)
         assert ("databases", 2) in await binary.fetchall()
         with pytest.raises(psycopg.errors.ActiveSqlTransaction, match="PAUSE cannot run inside"):
-            await wary.execute("pause")
+            await transactional.execute("pause")
     await session.close()
 
 
-async def test_who_may_do_what(console: Cluster) -> None:
+async def test_console_enforces_admin_and_stats_privileges(console: Cluster) -> None:
     console.tmp_path.joinpath("users").read_text()
-    looker = await console.connect(user="trusted", password="anything", dbname="pgbouncer")
-    assert re.match(r"PgBouncer 1\.18\.0 ", await fetch(looker, "show version"))
+    stats_user = await console.connect(user="trusted", password="anything", dbname="pgbouncer")
+    assert re.match(r"PgBouncer 1\.18\.0 ", await fetch(stats_user, "show version"))
     for command in ("pause", "kill app", "reload", "set max_client_conn=1", "show fds"):
         with pytest.raises(psycopg.errors.InsufficientPrivilege, match="admin access needed"):
-            await looker.execute(command.encode())
-    await looker.close()
+            await stats_user.execute(command.encode())
+    await stats_user.close()
     proxy = console.proxy
     assert proxy is not None
     left = proxy.settings.proxy.model_copy(update={"stats_users": ()})
@@ -119,7 +121,7 @@ async def test_who_may_do_what(console: Cluster) -> None:
         await console.connect(password="wrong", dbname="pgbouncer")
 
 
-async def test_statistics_are_true(cluster: Cluster, lasting: Server) -> None:
+async def test_statistics_match_traffic(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
     console = await cluster.connect(dbname="pgbouncer")
@@ -130,7 +132,7 @@ async def test_statistics_are_true(cluster: Cluster, lasting: Server) -> None:
     cursor = await console.execute("show pools")
     while (row := (await cursor.fetchall())[0])[3] == 0:
         cursor = await console.execute("show pools")
-    assert row[2:4] == (1, 1)  # clients that are served, and that wait
+    assert row[2:4] == (1, 1)  # cl_active, cl_waiting
     assert row[6] == 1
     await first.execute("commit")
     await waiting
@@ -145,7 +147,7 @@ async def test_statistics_are_true(cluster: Cluster, lasting: Server) -> None:
     await asyncio.gather(first.close(), second.close(), console.close())
 
 
-async def test_settings_of_a_running_proxy(cluster: Cluster, lasting: Server) -> None:
+async def test_set_changes_settings_at_run_time(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
     console = await cluster.connect(dbname="pgbouncer")
@@ -166,7 +168,7 @@ async def test_settings_of_a_running_proxy(cluster: Cluster, lasting: Server) ->
     await asyncio.gather(first.close(), second.close(), console.close())
 
 
-async def test_reload_reads_the_files_again(cluster: Cluster, lasting: Server) -> None:
+async def test_reload_rereads_settings_and_users_file(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     settings = cluster.settings(admin_users=(USER,))
     wanted = [settings]

@@ -1,4 +1,4 @@
-"""What is let into the server: bounds, classes, refusals, and the ramp after a promotion."""
+"""Admission control: limits, traffic classes, rejections, and the ramp after a promotion."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def admission(cluster: Cluster) -> Admission:
 
 @pytest.fixture(params=["session", "transaction"])
 async def served(cluster: Cluster, lasting: Server, request: pytest.FixtureRequest) -> Cluster:
-    """A running proxy; who shares connections waits to be let in without a task of his own."""
+    """Start a proxy in each pool mode. In transaction mode, sessions wait for admission without a task."""
     await cluster.serve(lasting, 1)
     await cluster.start(pool_mode=request.param)
     return cluster
 
 
 async def rule(cluster: Cluster, *, long_ms: float = math.inf, **changes: Any) -> None:
-    """Put a policy in force. A slow machine must not make statements long that are to keep others out."""
+    """Apply a policy. By default no statement counts as long-running, so a slow machine cannot free up slots."""
     admission(cluster).limiter.long_running_ms = long_ms
     policy = DEFAULT_POLICY.with_changes(changes)
     await cluster.store.put(KEYS.policy, policy.to_json())
@@ -70,7 +70,7 @@ def inside(cluster: Cluster) -> int:
     return admission(cluster).limiter.in_flight
 
 
-async def test_a_limit_is_kept_at_the_server_and_everybody_gets_in(served: Cluster, lasting: Server) -> None:
+async def test_limit_holds_on_server_and_all_statements_complete(served: Cluster, lasting: Server) -> None:
     await rule(served, max_concurrent_statements=2)
     active = "select count(*) from pg_stat_activity where state = 'active' and query like 'select pg_sleep(0.05)%'"
     async with connections(served, 12) as made:
@@ -80,12 +80,12 @@ async def test_a_limit_is_kept_at_the_server_and_everybody_gets_in(served: Clust
             ((count,),) = await asyncio.to_thread(lasting.query, active)
             seen.append(count)
         await asyncio.gather(*tasks)
-        assert max(seen) <= 4  # it looks at one session after the other, and may see one that ended and one that began
+        assert max(seen) <= 4  # pg_stat_activity is not an atomic snapshot
         assert inside(served) == waiting(served) == 0
         assert admission(served).limiter.queued_total >= 8
 
 
-async def test_a_transaction_is_inside_until_it_ends(served: Cluster) -> None:
+async def test_transaction_keeps_its_slot_until_it_ends(served: Cluster) -> None:
     await rule(served, max_concurrent_statements=1)
     async with connections(served, 2) as (first, second):
         await first.execute("begin")
@@ -104,7 +104,7 @@ async def test_a_transaction_is_inside_until_it_ends(served: Cluster) -> None:
         assert await fetch(second, "select 9") == 9
 
 
-async def test_too_many_and_too_long_are_refused_with_the_time_to_come_back(served: Cluster) -> None:
+async def test_full_queue_and_queue_timeout_reject_with_retry_delay(served: Cluster) -> None:
     await rule(
         served, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 1, "queue_timeout_ms": 600_000}}
     )
@@ -117,9 +117,9 @@ async def test_too_many_and_too_long_are_refused_with_the_time_to_come_back(serv
                 psycopg.errors.TooManyConnections, match="1 statements of class normal are already"
             ) as caught:
                 await third.execute("select %s", [1], prepare=prepare)
-            found = re.fullmatch(r"class=normal retry_after_ms=(\d+)", caught.value.diag.message_detail or "")
-            assert found is not None
-            assert f"Try again in {found[1]} ms" in (caught.value.diag.message_hint or "")
+            match = re.fullmatch(r"class=normal retry_after_ms=(\d+)", caught.value.diag.message_detail or "")
+            assert match is not None
+            assert f"Try again in {match[1]} ms" in (caught.value.diag.message_hint or "")
             assert third.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
         await rule(
             served, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 1, "queue_timeout_ms": 300}}
@@ -133,7 +133,7 @@ async def test_too_many_and_too_long_are_refused_with_the_time_to_come_back(serv
         assert admission(served).status()["classes"]["normal"]["refused"] == 3
 
 
-async def test_a_quota_holds_one_user_back_and_nobody_else(served: Cluster) -> None:
+async def test_per_user_quota_queues_and_rejects_excess_statements(served: Cluster) -> None:
     quota = {"databases": ["app"], "quota_scope": "user", "max_concurrent_statements": 1, "queue_timeout_ms": 600_000}
     await rule(served, classes={"tenants": quota})
     async with connections(served, 3) as (first, second, third):
@@ -152,16 +152,16 @@ async def test_a_quota_holds_one_user_back_and_nobody_else(served: Cluster) -> N
         assert await blocked == 7
 
 
-async def test_a_rate_is_kept_without_anything_ending(served: Cluster) -> None:
+async def test_rate_limit_delays_statements_beyond_burst(served: Cluster) -> None:
     await rule(served, classes={"normal": {"max_statements_per_s": 20}})
     async with connections(served, 1) as (connection,):
         began = asyncio.get_running_loop().time()
         for _ in range(30):
             await connection.execute("select 1")
-        assert asyncio.get_running_loop().time() - began >= 10 / 20 - 0.01  # the first 20 come at once
+        assert asyncio.get_running_loop().time() - began >= 10 / 20 - 0.01  # the first 20 are the burst
 
 
-async def test_who_cancels_or_leaves_while_waiting_takes_no_place(served: Cluster) -> None:
+async def test_cancel_or_disconnect_while_queued_leaks_no_slot(served: Cluster) -> None:
     await rule(served, max_concurrent_statements=1)
     async with connections(served, 3) as (first, second, third):
         await first.execute("begin")
@@ -181,17 +181,17 @@ async def test_who_cancels_or_leaves_while_waiting_takes_no_place(served: Cluste
         assert inside(served) == 0
 
 
-async def test_a_client_that_goes_leaves_its_place_when_the_server_has_done(served: Cluster, lasting: Server) -> None:
-    """Else clients that give up early and come again would pile up in the server what the gate keeps out."""
+async def test_disconnected_client_keeps_slot_until_statement_ends(served: Cluster, lasting: Server) -> None:
+    """Otherwise clients that time out and reconnect could exceed the limit on the server."""
     await rule(served, max_concurrent_statements=1)
     assert served.proxy is not None
     orphans = served.proxy.endpoints[EndpointKind.WRITE].orphans
-    works = "do 'begin perform pg_advisory_xact_lock(7); raise notice ''half''; perform pg_advisory_xact_lock(8); end'"
+    sql = "do 'begin perform pg_advisory_xact_lock(7); raise notice ''half''; perform pg_advisory_xact_lock(8); end'"
     with lasting.session("app") as holder:
         holder.execute("select pg_advisory_lock(7), pg_advisory_lock(8)")
         async with connections(served, 2) as (impatient, patient):
-            running = asyncio.create_task(impatient.execute(works))
-            await wait_until_active(lasting, works.replace("'", "''"))
+            running = asyncio.create_task(impatient.execute(sql))
+            await wait_until_active(lasting, sql.replace("'", "''"))
             gone = socket.socket(fileno=os.dup(impatient.fileno()))
             gone.shutdown(socket.SHUT_RDWR)
             gone.close()
@@ -200,7 +200,7 @@ async def test_a_client_that_goes_leaves_its_place_when_the_server_has_done(serv
             await until(lambda: len(orphans) == 1)
             next_one = asyncio.create_task(fetch(patient, "select 1"))
             await until(lambda: waiting(served) == 1)
-            holder.execute("select pg_advisory_unlock(7)")  # what it says aside is no answer
+            holder.execute("select pg_advisory_unlock(7)")  # a notice does not end the statement
             waits = "select exists (select from pg_locks where locktype = 'advisory' and objid = 8 and not granted)"
             await asyncio.to_thread(lasting.wait_for, waits)
             assert (inside(served), len(orphans), next_one.done()) == (1, 1, False)
@@ -209,7 +209,7 @@ async def test_a_client_that_goes_leaves_its_place_when_the_server_has_done(serv
             assert (inside(served), len(orphans)) == (0, 0)
 
 
-async def test_who_cancels_in_the_moment_of_being_let_in_runs_nothing(served: Cluster, lasting: Server) -> None:
+async def test_statement_canceled_at_admission_is_not_executed(served: Cluster, lasting: Server) -> None:
     await rule(served, max_concurrent_statements=1)
     assert served.proxy is not None
     async with connections(served, 2) as (first, second):
@@ -217,9 +217,9 @@ async def test_who_cancels_in_the_moment_of_being_let_in_runs_nothing(served: Cl
         await first.execute("begin")
         crossing = asyncio.create_task(second.execute("insert into crossed values (1)"))
         await until(lambda: waiting(served) == 1)
-        inside_now, in_line = (relay_of(served, c) for c in (first, second))
-        served.proxy.endpoints[EndpointKind.WRITE].admission.release_unused(inside_now.permit)
-        assert in_line.cancel() is None  # before its task has run
+        admitted, queued = (session_of(served, c) for c in (first, second))
+        served.proxy.endpoints[EndpointKind.WRITE].admission.release_unused(admitted.permit)
+        assert queued.cancel() is None  # before its task has run
         with pytest.raises(psycopg.errors.QueryCanceled):
             await crossing
         assert inside(served) == 0
@@ -229,12 +229,12 @@ async def test_who_cancels_in_the_moment_of_being_let_in_runs_nothing(served: Cl
         assert inside(served) == 0
 
 
-def relay_of(cluster: Cluster, connection: Connection) -> Session:
+def session_of(cluster: Cluster, connection: Connection) -> Session:
     assert cluster.proxy is not None
     return cluster.proxy._sessions[connection.info.backend_pid]
 
 
-async def test_a_refusal_does_not_overtake_an_answer(served: Cluster) -> None:
+async def test_rejection_does_not_overtake_earlier_response(served: Cluster) -> None:
     await rule(served, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
     async with connections(served, 2) as (first, second):
         await first.execute("begin")
@@ -250,7 +250,7 @@ async def sync_and_execute(connection: Connection) -> None:
         await connection.execute("select 1")
 
 
-async def test_who_holds_what_others_wait_for_is_let_in(served: Cluster) -> None:
+async def test_advisory_lock_holder_bypasses_limit(served: Cluster) -> None:
     await rule(served, max_concurrent_statements=1)
     async with connections(served, 2) as (owner, other):
         await owner.execute("select pg_advisory_lock(11)")
@@ -261,7 +261,7 @@ async def test_who_holds_what_others_wait_for_is_let_in(served: Cluster) -> None
         assert inside(served) == 0
 
 
-async def test_a_transaction_that_was_lost_is_rolled_back_without_a_place(pair: Pair) -> None:
+async def test_rollback_of_lost_transaction_needs_no_slot(pair: Pair) -> None:
     cluster = pair.cluster
     await rule(
         cluster, max_concurrent_statements=1, ramp_start_percent=100, classes={"normal": {"max_queue_length": 0}}
@@ -280,8 +280,7 @@ async def test_a_transaction_that_was_lost_is_rolled_back_without_a_place(pair: 
         assert await fetch(unlucky, "select 4") == 4
 
 
-async def test_classes_keep_each_other_out_of_the_way(served: Cluster) -> None:
-    """Reports fill their part and no more; what is critical goes past them."""
+async def test_class_at_its_share_does_not_block_other_classes(served: Cluster) -> None:
     reports = {"application_names": ["reports"], "max_concurrency_percent": 50}
     await rule(
         served, max_concurrent_statements=2, classes={"background": reports, "critical": {"application_names": ["pay"]}}
@@ -296,7 +295,7 @@ async def test_classes_keep_each_other_out_of_the_way(served: Cluster) -> None:
         for number in range(20):
             assert await fetch(pay, "select %s::int", number) == number
         assert not any(task.done() for task in blocked)
-        # The policy is changed while they wait: nobody is lost, and sessions belong to their new class at once.
+        # A policy change applies immediately to queued sessions, and drops none of them.
         await rule(
             served, max_concurrent_statements=2, classes={"background": {**reports, "max_concurrency_percent": 100}}
         )
@@ -305,7 +304,7 @@ async def test_classes_keep_each_other_out_of_the_way(served: Cluster) -> None:
         assert admission(served).status()["classes"]["background"]["in_flight"] == 0
 
 
-async def test_without_admission_nothing_is_bounded(served: Cluster) -> None:
+async def test_disabled_admission_applies_no_limits(served: Cluster) -> None:
     classes = {
         "critical": {"application_names": ["pay"]},
         "normal": {"max_concurrent_statements": 1, "max_yield_ms": 60_000},
@@ -321,7 +320,7 @@ async def test_without_admission_nothing_is_bounded(served: Cluster) -> None:
 
 
 async def load(connections: list[Connection], stop: asyncio.Event) -> int:
-    """Statements without a pause on every connection; returns how many succeeded."""
+    """Run statements continuously on every connection, and return the number that succeeded."""
 
     async def one(connection: Connection) -> int:
         done = 0
@@ -330,25 +329,25 @@ async def load(connections: list[Connection], stop: asyncio.Event) -> int:
                 await connection.execute("select pg_sleep(0.02)")
                 done += 1
             except psycopg.OperationalError:
-                continue  # it was under way when the primary died
+                continue  # in flight when the primary was killed
         return done
 
     return sum(await asyncio.gather(*(one(connection) for connection in connections)))
 
 
 def allowed(gate: ConcurrencyLimiter) -> int:
-    """Statements that may be inside now: those within the limit, and those that have been inside for long."""
-    return (60 if gate.limit is None else gate.limit) + sum(len(line.long_running) for line in gate.queues.values())
+    """Return the permitted number of statements in flight: the limit plus the long-running ones."""
+    return (60 if gate.limit is None else gate.limit) + sum(len(queue.long_running) for queue in gate.queues.values())
 
 
 ACTIVE = "select count(*) from pg_stat_activity where state = 'active' and query = 'select pg_sleep(0.02)'"
 
 
-async def test_a_fresh_primary_meets_the_backlog_in_steps(pair: Pair) -> None:
+async def test_ramp_admits_backlog_gradually_after_failover(pair: Pair) -> None:
     cluster, stop = pair.cluster, asyncio.Event()
     await rule(
         cluster, long_ms=LONG_RUNNING_MS, ramp_window_s=4
-    )  # so that a machine that is slow now does not take minutes
+    )  # the short window bounds the run time on a slow machine
     async with connections(cluster, 60) as made:
         loading = asyncio.create_task(load(made, stop))
         await until(lambda: admission(cluster).status()["baseline"] >= 40)
@@ -356,7 +355,7 @@ async def test_a_fresh_primary_meets_the_backlog_in_steps(pair: Pair) -> None:
         gate, seen = admission(cluster).limiter, []
         with pair.n2.session("postgres") as server:
             while admission(cluster).ramp is not None:
-                # What the server itself says, beside what was allowed before and after it was asked.
+                # Compare the server's count with the limits before and after the query.
                 before = allowed(gate)
                 ((active,),) = await asyncio.to_thread(lambda: server.execute(ACTIVE).fetchall())
                 seen.append((active, max(before, allowed(gate))))
@@ -364,41 +363,41 @@ async def test_a_fresh_primary_meets_the_backlog_in_steps(pair: Pair) -> None:
         stop.set()
         assert await loading > 0
     assert len(seen) > 20
-    # pg_stat_activity looks at one session after the other: one that ended and one that began meanwhile both count.
-    assert sum(active > most for active, most in seen) < len(seen) / 10
-    assert [(active, most) for active, most in seen if active > 2 * most] == []
-    assert min(most for _, most in seen) <= 8
+    # pg_stat_activity is not an atomic snapshot: it may count both a finished statement and its successor.
+    assert sum(active > limit for active, limit in seen) < len(seen) / 10
+    assert [(active, limit) for active, limit in seen if active > 2 * limit] == []
+    assert min(limit for _, limit in seen) <= 8
     told = await cluster.told("ramp.", lambda events: events and events[-1].kind == "ramp.ended")
     assert (told[0].kind, told[0].detail["percent"], told[-1].kind) == ("ramp.started", 10, "ramp.ended")
     assert {e.kind for e in told[1:-1]} == {"ramp.step"}
     assert {e.rule for e in told[1:]} <= RULES.keys()
 
 
-async def test_what_is_so_while_no_primary_serves_is_not_usual(cluster: Cluster, lasting: Server) -> None:
-    """Also if nobody waits for one: the next primary would get the whole backlog at once."""
+async def test_server_counts_as_unavailable_until_primary_serves(cluster: Cluster, lasting: Server) -> None:
+    """This holds even without waiting clients. Otherwise the next primary would get the entire backlog at once."""
     await cluster.start()
     assert admission(cluster).is_server_unavailable()
     await cluster.serve(lasting, 1)
     await until(lambda: not admission(cluster).is_server_unavailable())
 
 
-async def test_a_person_may_hold_and_end_a_ramp(pair: Pair) -> None:
+async def test_operator_can_hold_and_end_ramp(pair: Pair) -> None:
     cluster, stop = pair.cluster, asyncio.Event()
-    await rule(cluster, long_ms=LONG_RUNNING_MS, ramp_start_percent=1)  # many steps: time enough to say so
+    await rule(cluster, long_ms=LONG_RUNNING_MS, ramp_start_percent=1)  # many steps leave time for the request
     async with connections(cluster, 60) as made:
         loading = asyncio.create_task(load(made, stop))
         await until(lambda: admission(cluster).status()["baseline"] >= 40)
         await pair.fail_over()
-        for wrong in (b"{}", RampRequest(1, RampAction.END).to_json()):  # unreadable, and meant for another epoch
+        for wrong in (b"{}", RampRequest(1, RampAction.END).to_json()):  # malformed; wrong epoch
             await cluster.store.put(KEYS.ramp_request, wrong)
         await cluster.store.put(KEYS.ramp_request, RampRequest(2, RampAction.HOLD).to_json())
         await until(lambda: (now := admission(cluster).ramp) is not None and now.is_held)
         limit = admission(cluster).limiter.limit
         assert limit is not None
-        await asyncio.sleep(1.5)  # a healthy ramp would have gone on
+        await asyncio.sleep(1.5)  # long enough for another step
         assert admission(cluster).limiter.limit == limit
         assert any(
-            "RAMP of epoch 2" in words and "HELD" in words for words in describe_restrictions(pair.proxy.status())
+            "RAMP of epoch 2" in warning and "HELD" in warning for warning in describe_restrictions(pair.proxy.status())
         )
         await cluster.store.put(KEYS.ramp_request, RampRequest(2, RampAction.END).to_json())
         await until(lambda: admission(cluster).ramp is None)
@@ -406,7 +405,7 @@ async def test_a_person_may_hold_and_end_a_ramp(pair: Pair) -> None:
         await loading
 
 
-async def test_those_who_wait_to_be_let_in_are_held_when_the_server_is_lost(pair: Pair) -> None:
+async def test_queued_statements_are_held_when_primary_is_lost(pair: Pair) -> None:
     cluster = pair.cluster
     await rule(cluster, max_concurrent_statements=1, ramp_start_percent=100)
     async with connections(cluster, 4) as made:
@@ -417,7 +416,7 @@ async def test_those_who_wait_to_be_let_in_are_held_when_the_server_is_lost(pair
         await pair.lose_primary()
         with pytest.raises(psycopg.OperationalError):
             await running
-        # One may have been let in between the end of one server session and that of the next: it is told, not held.
+        # A statement admitted between the loss of two server connections fails instead of being held.
         await until(lambda: pair.held() == sum(not task.done() for task in tasks))
         assert inside(cluster) == 0
         await pair.promote()
@@ -429,21 +428,21 @@ async def test_those_who_wait_to_be_let_in_are_held_when_the_server_is_lost(pair
 @pytest.mark.parametrize(
     "text", ["/* holdfast: class=background */ {}", "{} /*action='report',holdfast_class='background'*/"]
 )
-async def test_a_statement_names_its_class(served: Cluster, lasting: Server, text: str) -> None:
+async def test_comment_selects_traffic_class(served: Cluster, lasting: Server, text: str) -> None:
     await rule(served, classes={"background": {"max_concurrent_statements": 1}})
     async with connections(served, 3) as (first, second, third):
         await first.execute(text.format("begin").encode())
         reading = asyncio.create_task(fetch(second, text.format("select 1")))
         await until(lambda: waiting(served) == 1)
-        assert await fetch(third, "select 2") == 2  # of the session's own class
-        assert await fetch(first, "select 3") == 3  # its transaction is in
+        assert await fetch(third, "select 2") == 2  # uses the session's class
+        assert await fetch(first, "select 3") == 3  # its transaction is already admitted
         await first.execute("commit")
         assert await reading == 1
         assert await fetch(second, "select 4") == 4
         assert admission(served).limiter.in_flight == 0
 
 
-async def test_comments_that_name_classes_can_be_forbidden(served: Cluster) -> None:
+async def test_class_comment_is_ignored_if_policy_forbids_it(served: Cluster) -> None:
     await rule(served, classes={"background": {"max_concurrent_statements": 1}}, allow_client_class=False)
     async with connections(served, 2) as (first, second):
         await first.execute("/* holdfast: class=background */ begin")
@@ -451,26 +450,26 @@ async def test_comments_that_name_classes_can_be_forbidden(served: Cluster) -> N
         await first.execute("commit")
 
 
-async def class_inside(cluster: Cluster, session: Connection, comment: str = "") -> str:
+async def effective_class(cluster: Cluster, session: Connection, comment: str = "") -> str:
     await session.execute(f"{comment} begin".encode())
-    (name,) = (name for name, line in admission(cluster).limiter.queues.items() if line.in_flight)
+    (name,) = (name for name, queue in admission(cluster).limiter.queues.items() if queue.in_flight)
     await session.execute("commit")
     return name
 
 
-async def test_a_session_names_its_class_as_it_connects_unless_that_is_forbidden(served: Cluster) -> None:
+async def test_startup_option_selects_class_unless_forbidden(served: Cluster) -> None:
     async with await served.connect(options="-c holdfast.class=background") as session:
-        assert await class_inside(served, session) == "background"
-        assert await class_inside(served, session, "/* holdfast: class=critical */") == "critical"
-        assert await class_inside(served, session, "/* holdfast: class=unknown */") == "background"
+        assert await effective_class(served, session) == "background"
+        assert await effective_class(served, session, "/* holdfast: class=critical */") == "critical"
+        assert await effective_class(served, session, "/* holdfast: class=unknown */") == "background"
         with pytest.raises(psycopg.errors.InvalidParameterValue, match="after connection start"):
             await session.execute("set holdfast.class = critical")
         await rule(served, allow_client_class=False)
-        assert await class_inside(served, session) == "normal"
+        assert await effective_class(served, session) == "normal"
 
 
-async def test_who_names_a_class_that_is_none_is_warned(served: Cluster, lasting: Server) -> None:
+async def test_unknown_class_at_login_produces_warning(served: Cluster, lasting: Server) -> None:
     command = [f"{lasting.bin_dir}/psql", "-Xc", "select 1", served.dsn(options="-c holdfast.class=backgruond")]
-    told = (await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=True)).stderr
-    assert 'holdfast.class "backgruond" is ignored: using class normal' in told
-    assert "Available classes: background, critical, normal." in told
+    stderr = (await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=True)).stderr
+    assert 'holdfast.class "backgruond" is ignored: using class normal' in stderr
+    assert "Available classes: background, critical, normal." in stderr

@@ -1,4 +1,4 @@
-"""Users whom the users file does not name."""
+"""Authentication of users that are not in the users file (auth_query)."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from tests.support.proxy.servers import PASSWORD, USER, Server
 
 DOCS = Path(__file__).parents[3] / "docs/admin/pooling.md"
 ASKER = "trusted"
-"""A superuser who needs no password."""
-COUNTED = "select rolname, rolpassword from pg_authid, nextval('asked') where rolname = $1"
+"""A superuser that needs no password."""
+COUNTED = "select rolname, rolpassword from pg_authid, nextval('auth_queries') where rolname = $1"
 OTHER: dict[str, Any] = {"user": "other", "password": "other password", "dbname": "postgres"}
 
 both_poolings = pytest.mark.parametrize("pooling", ["session", "transaction"])
@@ -38,20 +38,20 @@ both_poolings = pytest.mark.parametrize("pooling", ["session", "transaction"])
 
 @pytest.fixture
 def counting(lasting: Server) -> Iterator[Server]:
-    """The lasting primary, where questions are counted."""
-    lasting.query("create sequence asked")
+    """Provide the shared primary with a sequence that counts authentication queries."""
+    lasting.query("create sequence auth_queries")
     yield lasting
-    lasting.query("drop sequence asked")
+    lasting.query("drop sequence auth_queries")
     lasting.query("alter role other login valid until 'infinity' password 'other password'")
 
 
-def asked(server: Server) -> int:
-    ((count,),) = server.query("select case when is_called then last_value else 0 end from asked")
+def count_auth_queries(server: Server) -> int:
+    ((count,),) = server.query("select case when is_called then last_value else 0 end from auth_queries")
     return int(count)
 
 
 async def begin_login(cluster: Cluster) -> Raw:
-    """A client that has said who it is."""
+    """Connect and send only the startup message."""
     client = await Raw.open(cluster.write_port)
     client.writer.write(m.startup_message({"user": "other", "database": "postgres"}))
     return client
@@ -59,7 +59,9 @@ async def begin_login(cluster: Cluster) -> Raw:
 
 @pytest.mark.live
 @both_poolings
-async def test_a_user_of_the_servers_logs_in_as_the_docs_say(cluster: Cluster, lasting: Server, pooling: str) -> None:
+async def test_documented_auth_function_authenticates_server_users(
+    cluster: Cluster, lasting: Server, pooling: str
+) -> None:
     (function,) = re.findall(r"```sql\n(.+?)```", DOCS.read_text(), re.DOTALL)
     lasting.query(function)
     try:
@@ -103,7 +105,7 @@ async def test_authentication_query_ignores_role_defaults(cluster: Cluster, last
 
 
 @pytest.mark.live
-async def test_what_is_changed_counts_at_once(cluster: Cluster, counting: Server) -> None:
+async def test_role_changes_apply_immediately_without_cache(cluster: Cluster, counting: Server) -> None:
     await cluster.serve(counting, 1)
     await cluster.start(auth_user=ASKER, auth_cache_ttl_s=0)
     for change, password in (
@@ -124,8 +126,8 @@ async def test_what_is_changed_counts_at_once(cluster: Cluster, counting: Server
 
 
 @pytest.mark.live
-async def test_who_has_another_password_since_is_told_to_connect_again(cluster: Cluster, counting: Server) -> None:
-    """Until somebody has logged in with the new one: then all sessions of the user can go on."""
+async def test_session_must_reconnect_after_password_change(cluster: Cluster, counting: Server) -> None:
+    """After any login with the new password, the user's remaining sessions work again."""
     await cluster.serve(counting, 1)
     proxy = await cluster.start(auth_user=ASKER, auth_cache_ttl_s=0, pool_mode="transaction")
     async with await cluster.connect(**OTHER) as idle, await cluster.connect(**OTHER) as former:
@@ -133,15 +135,15 @@ async def test_who_has_another_password_since_is_told_to_connect_again(cluster: 
         proxy.endpoints[EndpointKind.WRITE].pools.close()
         with capture_logs() as logs, pytest.raises(psycopg.OperationalError, match="reconnect"):
             await former.execute("select 1")
-        (told,) = [entry for entry in logs if entry["event"] == "server.login_refused"]
-        assert "reconnect" in told["fix"]
+        (log_entry,) = [entry for entry in logs if entry["event"] == "server.login_refused"]
+        assert "reconnect" in log_entry["fix"]
         async with await cluster.connect(**OTHER | {"password": "second"}) as newer:
             assert await fetch(newer, "select 1") == 1
         assert await fetch(idle, "select 1") == 1
 
 
 @pytest.mark.live
-async def test_logins_that_come_together_share_a_question(cluster: Cluster, counting: Server) -> None:
+async def test_concurrent_logins_share_one_auth_query(cluster: Cluster, counting: Server) -> None:
     proxy = await cluster.start(auth_user=ASKER, auth_query=COUNTED)
     lane = proxy.endpoints[EndpointKind.WRITE]
     leaving = await begin_login(cluster)
@@ -153,38 +155,36 @@ async def test_logins_that_come_together_share_a_question(cluster: Cluster, coun
     await cluster.serve(counting, 1)
     for client in await asyncio.gather(*coming):
         await client.close()
-    assert await asyncio.to_thread(asked, counting) == 1
-    async with await cluster.connect(**OTHER), await cluster.connect():  # the second one is in the file
-        assert await asyncio.to_thread(asked, counting) == 2
+    assert await asyncio.to_thread(count_auth_queries, counting) == 1
+    async with await cluster.connect(**OTHER), await cluster.connect():  # the second user is in the users file
+        assert await asyncio.to_thread(count_auth_queries, counting) == 2
 
 
 @pytest.mark.live
-async def test_a_crowd_shares_a_question_also_while_a_server_answers_at_once(
-    cluster: Cluster, counting: Server
-) -> None:
+async def test_login_burst_shares_one_auth_query_on_responsive_server(cluster: Cluster, counting: Server) -> None:
     await cluster.serve(counting, 1)
-    everybody = COUNTED.replace("rolpassword", "'a password'")
+    any_user_query = COUNTED.replace("rolpassword", "'a password'")
     proxy = await cluster.start(
-        users="", auth_type="trust", auth_user=ASKER, auth_query=everybody, pool_mode="transaction"
+        users="", auth_type="trust", auth_user=ASKER, auth_query=any_user_query, pool_mode="transaction"
     )
 
     async def log_in(count: int) -> None:
-        crowd = [await Raw.open(cluster.write_port) for _ in range(count)]
+        clients = [await Raw.open(cluster.write_port) for _ in range(count)]
         await until(lambda: len(proxy.clients) == count)
-        for client in crowd:
+        for client in clients:
             client.writer.write(m.startup_message({"user": ASKER, "database": "postgres"}))
-        for client in crowd:
+        for client in clients:
             await client.until_ready()
             await client.close()
         await until(lambda: not proxy.clients)
 
-    await log_in(1)  # and make the connection on which questions are asked
+    await log_in(1)  # opens the connection for authentication queries
     await log_in(30)
-    assert await asyncio.to_thread(asked, counting) == 2
+    assert await asyncio.to_thread(count_auth_queries, counting) == 2
 
 
 @pytest.mark.live
-async def test_who_comes_later_does_not_get_an_answer_of_before(cluster: Cluster, lasting: Server) -> None:
+async def test_later_login_does_not_reuse_running_auth_query(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     held_up = "select rolname, rolpassword from pg_authid, pg_advisory_xact_lock_shared(7) where rolname = $1"
     await cluster.start(auth_user=ASKER, auth_query=held_up, server_connect_timeout_ms=60_000)
@@ -200,7 +200,7 @@ async def test_who_comes_later_does_not_get_an_answer_of_before(cluster: Cluster
 
 
 @pytest.mark.live
-async def test_a_question_that_is_ended_with_its_server_is_asked_again(cluster: Cluster, lasting: Server) -> None:
+async def test_auth_query_is_retried_if_its_backend_is_terminated(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     held_up = "select rolname, rolpassword from pg_authid, pg_advisory_xact_lock_shared(7) where rolname = $1"
     await cluster.start(auth_user=ASKER, auth_query=held_up)
@@ -217,7 +217,7 @@ async def test_a_question_that_is_ended_with_its_server_is_asked_again(cluster: 
 
 
 @pytest.mark.live
-async def test_nobody_waits_for_a_question_whose_askers_have_gone(cluster: Cluster, lasting: Server) -> None:
+async def test_abandoned_auth_query_does_not_block_later_logins(cluster: Cluster, lasting: Server) -> None:
     proxy = await cluster.start(auth_user=ASKER)
     lane = proxy.endpoints[EndpointKind.WRITE]
     leaving = await begin_login(cluster)
@@ -241,7 +241,7 @@ async def test_nobody_waits_for_a_question_whose_askers_have_gone(cluster: Clust
         ({"auth_dbname": "absent"}, 'database "absent" does not exist'),
     ],
 )
-async def test_what_hinders_the_question_is_logged_once(
+async def test_auth_query_failure_is_logged_once(
     cluster: Cluster, lasting: Server, settings: dict[str, Any], reason: str
 ) -> None:
     await cluster.serve(lasting, 1)
@@ -249,14 +249,14 @@ async def test_what_hinders_the_question_is_logged_once(
         await cluster.start(**{"auth_user": ASKER, **settings})
         for user in ("other", "postgres"):
             assert "could not run authentication query" in await refusal(cluster, user=user)
-    (told,) = [entry for entry in logs if entry["event"] == "auth_query.failed"]
-    assert reason in told["reason"]
+    (log_entry,) = [entry for entry in logs if entry["event"] == "auth_query.failed"]
+    assert reason in log_entry["reason"]
     async with await cluster.connect() as client:
         assert await fetch(client, "select 1") == 1
 
 
 @pytest.mark.live
-async def test_a_server_that_does_not_answer_keeps_nobody_out_who_is_known(cluster: Cluster, lasting: Server) -> None:
+async def test_cached_user_logs_in_when_auth_query_hangs(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(auth_user=ASKER, server_connect_timeout_ms=1000)
     async with await cluster.connect(**OTHER):
@@ -272,7 +272,7 @@ async def test_a_server_that_does_not_answer_keeps_nobody_out_who_is_known(clust
 
 
 @pytest.mark.live
-async def test_during_a_failover_those_get_in_who_did_before(pair: Pair) -> None:
+async def test_cached_user_logs_in_during_failover(pair: Pair) -> None:
     cluster, settings = pair.cluster, pair.cluster.settings(auth_user=ASKER, pool_mode="transaction")
     pair.proxy.configure(settings)
     async with await cluster.connect(**OTHER) as client:
@@ -280,24 +280,24 @@ async def test_during_a_failover_those_get_in_who_did_before(pair: Pair) -> None
         await pair.lose_primary()
         async with await cluster.connect(**OTHER) as second:
             assert "password authentication failed" in await refusal(cluster, **OTHER | {"password": "wrong"})
-            stranger = asyncio.create_task(cluster.connect(user=ASKER + "s", dbname="postgres"))
+            unknown_login = asyncio.create_task(cluster.connect(user=ASKER + "s", dbname="postgres"))
             known = [asyncio.create_task(fetch(each, "select current_user")) for each in (client, second)]
             await pair.wait_until_held(3)
             await pair.promote()
             assert await asyncio.gather(*known) == ["other", "other"]
             with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
-                await stranger
+                await unknown_login
 
 
 @pytest.mark.live
-async def test_a_question_at_a_server_that_stands_still_goes_to_the_next_one(pair: Pair) -> None:
+async def test_auth_query_on_stalled_primary_is_retried_on_new_primary(pair: Pair) -> None:
     cluster = pair.cluster
     pair.proxy.configure(cluster.settings(auth_user=ASKER, auth_cache_ttl_s=0))
     async with await cluster.connect(**OTHER):
         pass
     (pool,) = pair.proxy.endpoints[EndpointKind.WRITE].pools
-    (asked_on,) = pool.idle
-    os.kill(asked_on.process_id, signal.SIGSTOP)
+    (auth_connection,) = pool.idle
+    os.kill(auth_connection.process_id, signal.SIGSTOP)
     coming = asyncio.create_task(cluster.connect(**OTHER))
     await until(lambda: not pool.idle)
     await cluster.open_epoch()
@@ -307,7 +307,7 @@ async def test_a_question_at_a_server_that_stands_still_goes_to_the_next_one(pai
 
 
 @pytest.mark.live
-async def test_who_moves_to_another_proxy_takes_his_keys_along(cluster: Cluster, lasting: Server) -> None:
+async def test_online_restart_transfers_scram_keys(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     old = await cluster.start(auth_user=ASKER, pool_mode="transaction")
     client = await cluster.connect(**OTHER)
@@ -326,7 +326,7 @@ async def test_who_moves_to_another_proxy_takes_his_keys_along(cluster: Cluster,
 SECRET = derive_keys("first", b"0123456789abcdef", 2)
 
 
-def test_keys_stay_for_as_long_as_somebody_needs_them() -> None:
+def test_keys_are_kept_while_a_session_references_them() -> None:
     users = UserRegistry.parse("")
     users.update_queried_user("app", SECRET.to_secret().to_stored())
     session = users.find_valid_user("app")
@@ -339,7 +339,7 @@ def test_keys_stay_for_as_long_as_somebody_needs_them() -> None:
         users.get_keys("app", SECRET.salt, SECRET.iterations)
 
 
-def test_keys_of_former_passwords_are_few() -> None:
+def test_number_of_cached_keys_per_user_is_bounded() -> None:
     users = UserRegistry.parse("")
     made = [derive_keys(str(number), bytes((number,)) * 16, 1) for number in range(KEYS_PER_CACHED_USER_MAX + 1)]
     for keys in made:
@@ -350,14 +350,14 @@ def test_keys_of_former_passwords_are_few() -> None:
         users.get_keys("app", made[0].salt, 1)
 
 
-def test_a_secret_ends_when_it_is_no_longer_valid() -> None:
+def test_secret_expires_at_valid_until() -> None:
     users = UserRegistry.parse("")
     for until_s, is_valid in ((time.time() + 60, True), (time.time() - 60, False)):
         users.update_queried_user("app", SECRET.to_secret().to_stored(), until_s)
         assert users.get_secret("app")[1] is is_valid
 
 
-def test_what_nobody_can_log_in_with_lets_nobody_in() -> None:
+def test_unsupported_secret_invalidates_cached_user() -> None:
     users = UserRegistry.parse("")
     users.update_queried_user("app", "a password")
     with pytest.raises(ConfigurationError, match="result for user 'app': md5 secrets are not supported"):
@@ -365,8 +365,8 @@ def test_what_nobody_can_log_in_with_lets_nobody_in() -> None:
     assert not users.get_secret("app")[1]
 
 
-def test_strangers_have_the_same_salt_at_every_proxy() -> None:
-    """Else a restart would show which names nobody has."""
+def test_mock_salt_is_identical_across_proxies() -> None:
+    """Otherwise a restart would reveal which user names do not exist."""
     text = f'asker "{PASSWORD}"\n'
     salts = set()
     for more in ("", "second x"):

@@ -1,4 +1,4 @@
-"""Logins that are bound to the certificate that was shown, on either side of the proxy."""
+"""SCRAM channel binding on client and server connections."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.live
 BOUND: dict[str, Any] = {"sslmode": "require", "channel_binding": "require"}
 
 
-async def test_clients_may_insist_on_it(cluster: Cluster, lasting: Server, shown: dict[str, Any]) -> None:
+async def test_client_can_require_channel_binding(cluster: Cluster, lasting: Server, shown: dict[str, Any]) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(**shown)
     async with await cluster.connect(**BOUND) as client:
@@ -39,7 +39,7 @@ async def test_clients_may_insist_on_it(cluster: Cluster, lasting: Server, shown
             assert await fetch(client, "select 1") == 1
 
 
-async def test_who_stands_between_cannot_pass_a_login_on(
+async def test_channel_binding_detects_interceptor_between_client_and_proxy(
     cluster: Cluster, lasting: Server, shown: dict[str, Any], authority: trustme.CA
 ) -> None:
     await cluster.serve(lasting, 1)
@@ -53,7 +53,9 @@ async def test_who_stands_between_cannot_pass_a_login_on(
             assert await fetch(client, "select 1") == 1
 
 
-async def test_nor_the_proxys_own(cluster: Cluster, encrypting: Server, authority: trustme.CA) -> None:
+async def test_channel_binding_detects_interceptor_between_proxy_and_server(
+    cluster: Cluster, encrypting: Server, authority: trustme.CA
+) -> None:
     async with Between(authority, encrypting.port) as between:
         await cluster.serve(between, 1)
         await cluster.start(server_tls_mode="require")
@@ -64,18 +66,17 @@ async def test_nor_the_proxys_own(cluster: Cluster, encrypting: Server, authorit
             assert await fetch(client, "select ssl from pg_stat_ssl where pid = pg_backend_pid()")
 
 
-async def test_what_counts_is_the_certificate_that_this_client_was_shown(
+async def test_binding_uses_handshake_certificate_after_reload(
     cluster: Cluster, lasting: Server, shown: dict[str, Any], tmp_path: Path
 ) -> None:
-    """Not the one that has taken its place since."""
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(**shown)
     client = await Raw.open(cluster.write_port)
     client.writer.write(TLS_REQUEST)
     assert await client.reader.readexactly(1) == b"S"
-    seeing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    seeing.check_hostname, seeing.verify_mode = False, ssl.CERT_NONE
-    await client.writer.start_tls(seeing, server_hostname=HOST)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    await client.writer.start_tls(context, server_hostname=HOST)
     seen = client.writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     write_certificate(trustme.CA(), tmp_path, "proxy")
     proxy.configure(cluster.settings(**shown))

@@ -1,4 +1,4 @@
-"""The breaker of each server: one probe however many wait, held clients, reads elsewhere, and the way back."""
+"""Per-server circuit breakers: single probes, held clients, rerouted reads and recovery."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ async def fail(breakers: CircuitBreakers, times: int) -> None:
             raise ServerUnavailableError("no answer")
 
 
-async def test_of_a_thousand_sessions_at_once_one_probes() -> None:
-    told: list[str] = []
-    breakers = CircuitBreakers(1000, lambda kind, epoch, detail: told.append(kind))
+async def test_only_one_of_many_concurrent_sessions_probes() -> None:
+    events: list[str] = []
+    breakers = CircuitBreakers(1000, lambda kind, epoch, detail: events.append(kind))
     await fail(breakers, DEFAULT_POLICY.breaker_failure_threshold)
     await until(lambda: breakers.allows_attempt(TARGET))
     answer, may = asyncio.Event(), []
@@ -54,10 +54,10 @@ async def test_of_a_thousand_sessions_at_once_one_probes() -> None:
     answer.set()
     await asyncio.gather(*asking)
     assert breakers.is_closed(TARGET)
-    assert told == ["breaker.opened", "breaker.closed"]
+    assert events == ["breaker.opened", "breaker.closed"]
 
 
-async def test_a_probe_that_is_cancelled_leaves_its_place_to_the_next() -> None:
+async def test_canceled_probe_allows_another_probe() -> None:
     breakers = CircuitBreakers(60_000)
     await fail(breakers, DEFAULT_POLICY.breaker_failure_threshold)
     await until(lambda: breakers.allows_attempt(TARGET))
@@ -73,7 +73,7 @@ async def test_a_probe_that_is_cancelled_leaves_its_place_to_the_next() -> None:
     assert breakers.allows_attempt(TARGET)
 
 
-async def test_a_server_that_answers_no_is_alive() -> None:
+async def test_server_not_ready_error_does_not_open_breaker() -> None:
     breakers = CircuitBreakers(1000)
     for _ in range(100):
         with contextlib.suppress(ServerNotReadyError), breakers.attempt(TARGET) as may_try:
@@ -82,8 +82,8 @@ async def test_a_server_that_answers_no_is_alive() -> None:
     assert breakers.is_closed(TARGET)
 
 
-class Deaf:
-    """A host that takes connections and never says a word."""
+class UnresponsiveServer:
+    """A server that accepts connections and never responds."""
 
     def __init__(self, name: str, port: int) -> None:
         self.name = name
@@ -107,25 +107,25 @@ class Deaf:
 
 
 def status(proxy: Proxy) -> dict[str, Any]:
-    """The state by node of the newest epoch."""
+    """Return the breaker state of each node in the latest epoch."""
     return {entry["node"]: entry["state"] for entry in proxy.breakers.status()}
 
 
-async def test_clients_of_a_deaf_primary_are_held_and_it_meets_one_probe_at_a_time(
+async def test_unresponsive_primary_holds_clients_and_gets_one_probe_at_a_time(
     cluster: Cluster, unused_port: int
 ) -> None:
-    deaf = Deaf("n1", unused_port)
-    async with deaf.listening():
-        await cluster.serve(deaf, 1)
+    server = UnresponsiveServer("n1", unused_port)
+    async with server.listening():
+        await cluster.serve(server, 1)
         proxy = await cluster.start(server_connect_timeout_ms=300)
         clients = [asyncio.create_task(cluster.connect()) for _ in range(60)]
         try:
-            await until(lambda: proxy.breakers.opened_count == 1 and deaf.open == 0)
-            before, most = deaf.taken, 0
-            while deaf.taken < before + 3:
-                most = max(most, deaf.open)
+            await until(lambda: proxy.breakers.opened_count == 1 and server.open == 0)
+            before, peak = server.taken, 0
+            while server.taken < before + 3:
+                peak = max(peak, server.open)
                 await asyncio.sleep(0.01)
-            assert most == 1
+            assert peak == 1
             assert proxy.endpoints[EndpointKind.WRITE].held_count > 0
             assert not any(client.done() for client in clients)
         finally:
@@ -134,9 +134,7 @@ async def test_clients_of_a_deaf_primary_are_held_and_it_meets_one_probe_at_a_ti
             await asyncio.gather(*clients, return_exceptions=True)
 
 
-async def test_a_primary_that_wakes_up_is_used_again_by_all_who_were_held(
-    cluster: Cluster, make_server: ServerMaker
-) -> None:
+async def test_held_clients_proceed_when_primary_recovers(cluster: Cluster, make_server: ServerMaker) -> None:
     n1 = await asyncio.to_thread(make_server, "n1")
     await cluster.serve(n1, 1)
     proxy, postmaster = await cluster.start(server_connect_timeout_ms=300), n1.process
@@ -153,12 +151,12 @@ async def test_a_primary_that_wakes_up_is_used_again_by_all_who_were_held(
         await connection.close()
 
 
-async def test_reads_leave_a_dead_standby_alone_and_come_back(pair: Pair) -> None:
+async def test_reads_avoid_dead_standby_and_return_after_restart(pair: Pair) -> None:
     cluster, proxy = pair.cluster, pair.proxy
     reader = await cluster.connect(read=True)
     assert await fetch(reader, "select inet_server_port()") == pair.n2.port
     await asyncio.to_thread(pair.n2.kill)
-    await until(lambda: not _idle(proxy))
+    await until(lambda: not _has_server_connection(proxy))
     for _ in range(DEFAULT_POLICY.breaker_failure_threshold + 1):
         other = await cluster.connect(read=True)
         assert await fetch(other, "select inet_server_port()") == pair.n1.port
@@ -166,21 +164,20 @@ async def test_reads_leave_a_dead_standby_alone_and_come_back(pair: Pair) -> Non
     assert status(proxy)["n2"] != "closed"
     assert await fetch(reader, "select inet_server_port()") == pair.n1.port
     await asyncio.to_thread(pair.n2.start)
-    await until(lambda: status(proxy)["n2"] == "closed")  # by a probe of the proxy's own: no client asks
+    await until(lambda: status(proxy)["n2"] == "closed")  # the proxy probes without client traffic
 
     async def is_back() -> bool:
         return bool(await fetch(reader, "select inet_server_port()") == pair.n2.port)
 
-    await until(is_back)  # it may be too far behind for a while
+    await until(is_back)  # the standby may lag at first
     await reader.close()
 
 
-def _idle(proxy: Proxy) -> bool:
-    """Whether the reader has a server still."""
+def _has_server_connection(proxy: Proxy) -> bool:
     return any(r.server is not None for r in proxy._sessions.values())
 
 
-async def test_errors_of_sql_and_refused_logins_open_nothing(cluster: Cluster, lasting: Server) -> None:
+async def test_sql_errors_and_rejected_logins_do_not_open_breaker(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(users=f'{USER} "{PASSWORD}"\nstranger "unknown there"\n')
     for _ in range(2 * DEFAULT_POLICY.breaker_failure_threshold):
@@ -194,9 +191,9 @@ async def test_errors_of_sql_and_refused_logins_open_nothing(cluster: Cluster, l
     await connection.close()
 
 
-async def test_the_policy_says_when_and_whether(cluster: Cluster, unused_port: int) -> None:
-    deaf = Deaf("n1", unused_port)  # nobody listens: connections are refused
-    await cluster.serve(deaf, 1)
+async def test_policy_sets_or_disables_failure_threshold(cluster: Cluster, unused_port: int) -> None:
+    server = UnresponsiveServer("n1", unused_port)  # not listening, so connections are refused
+    await cluster.serve(server, 1)
     proxy = await cluster.start(hold_timeout_ms=1000)
     await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"breaker_failure_threshold": 0}).to_json())
     await until(lambda: proxy.routing.policy.breaker_failure_threshold == 0)

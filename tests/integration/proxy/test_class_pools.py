@@ -1,4 +1,4 @@
-"""Each class of traffic has its own server connections, and a bounded wait for one of them."""
+"""Separate connection pools and wait timeouts for each traffic class."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ async def rule(cluster: Cluster, **classes: Any) -> None:
 
 @pytest.fixture
 async def narrow(cluster: Cluster, lasting: Server) -> Cluster:
-    """A proxy that has one connection for each pool."""
+    """Start a proxy with one connection per pool."""
     await cluster.serve(lasting, 1)
     await cluster.start(pool_mode="transaction", default_pool_size=1)
     return cluster
 
 
-async def test_one_class_does_not_use_up_the_connections_of_another(narrow: Cluster) -> None:
+async def test_class_cannot_exhaust_pool_of_another_class(narrow: Cluster) -> None:
     await rule(narrow, background=REPORTS)
     async with AsyncExitStack() as opened:
         report, other, shop = [
@@ -63,8 +63,8 @@ async def test_one_class_does_not_use_up_the_connections_of_another(narrow: Clus
 
 
 @pytest.mark.parametrize("prepare", [False, True])
-async def test_a_session_takes_its_connections_where_its_class_has_them(narrow: Cluster, prepare: bool) -> None:
-    """Also if the policy gives it another class later, or one statement names another."""
+async def test_session_uses_pool_of_its_current_class(narrow: Cluster, prepare: bool) -> None:
+    """The class can change through the policy, or for one statement through a comment."""
     async with await narrow.connect(application_name="reports") as report, await narrow.connect() as shop:
         ask = "select pg_backend_pid(), 'of all'"
 
@@ -83,14 +83,14 @@ async def test_a_session_takes_its_connections_where_its_class_has_them(narrow: 
         assert await fetch(shop, "select pg_backend_pid()") == first
 
 
-async def test_a_change_of_a_table_is_known_to_the_connections_of_all_classes(narrow: Cluster) -> None:
+async def test_table_change_is_detected_in_pools_of_all_classes(narrow: Cluster) -> None:
     text = "select * from of_all_classes"
     await rule(narrow, background=REPORTS)
     async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
         await shop.execute("create table of_all_classes (one int)")
         for session in (shop, report):
             await session.execute(text, prepare=True)
-        async with await narrow.connect() as owner:  # psycopg forgets the statements of who changes a table
+        async with await narrow.connect() as owner:  # psycopg drops its prepared statements after ALTER
             await owner.execute("alter table of_all_classes add two int")
         for session in (shop, report):
             with pytest.raises(psycopg.errors.FeatureNotSupported, match="cached plan"):
@@ -101,8 +101,8 @@ async def test_a_change_of_a_table_is_known_to_the_connections_of_all_classes(na
         assert len(cursor.description) == 2
 
 
-@pytest.mark.parametrize("begin", ["select 1", "begin; select 1"], ids=["told", "in-a-task"])
-async def test_who_waits_for_a_connection_waits_as_long_as_his_class_may(narrow: Cluster, begin: str) -> None:
+@pytest.mark.parametrize("begin", ["select 1", "begin; select 1"], ids=["fast-path", "general-path"])
+async def test_pool_wait_uses_queue_timeout_of_class(narrow: Cluster, begin: str) -> None:
     await rule(narrow, background=REPORTS)
     names = ("reports", "reports", "shop", "shop")
     async with AsyncExitStack() as opened:
@@ -122,7 +122,7 @@ async def test_who_waits_for_a_connection_waits_as_long_as_his_class_may(narrow:
         assert await fetch(other, "select 1") == 1
 
 
-async def test_nobody_is_refused_for_a_wait_in_which_no_primary_served(pair: Pair) -> None:
+async def test_time_without_primary_does_not_count_toward_queue_timeout(pair: Pair) -> None:
     cluster = pair.cluster
     pair.proxy.configure(cluster.settings(pool_mode="transaction", default_pool_size=1))
     await rule(cluster, background={**REPORTS, "queue_timeout_ms": 0})
@@ -132,12 +132,12 @@ async def test_nobody_is_refused_for_a_wait_in_which_no_primary_served(pair: Pai
         waiting = [asyncio.create_task(fetch(report, "select 1")) for report in reports]
         await pair.wait_until_held(len(reports))
         began_s = time.monotonic()
-        await until(lambda: time.monotonic() - began_s > 2.5)  # more than two looks at who waits
+        await until(lambda: time.monotonic() - began_s > 2.5)  # more than two timeout checks
         await pair.promote()
         assert await asyncio.gather(*waiting) == [1, 1, 1]
 
 
-async def test_what_one_class_does_not_use_keeps_no_other_from_a_full_server(narrow: Cluster, lasting: Server) -> None:
+async def test_idle_connection_of_another_class_is_closed_when_server_is_full(narrow: Cluster, lasting: Server) -> None:
     await rule(narrow, background=REPORTS)
     async with await narrow.connect(application_name="reports") as report:
         await report.execute("select 1")
@@ -149,7 +149,7 @@ async def test_what_one_class_does_not_use_keeps_no_other_from_a_full_server(nar
             lasting.query(f"alter role {USER} connection limit -1")
 
 
-async def test_who_gets_another_class_while_he_is_in_line_leaves_the_pool_of_the_former(narrow: Cluster) -> None:
+async def test_session_reclassified_while_waiting_leaves_former_pool(narrow: Cluster) -> None:
     async with await narrow.connect(application_name="reports") as report, await narrow.connect() as shop:
         async with shop.transaction():
             pid = await fetch(shop, "select pg_backend_pid()")
@@ -162,8 +162,8 @@ async def test_who_gets_another_class_while_he_is_in_line_leaves_the_pool_of_the
 
 
 @pytest.mark.parametrize("is_taken", [False, True], ids=["kept", "taken"])
-async def test_a_slow_login_does_not_get_a_statement_past_the_bound(narrow: Cluster, is_taken: bool) -> None:
-    """Its time inside begins with its server; if another has taken its place meanwhile, it waits for the next."""
+async def test_slow_server_login_does_not_bypass_concurrency_limit(narrow: Cluster, is_taken: bool) -> None:
+    """In-flight time starts once connected. If the slot was taken meanwhile, the statement waits again."""
     await bound(narrow, max_concurrent_statements=1, classes={"background": {**REPORTS, "queue_timeout_ms": 60_000}})
     gate = lane(narrow).admission.limiter
     async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
@@ -186,19 +186,19 @@ async def test_a_slow_login_does_not_get_a_statement_past_the_bound(narrow: Clus
         assert gate.queues["background"].short_running.first.since_ms >= thawed_ms
 
 
-async def test_no_connections_are_made_for_whom_a_quota_keeps_waiting(narrow: Cluster) -> None:
+async def test_sessions_waiting_for_quota_open_no_connections(narrow: Cluster) -> None:
     assert narrow.proxy is not None
     narrow.proxy.configure(narrow.settings(pool_mode="transaction", default_pool_size=20))
     await rule(narrow, normal={"max_concurrent_statements": 1, "queue_timeout_ms": 60_000})
-    async with connections(narrow, 12) as crowd:
-        for number, session in enumerate(crowd):  # the connection that is there suits none of them as it is
+    async with connections(narrow, 12) as sessions:
+        for number, session in enumerate(sessions):  # no session matches the open connection's settings
             await session.execute(f"set work_mem = {100 + number}")
-        await asyncio.gather(*(session.execute("select pg_sleep(0.01)") for session in crowd))
+        await asyncio.gather(*(session.execute("select pg_sleep(0.01)") for session in sessions))
         assert lane(narrow).counters.servers_opened == 1
 
 
 @pytest.mark.parametrize("why", ["paused", "full"])
-async def test_who_can_get_no_connection_uses_up_no_quota(cluster: Cluster, lasting: Server, why: str) -> None:
+async def test_session_without_connection_uses_no_quota(cluster: Cluster, lasting: Server, why: str) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
     await bound(cluster, classes={"normal": {"max_concurrent_statements": 1}})
@@ -220,7 +220,7 @@ async def test_who_can_get_no_connection_uses_up_no_quota(cluster: Cluster, last
         assert await held == 2
 
 
-async def test_a_statement_that_was_held_counts_once_towards_a_rate(cluster: Cluster, lasting: Server) -> None:
+async def test_held_statement_counts_once_toward_rate_limit(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
     await bound(cluster, classes={"normal": {"max_statements_per_s": 0.01, "queue_timeout_ms": 1000}})
@@ -234,7 +234,7 @@ async def test_a_statement_that_was_held_counts_once_towards_a_rate(cluster: Clu
             await session.execute("select 3")
 
 
-async def test_a_class_named_at_login_gives_up_what_it_does_not_use(cluster: Cluster, make_server: ServerMaker) -> None:
+async def test_class_selected_at_login_releases_idle_connection(cluster: Cluster, make_server: ServerMaker) -> None:
     server = make_server("n1")
     server.query(f"alter role {USER} connection limit 1")
     await cluster.serve(server, 1)

@@ -1,4 +1,4 @@
-"""Usual clients do their usual work through both ports."""
+"""Common clients and drivers on both proxy ports."""
 
 from __future__ import annotations
 
@@ -140,8 +140,7 @@ def work_with_sqlalchemy(write_port: int, read_port: int) -> None:
             engine.dispose()
 
 
-async def test_read_port_writes_nothing(served: Cluster) -> None:
-    """No standby here, so reads land on the primary: read only."""
+async def test_read_port_rejects_writes_on_primary(served: Cluster) -> None:
     async with await served.connect(read=True) as connection:
         with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
             await connection.execute("create table nothing ()")
@@ -184,7 +183,7 @@ async def test_copy(served: Cluster) -> None:
 
 
 async def test_slow_reader_is_not_buffered(served: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """400 MB to a client that does not read: the server is no longer read, and the proxy keeps next to nothing."""
+    """If the client does not read a 400 MB result, the proxy stops reading from the server."""
     async with await served.connect() as connection:
         connection.pgconn.send_query(b"select repeat('x', 1000000) from generate_series(1, 400)")
         connection.pgconn.flush()

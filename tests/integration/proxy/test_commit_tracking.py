@@ -1,4 +1,4 @@
-"""Guarded commits on a real server: what an application does in its session, the guard outlives."""
+"""Commit tracking on a real server, with sessions that deallocate the proxy's prepared statement."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 @pytest.fixture(params=["session", "transaction"])
 async def guarded(cluster: Cluster, lasting: Server, request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
-    """A running proxy that guards commits, in front of the lasting primary."""
+    """Start a proxy with commit tracking in front of the shared primary."""
     await cluster.serve(lasting, 1)
     await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"commit_tracking": True}).to_json())
     proxy = await cluster.start(pool_mode=request.param, default_pool_size=1)
@@ -41,10 +41,10 @@ async def guarded(cluster: Cluster, lasting: Server, request: pytest.FixtureRequ
     lasting.query("drop table guarded; drop function forgets, forgets_too", "app")
 
 
-async def write(connection: Connection, way: str, number: int) -> None:
-    """One transaction with one row."""
+async def write(connection: Connection, method: str, number: int) -> None:
+    """Insert one row in one transaction."""
     plain = b"insert into guarded values (%d)" % number
-    match way:
+    match method:
         case "query":
             await connection.execute(plain)
         case "execute":
@@ -57,49 +57,49 @@ async def write(connection: Connection, way: str, number: int) -> None:
             await connection.execute("begin")
             await connection.execute(plain)
             await connection.execute("select forgets()")
-            await connection.execute("commit", binary=True)  # by the extended protocol
+            await connection.execute("commit", binary=True)  # uses the extended protocol
 
 
 @with_oldest_and_newest
 @pytest.mark.parametrize("forget", ["select forgets()", "do $$ begin execute 'deallocate all'; end $$"])
 @pytest.mark.parametrize("way", ["query", "execute", "block", "block that forgets"])
-async def test_a_function_that_deallocates_everything_fails_no_commit(guarded: Cluster, forget: str, way: str) -> None:
+async def test_deallocate_all_in_function_does_not_fail_commit(guarded: Cluster, forget: str, method: str) -> None:
     assert guarded.proxy is not None
-    guard = guarded.proxy.endpoints[EndpointKind.WRITE].commit_tracker
+    tracker = guarded.proxy.endpoints[EndpointKind.WRITE].commit_tracker
     async with await guarded.connect() as connection:
-        connection.prepare_threshold = None  # its own would be gone, too
+        connection.prepare_threshold = None  # psycopg's statements would be deallocated too
         for number in range(3):
-            await write(connection, way, number)
+            await write(connection, method, number)
             await connection.execute(forget.encode())
-        await write(connection, way, 3)
+        await write(connection, method, 3)
         assert await fetch(connection, "select count(*) from guarded") == 4
-    assert guard.commits == 4
+    assert tracker.commits == 4
 
 
 @pytest.mark.parametrize("way", ["query", "execute", "block"])
-async def test_nor_does_a_trigger_of_the_statement_itself(guarded: Cluster, lasting: Server, way: str) -> None:
+async def test_deallocate_all_in_trigger_does_not_fail_commit(guarded: Cluster, lasting: Server, method: str) -> None:
     lasting.query("create trigger forgets before insert on guarded for each row execute function forgets_too()", "app")
     async with await guarded.connect() as connection:
-        connection.prepare_threshold = None  # its own would be gone, too
+        connection.prepare_threshold = None  # psycopg's statements would be deallocated too
         for number in range(3):
-            await write(connection, way, number)
+            await write(connection, method, number)
         assert await fetch(connection, "select count(*) from guarded") == 3
 
 
-async def test_one_token_does_not_speak_for_two_transactions(guarded: Cluster) -> None:
-    """If it were not found, the client would be told to repeat both."""
+async def test_batch_with_two_commits_is_not_tracked(guarded: Cluster) -> None:
+    """A missing token would tell the client to retry both transactions."""
     async with await guarded.connect() as session:
-        for first, is_guarded in ((b"savepoint s", True), (b"commit and chain", False)):
+        for first, is_tracked in ((b"savepoint s", True), (b"commit and chain", False)):
             await session.execute("begin; deallocate all; insert into guarded values (1)")
             async with session.pipeline():
                 await session.execute(first)
                 await session.execute("commit")
             made = "select exists (select from pg_prepared_statements where name = 'holdfast_commit_token')"
-            assert await fetch(session, made) is is_guarded
+            assert await fetch(session, made) is is_tracked
 
 
-async def test_a_write_of_which_one_row_was_fetched_is_not_called_undone(pair: Pair) -> None:
-    """Its Execute ends with PortalSuspended. No agent answers here, so its outcome stays unknown."""
+async def test_partly_fetched_write_is_not_reported_as_rolled_back(pair: Pair) -> None:
+    """Its Execute ends with PortalSuspended. Without an agent, the outcome stays unknown."""
     await rule(pair.cluster, commit_tracking=True)
     port, lane = pair.cluster.write_port, pair.proxy.endpoints[EndpointKind.WRITE]
     session = await asyncpg.connect(host="127.0.0.1", port=port, user=USER, password=PASSWORD, database="app")

@@ -1,4 +1,4 @@
-"""What clients are told when their server is lost: never more than is known."""
+"""Errors that clients receive when their server connection is lost."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.proxy.servers import Server
 pytestmark = pytest.mark.live
 
 
-async def test_killed_in_the_middle_of_a_statement(pair: Pair) -> None:
+async def test_loss_during_statement_reports_unknown_outcome(pair: Pair) -> None:
     query = "select pg_sleep(60)"
     async with await pair.cluster.connect() as connection:
         running = asyncio.create_task(connection.execute(query))
@@ -29,8 +29,7 @@ async def test_killed_in_the_middle_of_a_statement(pair: Pair) -> None:
         assert await after == 42
 
 
-async def test_killed_while_rows_flow(pair: Pair) -> None:
-    """Rows that came stay, then an error, then the session goes on."""
+async def test_loss_during_result_reports_error_after_received_rows(pair: Pair) -> None:
     query = b"select n, pg_sleep(case when n = 5000 then 60 else 0 end) from generate_series(1, 6000) n"
     async with await pair.cluster.connect() as connection:
         connection.pgconn.send_query(query)
@@ -76,7 +75,7 @@ async def test_open_transaction_is_lost(pair: Pair) -> None:
         assert await fetch(connection, "select balance from ledger") == 0
 
 
-async def test_commit_after_the_loss_is_no_success(pair: Pair) -> None:
+async def test_commit_of_lost_transaction_fails(pair: Pair) -> None:
     simple, drivers = await pair.cluster.connect(), await pair.cluster.connect()
     rolled_back = await pair.cluster.connect()
     for connection in (simple, drivers, rolled_back):
@@ -94,7 +93,7 @@ async def test_commit_after_the_loss_is_no_success(pair: Pair) -> None:
         await connection.close()
 
 
-async def test_statement_in_a_transaction_is_surely_lost(pair: Pair) -> None:
+async def test_loss_inside_transaction_reports_rollback(pair: Pair) -> None:
     query = "select pg_sleep(60)"
     async with await pair.cluster.connect() as connection:
         await connection.execute("begin")
@@ -109,7 +108,7 @@ async def test_statement_in_a_transaction_is_surely_lost(pair: Pair) -> None:
         assert await fetch(connection, "select 1") == 1
 
 
-async def test_pipeline_is_lost_as_a_whole(pair: Pair) -> None:
+async def test_loss_during_pipeline_reports_unknown_outcome(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
 
         async def run_pipeline() -> None:
@@ -128,7 +127,7 @@ async def test_pipeline_is_lost_as_a_whole(pair: Pair) -> None:
         assert await fetch(connection, "select 1") == 1
 
 
-async def test_copy_in_is_lost(pair: Pair) -> None:
+async def test_loss_during_copy_in_reports_unknown_outcome(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await connection.execute("create table t (n int)")
 
@@ -149,8 +148,8 @@ async def count_rows(server: Server, table: str) -> Any:
 
 
 @with_oldest_and_newest
-async def test_cancelled_wait_for_standbys_is_no_success(pair: Pair) -> None:
-    """PostgreSQL answers INSERT 0 1 with a warning; the row exists on the primary only."""
+async def test_canceled_synchronous_replication_wait_reports_unknown_outcome(pair: Pair) -> None:
+    """PostgreSQL returns INSERT 0 1 with a warning, although the row exists only on the primary."""
     async with await pair.cluster.connect() as connection, await pair.cluster.connect() as extended:
         await connection.execute("create table t (n int)")
         await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
@@ -183,8 +182,7 @@ async def test_waiting_commit_is_not_cancelled(pair: Pair) -> None:
         assert cursor.statusmessage == "COMMIT"
 
 
-async def test_writers_under_load(pair: Pair) -> None:
-    """Every acknowledged row is on the new primary, every refused one is not, and no client is lost."""
+async def test_failover_under_load_loses_no_acknowledged_write(pair: Pair) -> None:
     await asyncio.to_thread(pair.n1.set_standby_names, "n2")
     await asyncio.to_thread(pair.n1.wait_for, "select sync_state = 'sync' from pg_stat_replication")
     outcome: dict[int, str] = {}
@@ -212,7 +210,7 @@ async def test_writers_under_load(pair: Pair) -> None:
     await asyncio.gather(*tasks)
     rows = [row[0] for row in pair.n2.query("select n from written", "app")]
     assert len(rows) == len(set(rows))
-    acknowledged = {number for number, word in outcome.items() if word == "acknowledged"}
+    acknowledged = {number for number, result in outcome.items() if result == "acknowledged"}
     assert acknowledged <= set(rows)
     assert set(rows) <= set(outcome)
     assert len(outcome) - len(acknowledged) <= 8
@@ -220,7 +218,7 @@ async def test_writers_under_load(pair: Pair) -> None:
         await connection.close()
 
 
-async def test_who_cannot_be_moved_is_told_by_the_code_that_his_write_may_be_there(pair: Pair) -> None:
+async def test_pinned_session_reports_unknown_outcome_for_lost_write(pair: Pair) -> None:
     async with await pair.cluster.connect() as session:
         await session.execute("create temporary table mine ()")
         await asyncio.to_thread(pair.n1.set_standby_names, "nobody")

@@ -1,4 +1,4 @@
-"""The clients of the drill `connection-storm`, at a real proxy and a real server."""
+"""Clients of the `connection-storm` drill, against a real proxy and server."""
 
 from __future__ import annotations
 
@@ -16,38 +16,38 @@ from tests.support.proxy.servers import Server
 pytestmark = pytest.mark.live
 
 
-async def fates(dsn: str, count: int) -> Counter[str]:
-    told: Counter[str] = Counter()
-    with closing(LoginStorm(dsn, "newcomers", lambda due_s, error: told.update([error]))) as newcomers:
+async def count_outcomes(dsn: str, count: int) -> Counter[str]:
+    outcomes: Counter[str] = Counter()
+    with closing(LoginStorm(dsn, "newcomers", lambda due_s, error: outcomes.update([error]))) as storm:
         for _ in range(count):
-            newcomers.start_login(0.0)
-        await until(lambda: told.total() == count)
-    return told
+            storm.start_login(0.0)
+        await until(lambda: outcomes.total() == count)
+    return outcomes
 
 
-async def test_each_one_logs_in_asks_and_stays(cluster: Cluster, lasting: Server) -> None:
+async def test_storm_clients_log_in_query_and_stay_connected(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(pool_mode="transaction", default_pool_size=2)
-    told: list[str] = []
-    with closing(LoginStorm(cluster.dsn(), "newcomers", lambda due_s, error: told.append(error))) as newcomers:
+    outcomes: list[str] = []
+    with closing(LoginStorm(cluster.dsn(), "newcomers", lambda due_s, error: outcomes.append(error))) as storm:
         for _ in range(40):
-            newcomers.start_login(0.0)
-        await until(lambda: len(told) == 40)
-        assert (set(told), len(proxy.clients)) == ({""}, 40)
+            storm.start_login(0.0)
+        await until(lambda: len(outcomes) == 40)
+        assert (set(outcomes), len(proxy.clients)) == ({""}, 40)
     assert b'proxy_transactions_total{database="app"} 40' in proxy.metrics()
 
 
-async def test_past_the_proxy(cluster: Cluster, lasting: Server) -> None:
-    assert await fates(cluster.dsn(port=str(lasting.port)), 3) == {"": 3}
-    assert await fates(cluster.dsn(port=str(lasting.port), password="wrong"), 3) == {"28P01": 3}
+async def test_storm_clients_can_connect_directly_to_server(cluster: Cluster, lasting: Server) -> None:
+    assert await count_outcomes(cluster.dsn(port=str(lasting.port)), 3) == {"": 3}
+    assert await count_outcomes(cluster.dsn(port=str(lasting.port), password="wrong"), 3) == {"28P01": 3}
 
 
-async def test_who_is_not_served_is_counted_too(cluster: Cluster) -> None:
-    with socket.socket() as door:
-        door.bind(("127.0.0.1", 0))
-        dsn, told = cluster.dsn(port=str(door.getsockname()[1])), []
-        assert await fates(dsn, 3) == {CONNECTION_LOST: 3}
-        door.listen()
-        with closing(LoginStorm(dsn, "newcomers", lambda *fate: told.append(fate))) as newcomers:
-            newcomers.start_login(7.0)
-    assert told == [(7.0, UNFINISHED)]
+async def test_failed_and_unfinished_logins_are_counted(cluster: Cluster) -> None:
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        dsn, outcomes = cluster.dsn(port=str(listener.getsockname()[1])), []
+        assert await count_outcomes(dsn, 3) == {CONNECTION_LOST: 3}
+        listener.listen()
+        with closing(LoginStorm(dsn, "newcomers", lambda *outcome: outcomes.append(outcome))) as storm:
+            storm.start_login(7.0)
+    assert outcomes == [(7.0, UNFINISHED)]

@@ -1,4 +1,4 @@
-"""Limits of time hold for clients although nobody keeps them on the server: these servers have no agents."""
+"""Time limits enforced by the proxy. The servers have no agents, which would normally act first."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ WAITS_FOR_STANDBYS = "select exists (select from pg_stat_activity where lower(wa
 
 
 async def limit(pair: Pair, **limits: Any) -> None:
-    """Give the application ``reports`` limits, and its agent half a second to keep them."""
+    """Set limits for the application ``reports``, with a short grace period for the agent."""
     settings = pair.proxy.settings
     pair.proxy.settings = settings.model_copy(update={"timeouts": settings.timeouts.model_copy(update=QUICK)})
     await rule(pair.cluster, classes={"background": {"application_names": ["reports"], **limits}})
 
 
-def test_the_agent_has_its_time_first_and_each_statement_of_a_batch_its_own() -> None:
+def test_deadline_includes_agent_grace_and_scales_with_batch_size() -> None:
     limits, times = TrafficClass(statement_timeout_ms=1000), Timeouts()
     assert check_deadline(SessionWait("", 1), 6000, limits, times) is None
     assert check_deadline(SessionWait("", 1), 6001, limits, times) is not None
@@ -40,7 +40,7 @@ def test_the_agent_has_its_time_first_and_each_statement_of_a_batch_its_own() ->
 
 
 @POOLINGS
-async def test_a_process_that_stands_still_keeps_its_place_and_not_its_client(pair: Pair, pooling: str) -> None:
+async def test_stalled_backend_times_out_client_but_keeps_slot(pair: Pair, pooling: str) -> None:
     cluster = pair.cluster
     async with await cluster.connect(application_name="reports") as session:
         await session.execute("begin")
@@ -51,13 +51,13 @@ async def test_a_process_that_stands_still_keeps_its_place_and_not_its_client(pa
             assert inside(cluster) == len(pair.proxy.endpoints[EndpointKind.WRITE].orphans) == 1
     await until(lambda: inside(cluster) == 0)
     assert pair.n1.query("select balance from ledger for update", "app") == [(0,)]
-    (told,) = await cluster.told("session.timed-out")
-    assert (told.rule, told.detail["statement"]) == ("limit.no-response", "update ledger set balance = ?")
+    (event,) = await cluster.told("session.timed-out")
+    assert (event.rule, event.detail["statement"]) == ("limit.no-response", "update ledger set balance = ?")
 
 
 @POOLINGS
-async def test_what_waits_for_standbys_is_neither_acknowledged_nor_shown(pair: Pair, pooling: str) -> None:
-    """A COMMIT goes on waiting; of another statement nobody here knows what it waits for."""
+async def test_timeout_during_replication_wait_does_not_acknowledge_or_expose_write(pair: Pair, pooling: str) -> None:
+    """COMMIT keeps waiting. For other statements, the proxy cannot tell why they wait."""
     connect = pair.cluster.connect
     async with await connect(application_name="reports") as one, await connect(application_name="reports") as other:
         await one.execute("begin; insert into ledger values (2, 2)")
@@ -76,21 +76,21 @@ async def test_what_waits_for_standbys_is_neither_acknowledged_nor_shown(pair: P
 
 
 @POOLINGS
-async def test_a_forgotten_transaction_is_ended_and_one_of_another_class_is_not(pair: Pair, pooling: str) -> None:
+async def test_idle_transaction_timeout_applies_only_to_its_class(pair: Pair, pooling: str) -> None:
     cluster = pair.cluster
     await limit(pair, idle_in_transaction_timeout_ms=100)
     async with await cluster.connect() as other, await cluster.connect(application_name="reports") as forgetful:
         await other.execute("begin")
         await forgetful.execute("select pg_sleep(1)")
         await forgetful.execute("begin; update ledger set balance = 1")
-        (told,) = await cluster.told("session.timed-out")
-        assert (told.rule, told.detail["application"]) == ("limit.idle", "reports")
+        (event,) = await cluster.told("session.timed-out")
+        assert (event.rule, event.detail["application"]) == ("limit.idle", "reports")
         assert await fetch(other, "select balance from ledger for update") == 0
         with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
             await forgetful.execute("commit")
 
 
-async def test_many_short_statements_are_no_long_one(pair: Pair) -> None:
+async def test_consecutive_short_statements_do_not_time_out(pair: Pair) -> None:
     await limit(pair, statement_timeout_ms=2000, idle_in_transaction_timeout_ms=2000)
 
     async def work(first: str, *, in_one_batch: bool = False) -> None:
@@ -104,7 +104,7 @@ async def test_many_short_statements_are_no_long_one(pair: Pair) -> None:
     await asyncio.gather(work("select"), work("begin"), work("select", in_one_batch=True))
 
 
-async def test_who_takes_another_name_is_not_held_to_the_limit_of_the_former(pair: Pair) -> None:
+async def test_changing_application_name_lifts_limit_of_former_class(pair: Pair) -> None:
     await limit(pair, statement_timeout_ms=100)
     async with await pair.cluster.connect(application_name="reports") as session:
         await session.execute("SET APPLICATION_NAME = etl; SELECT pg_sleep(1.5)")
@@ -112,14 +112,14 @@ async def test_who_takes_another_name_is_not_held_to_the_limit_of_the_former(pai
         await session.execute("select set_config(%s, 'etl', false), pg_sleep(1.5)", ("application_name",))
 
 
-async def test_a_read_that_was_sent_to_a_standby_has_its_limit_too(pair: Pair) -> None:
+async def test_timeout_applies_to_read_routed_to_standby(pair: Pair) -> None:
     async with await pair.cluster.connect(application_name="reports", options=AUTO) as session:
         await settled(pair, session)
         await limit(pair, statement_timeout_ms=2000)
         readers = "select pid from pg_stat_activity where application_name = 'reports'"
 
         async def read_for_ever() -> None:
-            """On a busy machine the standby may be left for a moment, and have other connections then."""
+            """Repeat, because under load the standby may be excluded briefly and get new connections."""
             while True:
                 with frozen(*(pid for (pid,) in await asyncio.to_thread(pair.n2.query, readers))):
                     await session.execute("select 1")

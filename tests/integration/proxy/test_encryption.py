@@ -1,4 +1,4 @@
-"""Who encrypts, on either side of the proxy, and who must."""
+"""TLS on client and server connections."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ A_MEGABYTE = "select repeat('x', 1000000)"
 
 
 def write_certificate(authority: trustme.CA, directory: Path, name: str, host: str = HOST) -> tuple[Path, Path]:
-    """Files of a certificate for this machine, or for another host, and of its key."""
+    """Write a certificate for ``host`` and its key, and return both paths."""
     issued = authority.issue_cert(host)
     certificate, key = directory / f"{name}.pem", directory / f"{name}.key"
     issued.cert_chain_pems[0].write_to_path(certificate)
@@ -45,25 +45,25 @@ def authority(tmp_path: Path) -> trustme.CA:
 
 @pytest.fixture
 def shown(authority: trustme.CA, tmp_path: Path) -> dict[str, Any]:
-    """Settings: a certificate for clients."""
+    """Return the settings for the proxy's certificate."""
     certificate, key = write_certificate(authority, tmp_path, "proxy")
     return {"tls_cert_file": certificate, "tls_key_file": key}
 
 
 @pytest.fixture
 def encrypting(lasting: Server, authority: trustme.CA) -> Iterator[Server]:
-    """The lasting primary, with a certificate."""
+    """Provide the shared primary with TLS enabled."""
     certificate, key = write_certificate(authority, lasting.home, "server")
     if (user := find_server_user()) is not None:
         shutil.chown(key, user)
     lasting.query(f"alter system set ssl_cert_file = '{certificate}'")
     lasting.query(f"alter system set ssl_key_file = '{key}'")
-    switch(lasting, "on")
+    set_ssl(lasting, "on")
     yield lasting
-    switch(lasting, "off")
+    set_ssl(lasting, "off")
 
 
-def switch(server: Server, ssl: str) -> None:
+def set_ssl(server: Server, ssl: str) -> None:
     server.query(f"alter system set ssl = {ssl}")
     server.query("select pg_reload_conf()")
     server.wait_for(f"select current_setting('ssl') = '{ssl}'")
@@ -71,9 +71,7 @@ def switch(server: Server, ssl: str) -> None:
 
 @pytest.mark.live
 @pytest.mark.parametrize("mode", ["prefer", "require", "verify-ca", "verify-full"])
-async def test_a_server_that_encrypts_is_asked_to(
-    cluster: Cluster, encrypting: Server, tmp_path: Path, mode: str
-) -> None:
+async def test_server_connection_uses_tls(cluster: Cluster, encrypting: Server, tmp_path: Path, mode: str) -> None:
     await cluster.serve(encrypting, 1)
     await cluster.start(server_tls_mode=mode, server_tls_ca_file=tmp_path / "authority.pem")
     async with await cluster.connect() as client:
@@ -88,7 +86,7 @@ async def test_a_server_that_encrypts_is_asked_to(
 
 
 @pytest.mark.live
-async def test_a_server_of_another_authority_is_not_talked_to(
+async def test_server_certificate_from_unknown_ca_is_rejected(
     cluster: Cluster, encrypting: Server, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     trustme.CA().cert_pem.write_to_path(tmp_path / "other.pem")
@@ -100,7 +98,7 @@ async def test_a_server_of_another_authority_is_not_talked_to(
 
 
 @pytest.mark.live
-async def test_a_server_that_does_not_encrypt_is_used_unless_it_must(
+async def test_server_without_tls_is_used_unless_tls_is_required(
     cluster: Cluster, lasting: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await cluster.serve(lasting, 1)
@@ -115,9 +113,7 @@ async def test_a_server_that_does_not_encrypt_is_used_unless_it_must(
 
 
 @pytest.mark.live
-async def test_connections_from_before_are_not_used_once_servers_must_encrypt(
-    cluster: Cluster, encrypting: Server
-) -> None:
+async def test_requiring_server_tls_replaces_unencrypted_connections(cluster: Cluster, encrypting: Server) -> None:
     await cluster.serve(encrypting, 1)
     proxy = await cluster.start(pool_mode="transaction")
     async with await cluster.connect() as client:
@@ -127,7 +123,9 @@ async def test_connections_from_before_are_not_used_once_servers_must_encrypt(
 
 
 @pytest.mark.live
-async def test_clients_that_must_encrypt_are_told(cluster: Cluster, lasting: Server, shown: dict[str, Any]) -> None:
+async def test_unencrypted_client_is_rejected_if_tls_is_required(
+    cluster: Cluster, lasting: Server, shown: dict[str, Any]
+) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(**shown, tls_mode="require")
     with pytest.raises(psycopg.OperationalError, match="must be encrypted"):
@@ -137,7 +135,7 @@ async def test_clients_that_must_encrypt_are_told(cluster: Cluster, lasting: Ser
 
 
 @pytest.mark.live
-async def test_clients_may_have_to_show_a_certificate(
+async def test_verify_ca_requires_trusted_client_certificate(
     cluster: Cluster, lasting: Server, shown: dict[str, Any], authority: trustme.CA, tmp_path: Path
 ) -> None:
     await cluster.serve(lasting, 1)
@@ -152,7 +150,7 @@ async def test_clients_may_have_to_show_a_certificate(
 
 
 @pytest.mark.live
-async def test_a_certificate_is_renewed_without_a_restart(
+async def test_certificate_is_reloaded_without_restart(
     cluster: Cluster, lasting: Server, shown: dict[str, Any], tmp_path: Path
 ) -> None:
     await cluster.serve(lasting, 1)
@@ -171,7 +169,7 @@ async def test_a_certificate_is_renewed_without_a_restart(
 
 
 @pytest.mark.live
-async def test_each_name_has_a_certificate(
+async def test_certificate_is_selected_by_sni(
     cluster: Cluster, lasting: Server, shown: dict[str, Any], authority: trustme.CA, tmp_path: Path
 ) -> None:
     by_name = {}
@@ -207,16 +205,18 @@ async def test_each_name_has_a_certificate(
         ({"server_tls_mode": "verify-ca", "server_tls_ca_file": "/nowhere"}, "/nowhere"),
     ],
 )
-async def test_what_is_missing_is_named(cluster: Cluster, settings: dict[str, Any], named: str) -> None:
+async def test_incomplete_tls_settings_name_missing_item(
+    cluster: Cluster, settings: dict[str, Any], named: str
+) -> None:
     with pytest.raises(ConfigurationError, match=named):
         Proxy(cluster.settings(**settings), cluster.store, UserRegistry.parse(""))
 
 
 @pytest.mark.live
-async def test_who_encrypts_stays_with_a_proxy_that_is_replaced(
+async def test_tls_client_stays_on_old_proxy_after_online_restart(
     cluster: Cluster, lasting: Server, shown: dict[str, Any]
 ) -> None:
-    """And keeps the server connections that are there: for each statement a new one would be needed."""
+    """The old proxy keeps its pooled connections; otherwise each statement would need a new one."""
     await cluster.serve(lasting, 1)
     old = await cluster.start(pool_mode="transaction", **shown)
     connection = await cluster.connect(sslmode="require")
@@ -225,8 +225,8 @@ async def test_who_encrypts_stays_with_a_proxy_that_is_replaced(
     await new.start(await predecessor_of(old))
     try:
         await until(lambda: not old.ports.listeners)
-        looked_at_s = asyncio.get_running_loop().time() + 4 * POLL_INTERVAL_S
-        while asyncio.get_running_loop().time() < looked_at_s:
+        deadline_s = asyncio.get_running_loop().time() + 4 * POLL_INTERVAL_S
+        while asyncio.get_running_loop().time() < deadline_s:
             assert await fetch(connection, "select pg_backend_pid()") == pid
         assert (len(old.clients), len(new.clients)) == (1, 0)
         await connection.close()

@@ -25,7 +25,7 @@ async def test_login_errors_and_notices_are_unchanged(trio: Trio) -> None:
         assert reports(proxied.greeting) == reports(direct.greeting)
 
 
-async def test_connection_limit_is_reported_in_the_words_of_postgresql(trio: Trio) -> None:
+async def test_connection_limit_error_is_forwarded_unchanged(trio: Trio) -> None:
     settings = trio.proxy.settings
     trio.proxy.endpoints[EndpointKind.WRITE].configure(
         trio.cluster.settings(hold_timeout_ms=500, pool_mode=settings.proxy.pool_mode)

@@ -1,4 +1,4 @@
-"""Whatever a network cuts apart: real sessions, of which every piece arrives in two, cut after each of its bytes."""
+"""Real sessions in which every write is split in two, at each byte offset in turn."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.support.proxy.servers import Server
 pytestmark = pytest.mark.live
 
 TURNS = 3
-"""Of the event loop, in which the proxy takes the first part as it is."""
+"""Event loop iterations that let the proxy process the first fragment alone."""
 
 
-class Scissors(Relay):
-    """Cuts each piece after ``at`` bytes."""
+class SplittingRelay(Relay):
+    """Relay that splits each write after ``at`` bytes."""
 
     at = 0
     cuts = 0
@@ -35,65 +35,67 @@ class Scissors(Relay):
 
 
 class Address:
-    """Where the proxy is told that a server is."""
+    """Server address to publish in the DCS."""
 
     def __init__(self, upstream: Upstream) -> None:
         self.name, self.port = upstream.node, upstream.port
 
 
-async def converse(connection: psycopg.AsyncConnection[tuple[object, ...]]) -> list[object]:
-    """Something of every kind; returns all that was heard."""
-    heard: list[object] = []
+async def run_workload(connection: psycopg.AsyncConnection[tuple[object, ...]]) -> list[object]:
+    """Exercise each protocol feature, and return all results."""
+    results: list[object] = []
     cursor = connection.cursor()
     await cursor.execute("SELECT 1")
-    heard += await cursor.fetchall()
+    results += await cursor.fetchall()
     for _ in range(2):
         await cursor.execute("SELECT %s::text, %s::int", ("äöü", 7), prepare=True)
-        heard += await cursor.fetchall()
+        results += await cursor.fetchall()
     try:
         await cursor.execute("SELECT 1/0")
     except psycopg.Error as error:
-        heard.append(error.sqlstate)
+        results.append(error.sqlstate)
     async with connection.transaction():
         await cursor.execute("CREATE TEMP TABLE cut (id int) ON COMMIT DROP")
         async with cursor.copy("COPY cut FROM STDIN") as copy_in:
             await copy_in.write("1\n2\n3\n")
         async with cursor.copy("COPY cut TO STDOUT") as copy_out:
-            heard += [bytes(row) async for row in copy_out]
+            results += [bytes(row) async for row in copy_out]
     async with connection.pipeline():
         cursors = [await connection.execute("SELECT %s::int", (number,)) for number in range(3)]
     for each in cursors:
-        heard += await each.fetchall()
-    return heard
+        results += await each.fetchall()
+    return results
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_a_session_that_is_cut_after_any_byte_is_the_same(
-    cluster: Cluster, lasting: Server, pooling: str
-) -> None:
-    before, behind = (Scissors(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, lasting.port))
-    async with before.running(), behind.running():
-        await cluster.serve(Address(behind.upstream), 1)
+async def test_session_results_do_not_depend_on_fragmentation(cluster: Cluster, lasting: Server, pooling: str) -> None:
+    client_side, server_side = (
+        SplittingRelay(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, lasting.port)
+    )
+    async with client_side.running(), server_side.running():
+        await cluster.serve(Address(server_side.upstream), 1)
         await cluster.start(pool_mode=pooling)
-        way = cluster.dsn(port=str(before.upstream.port), sslmode="disable")
-        async with await psycopg.AsyncConnection.connect(way, autocommit=True) as connection:
-            expected = await converse(connection)
-            while before.cuts + behind.cuts > 0 or before.at == 0:
-                before.at = behind.at = before.at + 1
-                before.cuts = behind.cuts = 0
-                assert await converse(connection) == expected, f"cut after {before.at} bytes"
-        assert before.at > 150
+        dsn = cluster.dsn(port=str(client_side.upstream.port), sslmode="disable")
+        async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
+            expected = await run_workload(connection)
+            while client_side.cuts + server_side.cuts > 0 or client_side.at == 0:
+                client_side.at = server_side.at = client_side.at + 1
+                client_side.cuts = server_side.cuts = 0
+                assert await run_workload(connection) == expected, f"cut after {client_side.at} bytes"
+        assert client_side.at > 150
 
 
-async def test_a_login_that_is_cut_after_any_byte_succeeds(cluster: Cluster, lasting: Server) -> None:
-    before, behind = (Scissors(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, lasting.port))
-    async with before.running(), behind.running():
-        await cluster.serve(Address(behind.upstream), 1)
+async def test_login_succeeds_with_any_fragmentation(cluster: Cluster, lasting: Server) -> None:
+    client_side, server_side = (
+        SplittingRelay(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, lasting.port)
+    )
+    async with client_side.running(), server_side.running():
+        await cluster.serve(Address(server_side.upstream), 1)
         await cluster.start()
-        way = cluster.dsn(port=str(before.upstream.port), sslmode="disable")
-        while before.cuts + behind.cuts > 0 or before.at == 0:
-            before.at = behind.at = before.at + 1
-            before.cuts = behind.cuts = 0
-            async with await psycopg.AsyncConnection.connect(way, autocommit=True) as connection:
+        dsn = cluster.dsn(port=str(client_side.upstream.port), sslmode="disable")
+        while client_side.cuts + server_side.cuts > 0 or client_side.at == 0:
+            client_side.at = server_side.at = client_side.at + 1
+            client_side.cuts = server_side.cuts = 0
+            async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
                 assert await (await connection.execute("SELECT 1")).fetchone() == (1,)
-        assert before.at > 100
+        assert client_side.at > 100

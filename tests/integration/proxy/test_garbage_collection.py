@@ -1,4 +1,4 @@
-"""Old objects that only refer to each other are looked for while nobody waits."""
+"""Scheduling of full garbage collections during idle periods."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from holdfast.proxy.garbage_collection import MAX_GROWTH_FACTOR, QUIET_PERIOD_S,
 from tests.support.proxy.cluster import Cluster, until
 
 
-async def test_the_oldest_are_looked_at_in_a_pause_or_when_it_gets_late() -> None:
-    looks: list[bool] = []
-    looked = asyncio.Event()
+async def test_full_collection_runs_when_idle_or_overdue() -> None:
+    collections: list[bool] = []
+    collected = asyncio.Event()
     is_quiet = False
 
     def note(phase: str, info: dict[str, Any]) -> None:
         if phase == "start" and info["generation"] == 2:
-            looks.append(is_quiet)
-            looked.set()
+            collections.append(is_quiet)
+            collected.set()
 
     before = gc.get_threshold()
     gc.callbacks.append(note)
@@ -32,37 +32,37 @@ async def test_the_oldest_are_looked_at_in_a_pause_or_when_it_gets_late() -> Non
     try:
         for _ in range(100):
             await asyncio.sleep(0)
-        assert looks == []
+        assert collections == []
         is_quiet = True
-        await asyncio.wait_for(looked.wait(), 30)
+        await asyncio.wait_for(collected.wait(), 30)
         task.cancel()
         await asyncio.wait([task])
         assert gc.get_threshold() == before
         is_quiet = False
-        looked.clear()
+        collected.clear()
         task = asyncio.create_task(
             collect_garbage_when_idle(lambda: is_quiet, interval_s=0.0, max_interval_s=0.01, poll_interval_s=0.0)
         )
-        await asyncio.wait_for(looked.wait(), 30)
+        await asyncio.wait_for(collected.wait(), 30)
     finally:
         task.cancel()
         await asyncio.wait([task])
         gc.callbacks.remove(note)
-    assert looks[0]
-    assert not looks[-1]
+    assert collections[0]
+    assert not collections[-1]
 
 
 @pytest.mark.live
-async def test_the_gap_between_two_statements_is_no_pause(served: Cluster) -> None:
+async def test_short_gap_between_statements_is_not_idle(served: Cluster) -> None:
     assert served.proxy is not None
     async with await served.connect() as session:
-        asked_s = time.monotonic()
+        started_s = time.monotonic()
         await session.execute("select 1")
         await until(served.proxy.is_quiet)
-        assert time.monotonic() - asked_s >= QUIET_PERIOD_S
+        assert time.monotonic() - started_s >= QUIET_PERIOD_S
 
 
-async def test_no_pause_is_waited_for_while_memory_grows() -> None:
+async def test_memory_growth_triggers_collection_under_load() -> None:
     task = asyncio.create_task(
         collect_garbage_when_idle(lambda: False, interval_s=0.0, max_interval_s=1000.0, poll_interval_s=0.0)
     )

@@ -1,4 +1,4 @@
-"""Statements wait while no primary serves, and go on when one does."""
+"""Holding statements while no primary is available."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.proxy.servers import PASSWORD, USER, Server
 pytestmark = pytest.mark.live
 
 
-async def test_idle_clients_never_notice(pair: Pair) -> None:
+async def test_idle_clients_survive_failover(pair: Pair) -> None:
     connections = [await pair.cluster.connect() for _ in range(30)]
     assert {await fetch(c, "select timeline_id from pg_control_checkpoint()") for c in connections} == {1}
     await pair.fail_over()
@@ -28,7 +28,7 @@ async def test_idle_clients_never_notice(pair: Pair) -> None:
         await connection.close()
 
 
-async def test_statements_are_held_and_go_on_in_order(pair: Pair) -> None:
+async def test_held_statements_resume_in_order(pair: Pair) -> None:
     connections = [await pair.cluster.connect() for _ in range(60)]
     await pair.lose_primary()
     tasks = []
@@ -37,14 +37,14 @@ async def test_statements_are_held_and_go_on_in_order(pair: Pair) -> None:
         await pair.wait_until_held(count)
     await pair.promote()
     pids = await asyncio.gather(*tasks)
-    assert pids == sorted(pids) or max(pids) - min(pids) > 10_000  # process numbers may start again
+    assert pids == sorted(pids) or max(pids) - min(pids) > 10_000  # PIDs can wrap around
     assert pair.held() == 0
     for connection in connections:
         await connection.close()
 
 
-async def test_held_before_the_register_moves(pair: Pair) -> None:
-    """The process is gone, nobody has said so yet: the proxy tries again until somebody does."""
+async def test_statement_is_held_before_cluster_state_changes(pair: Pair) -> None:
+    """The primary is dead but still published, so the proxy keeps retrying."""
     async with await pair.cluster.connect() as connection:
         await asyncio.to_thread(pair.n1.kill)
         await until(lambda: pair.proxy.endpoints[EndpointKind.WRITE].counters.servers_lost == 1)
@@ -55,9 +55,9 @@ async def test_held_before_the_register_moves(pair: Pair) -> None:
         assert await running == 1
 
 
-async def test_hold_ends(cluster: Cluster, lasting: Server) -> None:
+async def test_hold_times_out_with_retry_hint(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(hold_timeout_ms=1500)  # a login is held no longer than that, too
+    await cluster.start(hold_timeout_ms=1500)  # also limits logins
     async with await cluster.connect() as connection:
         await cluster.open_epoch()
         for _ in range(2):
@@ -69,13 +69,13 @@ async def test_hold_ends(cluster: Cluster, lasting: Server) -> None:
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
         assert cluster.register is not None
         await cluster.write(cluster.register.open_epoch())
-        # A server of timeline 1 must not serve epoch 4, so this one is refused too.
+        # A server on timeline 1 must not serve epoch 4, so this statement fails too.
         await cluster.serve(lasting, 4)
         with pytest.raises(psycopg.errors.CannotConnectNow):
             await connection.execute("select 1")
 
 
-async def test_too_many_held(cluster: Cluster, lasting: Server) -> None:
+async def test_statement_is_rejected_above_max_held_clients(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(max_held_clients=1)
     first, second = await cluster.connect(), await cluster.connect()
@@ -91,25 +91,25 @@ async def test_too_many_held(cluster: Cluster, lasting: Server) -> None:
     await second.close()
 
 
-async def test_handover_holds_and_releases(pair: Pair) -> None:
-    async with await pair.cluster.connect() as connection, await pair.cluster.connect() as inside:
-        pid = await fetch(inside, "select pg_backend_pid()")
-        await inside.execute("begin")
+async def test_canceled_switchover_releases_held_statements(pair: Pair) -> None:
+    async with await pair.cluster.connect() as connection, await pair.cluster.connect() as in_transaction:
+        pid = await fetch(in_transaction, "select pg_backend_pid()")
+        await in_transaction.execute("begin")
         assert pair.cluster.register is not None
         before = pair.cluster.register
         await pair.cluster.write(replace(before, switchover_target="n2"))
         await until(
             lambda: pair.proxy.endpoints[EndpointKind.WRITE].counters.idle_servers_closed == 1
-        )  # the idle one's
+        )  # the idle session's connection
         running = asyncio.create_task(fetch(connection, "select 3"))
         await pair.wait_until_held(1)
-        assert await fetch(inside, "select pg_backend_pid()") == pid
-        await inside.execute("commit")  # what had begun may end
+        assert await fetch(in_transaction, "select pg_backend_pid()") == pid
+        await in_transaction.execute("commit")  # an open transaction may finish
         await pair.cluster.write(before)
         assert await running == 3
 
 
-async def test_switchover_loses_nothing(pair: Pair) -> None:
+async def test_held_statements_run_on_new_primary_after_switchover(pair: Pair) -> None:
     connections = [await pair.cluster.connect() for _ in range(5)]
     assert pair.cluster.register is not None
     await pair.cluster.write(replace(pair.cluster.register, switchover_target="n2"))
@@ -124,23 +124,23 @@ async def test_switchover_loses_nothing(pair: Pair) -> None:
         await connection.close()
 
 
-async def test_new_clients_during_the_hold(pair: Pair) -> None:
+async def test_clients_can_connect_during_hold(pair: Pair) -> None:
     options: dict[str, Any] = {"options": "-c work_mem=6MB"}
     async with await pair.cluster.connect(application_name="early", **options):
         pass
     await pair.lose_primary()
     async with await pair.cluster.connect(application_name="late", **options) as known:
         assert known.info.parameter_status("application_name") == "late"
-        stranger = asyncio.create_task(pair.cluster.connect(dbname="postgres"))
+        uncached_login = asyncio.create_task(pair.cluster.connect(dbname="postgres"))
         running = asyncio.create_task(fetch(known, "show work_mem"))
         await pair.wait_until_held(2)
         await pair.promote()
         assert await running == "6MB"
-        async with await stranger as connection:
+        async with await uncached_login as connection:
             assert await fetch(connection, "select current_database()") == "postgres"
 
 
-async def test_store_away(pair: Pair) -> None:
+async def test_proxy_keeps_serving_after_dcs_connection_closes(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await pair.cluster.store.close()
         assert await fetch(connection, "select 1") == 1
@@ -148,7 +148,7 @@ async def test_store_away(pair: Pair) -> None:
             assert await fetch(other, "select 2") == 2
 
 
-async def test_state_is_replayed(pair: Pair) -> None:
+async def test_session_state_is_replayed_after_failover(pair: Pair) -> None:
     async with await pair.cluster.connect(options="-c statement_timeout=77s") as connection:
         await connection.execute("set search_path to pg_catalog")
         await connection.execute("begin; set work_mem = '7MB'; commit")
@@ -172,7 +172,7 @@ async def test_state_is_replayed(pair: Pair) -> None:
         assert await fetch(connection, "select pg_is_in_recovery()") is False
 
 
-async def test_asyncpg_goes_on(pair: Pair) -> None:
+async def test_asyncpg_prepared_statements_survive_failover(pair: Pair) -> None:
     connection = await asyncpg.connect(
         host="127.0.0.1", port=pair.cluster.write_port, user=USER, password=PASSWORD, database="app"
     )
@@ -188,7 +188,7 @@ async def test_asyncpg_goes_on(pair: Pair) -> None:
         await connection.close()
 
 
-async def test_listener_is_told(pair: Pair) -> None:
+async def test_listening_session_is_terminated_by_failover(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await connection.execute("listen news")
         await pair.fail_over()
@@ -197,7 +197,7 @@ async def test_listener_is_told(pair: Pair) -> None:
         assert connection.closed
 
 
-async def test_temporary_table_is_told_unless_discarded(pair: Pair) -> None:
+async def test_session_with_temporary_table_is_terminated_unless_discarded(pair: Pair) -> None:
     kept, discarded = await pair.cluster.connect(), await pair.cluster.connect()
     for connection in (kept, discarded):
         await connection.execute("create temp table t (n int)")

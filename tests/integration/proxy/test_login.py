@@ -1,4 +1,4 @@
-"""Start-up, authentication and everything a client may get wrong."""
+"""Startup, authentication and invalid client input."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.live
 
 
 class Raw:
-    """A client that speaks bytes."""
+    """A protocol-level client."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -69,7 +69,7 @@ async def test_garbage_closes_that_connection_only(served: Cluster) -> None:
 
 
 @pytest.mark.parametrize("garbage", [b"\0\0\0\0\0\0", b"Q\0\0\0\1", b"p\0\0\0\4", b"Q\xff\xff\xff\xff", b"P\0\0\0\5x"])
-async def test_garbage_of_a_logged_in_client(cluster: Cluster, lasting: Server, garbage: bytes) -> None:
+async def test_garbage_after_login_is_protocol_violation(cluster: Cluster, lasting: Server, garbage: bytes) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(auth_type="trust")
     async with await cluster.connect() as bystander:
@@ -98,7 +98,7 @@ async def test_wrong_password_and_unknown_user_look_the_same(served: Cluster) ->
     assert "password authentication failed" in wrong
 
 
-async def test_sqlstate_of_a_refused_login(served: Cluster) -> None:
+async def test_failed_login_reports_invalid_password_sqlstate(served: Cluster) -> None:
     raw = await Raw.open(served.write_port)
     raw.writer.write(m.startup_message({"user": "nobody"}))
     assert (await raw.message())[0] == b"R"
@@ -111,7 +111,7 @@ async def test_sqlstate_of_a_refused_login(served: Cluster) -> None:
     await raw.close()
 
 
-async def test_trust_still_asks_the_users_file(cluster: Cluster, lasting: Server) -> None:
+async def test_trust_requires_entry_in_users_file(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(auth_type="trust")
     async with await cluster.connect(password="anything") as connection:
@@ -119,8 +119,8 @@ async def test_trust_still_asks_the_users_file(cluster: Cluster, lasting: Server
     assert "password authentication failed" in await refusal(cluster, user="other")
 
 
-async def test_only_secrets_are_stored(cluster: Cluster, lasting: Server) -> None:
-    """The users file holds what pg_authid holds; the key towards the server is learned when the client logs in."""
+async def test_login_works_with_only_scram_secret_in_users_file(cluster: Cluster, lasting: Server) -> None:
+    """The proxy derives the key for the server login from the client's proof."""
     await cluster.serve(lasting, 1)
     ((secret,),) = lasting.query(f"select rolpassword from pg_authid where rolname = '{USER}'")
     ((foreign,),) = lasting.query("select rolpassword from pg_authid where rolname = 'other'")
@@ -130,7 +130,7 @@ async def test_only_secrets_are_stored(cluster: Cluster, lasting: Server) -> Non
         assert await fetch(connection, "select current_user") == USER
 
 
-async def test_secret_that_the_server_does_not_have(cluster: Cluster, lasting: Server) -> None:
+async def test_secret_mismatch_with_server_names_pg_authid(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     ((foreign,),) = lasting.query("select rolpassword from pg_authid where rolname = 'other'")
     await cluster.start(users=f"{USER} {foreign}\n")
@@ -138,27 +138,27 @@ async def test_secret_that_the_server_does_not_have(cluster: Cluster, lasting: S
     assert "pg_authid.rolpassword" in text
 
 
-async def test_server_knows_another_password(cluster: Cluster, lasting: Server) -> None:
+async def test_password_rejected_by_server_is_logged_once(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(users=f"{USER} another\n")
     with capture_logs() as logs:
         for _ in range(2):
             assert "password authentication failed" in await refusal(cluster, password="another")
-    (told,) = [entry for entry in logs if entry["event"] == "server.login_refused"]  # once, not for each client
-    assert (told["log_level"], told["user"], told["node"]) == ("warning", USER, "n1")
-    assert "proxy.users_file" in told["fix"]
-    assert "another" not in str(told)
+    (log_entry,) = [entry for entry in logs if entry["event"] == "server.login_refused"]
+    assert (log_entry["log_level"], log_entry["user"], log_entry["node"]) == ("warning", USER, "n1")
+    assert "proxy.users_file" in log_entry["fix"]
+    assert "another" not in str(log_entry)
 
 
-async def test_unknown_database(served: Cluster) -> None:
+async def test_unknown_database_is_rejected(served: Cluster) -> None:
     assert 'database "absent" does not exist' in await refusal(served, dbname="absent")
 
 
-async def test_replication_goes_elsewhere(served: Cluster) -> None:
+async def test_replication_connection_is_rejected(served: Cluster) -> None:
     assert "replication connections are not supported by the proxy" in await refusal(served, replication="database")
 
 
-async def test_too_many_clients(cluster: Cluster, lasting: Server) -> None:
+async def test_login_is_rejected_above_max_client_conn(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(max_client_conn=1)
     async with await cluster.connect():
@@ -177,7 +177,9 @@ async def test_encryption_is_declined_without_a_certificate(served: Cluster) -> 
     assert "server does not support SSL" in await refusal(served, sslmode="require")
 
 
-async def test_tls(cluster: Cluster, lasting: Server, tmp_path: Path) -> None:
+async def test_tls_sessions_work_and_invalid_handshakes_are_closed(
+    cluster: Cluster, lasting: Server, tmp_path: Path
+) -> None:
     authority = trustme.CA()
     certificate = authority.issue_cert("127.0.0.1")
     files = [tmp_path / name for name in ("cert.pem", "key.pem", "ca.pem")]
@@ -204,18 +206,18 @@ async def test_tls(cluster: Cluster, lasting: Server, tmp_path: Path) -> None:
     raw.writer.write(struct.pack("!II", 8, 80877103) + b"smuggled")
     assert b"08P01" in await raw.reader.read()
     await raw.close()
-    for last_words in (b"no handshake at all, but long enough to be looked at", b""):
+    for payload in (b"no handshake at all, but long enough to be looked at", b""):
         raw = await Raw.open(cluster.write_port)
         raw.writer.write(struct.pack("!II", 8, 80877103))
         assert await raw.reader.readexactly(1) == b"S"
-        raw.writer.write(last_words)
+        raw.writer.write(payload)
         raw.writer.write_eof()
         await raw.reader.read()
         await raw.close()
     await until(lambda: cluster.proxy is not None and cluster.proxy.status()["clients"] == 0)
 
 
-async def test_tls_settings(cluster: Cluster, tmp_path: Path) -> None:
+async def test_invalid_certificate_file_is_configuration_error(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "cert").write_text("no certificate")
     one: dict[str, Any] = {"tls_cert_file": tmp_path / "cert"}
     for files in (one, one | {"tls_key_file": tmp_path / "cert"}):
@@ -256,7 +258,7 @@ async def test_cancel_with_a_wrong_key_does_nothing(served: Cluster) -> None:
         assert await running == 1
 
 
-async def test_messages_in_tiny_pieces(cluster: Cluster, lasting: Server) -> None:
+async def test_messages_sent_byte_by_byte_are_processed(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(auth_type="trust")
     raw = await Raw.open(cluster.write_port)
@@ -272,7 +274,7 @@ async def test_messages_in_tiny_pieces(cluster: Cluster, lasting: Server) -> Non
 
 
 @pytest.mark.parametrize("setting", ["write_port", "read_port", "api_port"])
-async def test_port_in_use(cluster: Cluster, setting: str) -> None:
+async def test_port_in_use_fails_startup_and_names_setting(cluster: Cluster, setting: str) -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
 
@@ -281,7 +283,7 @@ async def test_port_in_use(cluster: Cluster, setting: str) -> None:
     with pytest.raises(HostEnvironmentError, match=rf"proxy\.{setting}.*{port}.*in use"):
         await cluster.start(**{setting: port})
     taken.close()
-    if setting != "write_port":  # the ports that could be had were given back
+    if setting != "write_port":  # ports that were already bound have been released
         again = await asyncio.start_server(refuse, "127.0.0.1", cluster.write_port)
         again.close()
 
@@ -297,13 +299,13 @@ async def test_port_in_use(cluster: Cluster, setting: str) -> None:
         ('"app x', "line 1: expected"),
     ],
 )
-def test_users_file(text: str, problem: str) -> None:
+def test_invalid_users_file_reports_line_without_secret(text: str, problem: str) -> None:
     with pytest.raises(ConfigurationError, match=problem) as caught:
         UserRegistry.parse(text)
     assert "SCRAM-SHA-256$4096:x" not in str(caught.value)
 
 
-def test_users_file_that_is_absent(tmp_path: Path) -> None:
+def test_missing_users_file_is_configuration_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"proxy\.users_file.*No such file"):
         UserRegistry.load(tmp_path / "absent")
 
@@ -323,7 +325,7 @@ async def test_status_endpoint(cluster: Cluster, lasting: Server, unused_port: i
     assert (await asyncio.to_thread(urllib.request.urlopen, f"{url}/health")).status == 200
 
 
-async def test_stop_tells_every_client(served: Cluster) -> None:
+async def test_shutdown_sends_error_to_clients(served: Cluster) -> None:
     connection = await served.connect()
     assert served.proxy is not None
     await served.proxy.stop()
@@ -332,5 +334,5 @@ async def test_stop_tells_every_client(served: Cluster) -> None:
     await connection.close()
 
 
-def test_no_secret_is_shown() -> None:
+def test_user_registry_repr_contains_no_password() -> None:
     assert PASSWORD not in repr(UserRegistry.parse(f'{USER} "{PASSWORD}"').__dict__)

@@ -1,4 +1,4 @@
-"""Whose the transactions were that a primary took with it."""
+"""Attribution of transactions interrupted by the loss of a primary."""
 
 from __future__ import annotations
 
@@ -20,34 +20,34 @@ STANDBY = ServerTarget("n2", "127.0.0.1", 5432, 3, False)
 ALICE = ClientIdentity("alice", "app", "billing", "10.0.0.7:51234")
 
 
-def test_an_entry_has_room_for_each_kind() -> None:
-    owners = InterruptedTransactions()
-    assert owners.pop_detail() is None
+def test_client_list_is_limited_per_outcome() -> None:
+    interrupted = InterruptedTransactions()
+    assert interrupted.pop_detail() is None
     for _ in range(LISTED_CLIENTS_MAX + 5):
-        owners.add(ALICE, PRIMARY, InterruptedOutcome.ROLLED_BACK)
-    owners.add(ALICE, PRIMARY, InterruptedOutcome.UNKNOWN)
-    taken = owners.pop_detail()
-    assert taken is not None
-    assert (taken["unknown"], taken["rolled_back"], taken["omitted_count"]) == (1, LISTED_CLIENTS_MAX + 5, 5)
-    assert isinstance(taken["clients"], list)
-    assert [c["outcome"] for c in taken["clients"] if isinstance(c, dict)].count("unknown") == 1
-    assert owners.pop_detail() is None
+        interrupted.add(ALICE, PRIMARY, InterruptedOutcome.ROLLED_BACK)
+    interrupted.add(ALICE, PRIMARY, InterruptedOutcome.UNKNOWN)
+    detail = interrupted.pop_detail()
+    assert detail is not None
+    assert (detail["unknown"], detail["rolled_back"], detail["omitted_count"]) == (1, LISTED_CLIENTS_MAX + 5, 5)
+    assert isinstance(detail["clients"], list)
+    assert [c["outcome"] for c in detail["clients"] if isinstance(c, dict)].count("unknown") == 1
+    assert interrupted.pop_detail() is None
 
 
-def test_what_a_standby_answered_is_nobodys_loss() -> None:
-    owners = InterruptedTransactions()
-    owners.add(ALICE, STANDBY, InterruptedOutcome.UNKNOWN)
-    assert owners.pop_detail() is None
+def test_standby_transactions_are_not_recorded() -> None:
+    interrupted = InterruptedTransactions()
+    interrupted.add(ALICE, STANDBY, InterruptedOutcome.UNKNOWN)
+    assert interrupted.pop_detail() is None
 
 
-async def named(cluster: Cluster, count: int) -> dict[str, InterruptedTransaction]:
-    """The clients that the journal names, by their applications."""
+async def wait_for_attribution(cluster: Cluster, count: int) -> dict[str, InterruptedTransaction]:
+    """Wait until the event log lists ``count`` clients, and return them by application name."""
     events = await cluster.told("", lambda events: len(attribute_transactions(events).transactions) >= count)
     return {client.client.application: client for client in attribute_transactions(events).transactions}
 
 
 @pytest.mark.live
-async def test_a_primary_killed_during_commits_names_user_application_and_address(pair: Pair) -> None:
+async def test_primary_crash_records_user_application_and_address(pair: Pair) -> None:
     await asyncio.to_thread(pair.n1.query, "alter system set synchronous_standby_names = 'nobody'")
     await asyncio.to_thread(pair.n1.query, "select pg_reload_conf()")
     await asyncio.to_thread(pair.n1.wait_for, "select current_setting('synchronous_standby_names') = 'nobody'")
@@ -64,7 +64,7 @@ async def test_a_primary_killed_during_commits_names_user_application_and_addres
     await pair.fail_over()
     with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
         await commit
-    clients = await named(pair.cluster, 2)
+    clients = await wait_for_attribution(pair.cluster, 2)
     assert clients.keys() == {"committing", "thinking"}
     assert clients["committing"].client == ClientIdentity(USER, "app", "committing", where[committing])
     assert clients["committing"].outcome is InterruptedOutcome.UNKNOWN

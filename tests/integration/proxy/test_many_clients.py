@@ -1,4 +1,4 @@
-"""Very many clients: what each costs while it is idle, and while it is held."""
+"""Memory and task overhead of idle and waiting clients."""
 
 from __future__ import annotations
 
@@ -19,29 +19,31 @@ from tests.support.proxy.servers import PASSWORD, USER, Server
 pytestmark = pytest.mark.live
 
 IDLE_BYTES_MAX = 5000
-"""For Python's objects; what the allocator adds comes on top (`bench/crowd.py` measures the whole)."""
+"""Limit for Python objects, excluding allocator overhead. The benchmarks measure the total."""
 
 
-async def test_an_idle_client_takes_little_room(cluster: Cluster, lasting: Server) -> None:
+async def test_idle_client_uses_little_memory(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(pool_mode="transaction")
-    throng = ClientSwarm("127.0.0.1", cluster.write_port, USER, PASSWORD, "app")
+    swarm = ClientSwarm("127.0.0.1", cluster.write_port, USER, PASSWORD, "app")
     ours = [tracemalloc.Filter(True, f"*/{part}/*") for part in ("holdfast/proxy", "holdfast/wire", "asyncio")]
     try:
-        await asyncio.to_thread(throng.add_clients, 30)
-        await asyncio.to_thread(throng.query_all, "select {}".format, 30)
+        await asyncio.to_thread(swarm.add_clients, 30)
+        await asyncio.to_thread(swarm.query_all, "select {}".format, 30)
         tracemalloc.start()
-        await asyncio.to_thread(throng.add_clients, 200)
-        answers = await asyncio.to_thread(throng.query_all, "select {}".format, 30)
-        taken = sum(found.size for found in tracemalloc.take_snapshot().filter_traces(ours).statistics("filename"))
+        await asyncio.to_thread(swarm.add_clients, 200)
+        answers = await asyncio.to_thread(swarm.query_all, "select {}".format, 30)
+        allocated = sum(
+            statistic.size for statistic in tracemalloc.take_snapshot().filter_traces(ours).statistics("filename")
+        )
     finally:
         tracemalloc.stop()
-        throng.close()
+        swarm.close()
     assert {answer.row for answer in answers} == {(str(number),) for number in range(230)}
-    assert taken / 200 < IDLE_BYTES_MAX
+    assert allocated / 200 < IDLE_BYTES_MAX
 
 
-async def test_who_is_held_behind_shared_connections_takes_no_task(cluster: Cluster, lasting: Server) -> None:
+async def test_held_pooled_client_needs_no_task(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(pool_mode="transaction", default_pool_size=2)
     clients = [await cluster.connect() for _ in range(40)]
@@ -52,7 +54,7 @@ async def test_who_is_held_behind_shared_connections_takes_no_task(cluster: Clus
     before = len(asyncio.all_tasks())
     running = [asyncio.create_task(fetch(client, f"select {n}")) for n, client in enumerate(clients)]
     await until(lambda: lane.held_count == 40)
-    assert len(asyncio.all_tasks()) < before + 40 + 10  # a few for the two who try to get a connection
+    assert len(asyncio.all_tasks()) < before + 40 + 10  # allows for the two connection attempts
     await clients[39].cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running.pop()
@@ -65,8 +67,8 @@ async def test_who_is_held_behind_shared_connections_takes_no_task(cluster: Clus
         await client.close()
 
 
-async def test_who_waits_to_be_let_in_takes_no_task(cluster: Cluster, lasting: Server) -> None:
-    """More have a connection than may be in the database, and most have neither."""
+async def test_client_waiting_for_admission_needs_no_task(cluster: Cluster, lasting: Server) -> None:
+    """The pool is larger than the concurrency limit, and most clients have neither a connection nor a slot."""
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(pool_mode="transaction", default_pool_size=4)
     policy = DEFAULT_POLICY.with_changes({"max_concurrent_statements": 2})

@@ -1,4 +1,4 @@
-"""What clients meet is what ``/metrics`` says."""
+"""Proxy metrics under real traffic."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ from tests.support.proxy.standby_reads import AUTO, settled
 pytestmark = pytest.mark.live
 
 
-async def test_a_refusal_is_counted_beside_the_bound_that_caused_it(
-    cluster: Cluster, lasting: Server, unused_port: int
-) -> None:
+async def test_metrics_show_rejections_and_limit(cluster: Cluster, lasting: Server, unused_port: int) -> None:
     url = f"http://127.0.0.1:{unused_port}/metrics"
     await cluster.start(pool_mode="transaction", default_pool_size=3, api_port=unused_port)
     before = await scrape(url)
@@ -40,27 +38,29 @@ async def test_a_refusal_is_counted_beside_the_bound_that_caused_it(
     assert now["proxy_statements_in_flight", "normal", "write"] == now["proxy_transactions_total", "app"] == 1
     assert 0.05 <= now["proxy_transaction_seconds_total", "app"] < 50
     pool = "normal", "app", "write", "app"
-    assert (now["proxy_pool_size", *pool], now["proxy_pool_in_use", *pool]) == (6, 1), "two pools that are named alike"
+    assert (now["proxy_pool_size", *pool], now["proxy_pool_in_use", *pool]) == (6, 1), (
+        "pools with equal labels are summed"
+    )
     assert now["proxy_breaker_open", "n1"] == 0
 
 
-async def test_reads_on_standbys_and_a_ramp_are_shown(pair: Pair) -> None:
+async def test_metrics_show_standby_reads_and_ramp(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as session:
         await settled(pair, session)
         assert parsed(pair.proxy.metrics().decode())["proxy_reads_on_standbys_total",] == 1
         await until(lambda: parsed(pair.proxy.metrics().decode())["proxy_standby_readable", "n2"] == 1)
-    gate = admission(pair.cluster)
-    gate.import_baseline({**gate.export_baseline(), "peaks": [200] * 60})
-    gate.on_primary_serving(2)
-    gate.apply_ramp_request(RampAction.HOLD)
+    control = admission(pair.cluster)
+    control.import_baseline({**control.export_baseline(), "peaks": [200] * 60})
+    control.on_primary_serving(2)
+    control.apply_ramp_request(RampAction.HOLD)
     now = parsed(render_metrics(PROXY_METRICS, pair.proxy.status()).decode())
     assert [now[f"proxy_{name}", "write"] for name in ("ramp_ratio", "ramp_held", "admission_limit")] == [0.1, 1, 20]
 
 
-async def test_a_database_that_does_not_exist_is_no_label(cluster: Cluster, lasting: Server) -> None:
+async def test_nonexistent_database_creates_no_label(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(pool_mode="transaction")
-    gc.disable()  # its pool lives until garbage is looked for
+    gc.disable()  # the pool exists until the next garbage collection
     try:
         with pytest.raises(psycopg.OperationalError, match="does not exist"):
             await cluster.connect(dbname="nowhere")

@@ -1,4 +1,4 @@
-"""One proxy takes the place of another: whoever is connected stays, and whoever comes gets in."""
+"""Online restart: a new proxy takes over the ports and clients of a running one."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ both_poolings = pytest.mark.parametrize("pooling", ["session", "transaction"])
 
 
 async def predecessor_of(old: Proxy) -> TakeoverClient:
-    """What a successor finds; the old proxy listens for it a moment after its ports do."""
-    found: list[TakeoverClient] = []
+    """Connect to the old proxy's takeover socket, which opens shortly after its ports."""
+    predecessors: list[TakeoverClient] = []
 
     async def is_there() -> bool:
         one = await find_predecessor(old.settings.proxy)
-        found.extend([one] if one is not None else [])
+        predecessors.extend([one] if one is not None else [])
         return one is not None
 
     await until(is_there)
-    return found[0]
+    return predecessors[0]
 
 
 class Change:
-    """The old proxy, and the new ones."""
+    """The old proxy and its successors."""
 
     def __init__(self, cluster: Cluster, pooling: str) -> None:
         self.cluster = cluster
@@ -57,12 +57,12 @@ class Change:
     async def predecessor(self) -> TakeoverClient:
         return await predecessor_of(self.old)
 
-    async def take_over(self, found: TakeoverClient | None = None, **listener: Any) -> Proxy:
-        """A new proxy, which is about to take the old one's place."""
+    async def take_over(self, predecessor: TakeoverClient | None = None, **listener: Any) -> Proxy:
+        """Start a new proxy that takes over from the old one."""
         settings = self.cluster.settings(pool_mode=self.pooling, **listener)
         proxy = Proxy(settings, self.cluster.store, UserRegistry.load(settings.proxy.users_file))
         self.new.append(proxy)
-        await proxy.start(found or await self.predecessor())
+        await proxy.start(predecessor or await self.predecessor())
         return proxy
 
 
@@ -77,21 +77,21 @@ async def change(cluster: Cluster, lasting: Server, pooling: str) -> AsyncIterat
 
 
 @both_poolings
-async def test_clients_at_work_notice_nothing_and_nobody_is_refused(change: Change) -> None:
-    """Some ask without a rest, some in transactions, some come and go."""
-    asked, has_seen = [0] * 8, asyncio.Event()
+async def test_active_clients_see_no_errors_during_restart(change: Change) -> None:
+    """Eight clients run transactions continuously while another reconnects in a loop."""
+    asked, stop = [0] * 8, asyncio.Event()
 
     async def ask(number: int) -> None:
         async with await change.cluster.connect(application_name=f"client {number}") as connection:
             await connection.execute("set work_mem = '7MB'")
-            while not has_seen.is_set():
+            while not stop.is_set():
                 async with connection.transaction():
                     assert await fetch(connection, "select %s::int + 1", asked[number]) == asked[number] + 1
                     assert await fetch(connection, "show work_mem") == "7MB"
                 asked[number] += 1
 
     async def come_and_go() -> None:
-        while not has_seen.is_set():
+        while not stop.is_set():
             async with await change.cluster.connect() as connection:
                 assert await fetch(connection, "select 1") == 1
 
@@ -99,16 +99,16 @@ async def test_clients_at_work_notice_nothing_and_nobody_is_refused(change: Chan
     await until(lambda: min(asked) > 10)
     new = await change.take_over()
     await change.old.takeover_server.completed.wait()
-    stood = list(asked)
-    await until(lambda: all(now > then + 5 for now, then in zip(asked, stood, strict=True)))
+    snapshot = list(asked)
+    await until(lambda: all(now > then + 5 for now, then in zip(asked, snapshot, strict=True)))
     assert change.old.clients == set()
     assert len(new.clients) >= 8
-    has_seen.set()
+    stop.set()
     await asyncio.gather(*tasks)
 
 
 @both_poolings
-async def test_a_session_has_all_that_it_had(change: Change, lasting: Server) -> None:
+async def test_session_state_and_cancel_key_survive_restart(change: Change, lasting: Server) -> None:
     connection = await change.cluster.connect(application_name="mover")
     await connection.execute("set statement_timeout = '77s'")
     await connection.execute("prepare by_sql (int) as select $1 + 1")
@@ -132,7 +132,7 @@ async def test_a_session_has_all_that_it_had(change: Change, lasting: Server) ->
 
 
 @pytest.mark.parametrize("pooling", ["transaction"])
-async def test_the_next_promotion_has_its_ramp_at_the_new_one(change: Change, lasting: Server) -> None:
+async def test_new_proxy_inherits_baseline_for_next_ramp(change: Change, lasting: Server) -> None:
     old, stop = change.old.endpoints[EndpointKind.WRITE].admission, asyncio.Event()
 
     async def ask() -> None:
@@ -155,7 +155,7 @@ async def test_the_next_promotion_has_its_ramp_at_the_new_one(change: Change, la
 
 
 @pytest.mark.parametrize("pooling", ["transaction"])
-async def test_a_ramp_under_way_begins_anew_at_the_new_one(change: Change, lasting: Server) -> None:
+async def test_ramp_in_progress_restarts_on_new_proxy(change: Change, lasting: Server) -> None:
     old = change.old.endpoints[EndpointKind.WRITE].admission
     old.import_baseline({"epoch": 1, "peaks": [100], "medians_ms": [1.0]})
     await change.cluster.serve(lasting, 2)
@@ -168,10 +168,10 @@ async def test_a_ramp_under_way_begins_anew_at_the_new_one(change: Change, lasti
 
 
 @pytest.mark.parametrize("pooling", ["transaction"])
-async def test_an_older_version_does_not_say_what_is_usual(change: Change) -> None:
-    connection, found = await change.cluster.connect(), await change.predecessor()
-    found._greeting = {name: value for name, value in found._greeting.items() if name != "baseline"}
-    await change.take_over(found)
+async def test_takeover_works_without_baseline_from_older_version(change: Change) -> None:
+    connection, predecessor = await change.cluster.connect(), await change.predecessor()
+    predecessor._greeting = {name: value for name, value in predecessor._greeting.items() if name != "baseline"}
+    await change.take_over(predecessor)
     await change.old.takeover_server.completed.wait()
     assert await fetch(connection, "select 1") == 1
     await connection.close()
@@ -189,7 +189,7 @@ async def test_indirect_settings_survive_online_restart(change: Change) -> None:
 
 
 @both_poolings
-async def test_who_cannot_move_stays_and_is_cancelled_through_the_new_one(change: Change, lasting: Server) -> None:
+async def test_unmovable_session_stays_and_cancel_is_forwarded(change: Change, lasting: Server) -> None:
     listening, busy = await change.cluster.connect(), await change.cluster.connect()
     await listening.execute("listen news")
     running = asyncio.create_task(busy.execute("select pg_sleep(60)"))
@@ -210,7 +210,7 @@ async def test_who_cannot_move_stays_and_is_cancelled_through_the_new_one(change
 
 
 @pytest.mark.parametrize("pooling", ["transaction"])
-async def test_who_cannot_move_is_served_for_so_long(cluster: Cluster, change: Change) -> None:
+async def test_unmovable_session_is_terminated_after_restart_timeout(cluster: Cluster, change: Change) -> None:
     settings = cluster.settings(online_restart_timeout_s=0.3, pool_mode="transaction")
     change.old.configure(settings)
     connection = await cluster.connect()
@@ -223,10 +223,10 @@ async def test_who_cannot_move_is_served_for_so_long(cluster: Cluster, change: C
 
 
 @pytest.mark.parametrize("pooling", ["transaction"])
-async def test_the_old_one_goes_on_if_the_new_one_fails(change: Change) -> None:
-    """Before it could serve, and after."""
+async def test_old_proxy_resumes_if_new_proxy_fails(change: Change) -> None:
+    """The new proxy fails once before and once after taking over the ports."""
     connection = await change.cluster.connect()
-    await connection.execute("listen news")  # so that the old one is not over at once
+    await connection.execute("listen news")  # keeps the old proxy from finishing immediately
     (await change.predecessor())._channel.close()
     async with await change.cluster.connect() as another:
         assert await fetch(another, "select 2") == 2
@@ -243,7 +243,7 @@ async def test_the_old_one_goes_on_if_the_new_one_fails(change: Change) -> None:
 
 
 @pytest.mark.parametrize("pooling", ["transaction"])
-async def test_what_people_have_said_of_databases_goes_on(change: Change) -> None:
+async def test_paused_and_disabled_databases_survive_restart(change: Change) -> None:
     change.old.databases.get("app").is_disabled = True
     change.old.databases.get("other").is_paused = True
     new = await change.take_over()
@@ -254,8 +254,7 @@ async def test_what_people_have_said_of_databases_goes_on(change: Change) -> Non
 
 
 @pytest.mark.parametrize("pooling", ["transaction"])
-async def test_other_settings_may_have_other_ports(change: Change) -> None:
-    """What the new proxy does not have is refused, and what is new is there."""
+async def test_restart_can_change_ports(change: Change) -> None:
     before, after = change.cluster.read_port, free_port()
     await change.take_over(read_port=after)
     await change.old.takeover_server.completed.wait()
@@ -267,7 +266,7 @@ async def test_other_settings_may_have_other_ports(change: Change) -> None:
         await asyncio.open_connection("127.0.0.1", before)
 
 
-async def test_one_that_stands_still_is_told(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_predecessor_is_reported(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(online_restart, "RESPONSE_TIMEOUT_S", 0.1)
     settings = cluster.settings().proxy
     with socket.socket(socket.AF_UNIX) as silent:
@@ -277,15 +276,15 @@ async def test_one_that_stands_still_is_told(cluster: Cluster, monkeypatch: pyte
             await find_predecessor(settings)
 
 
-async def test_words_and_files_arrive_whole() -> None:
+async def test_channel_transfers_large_message_and_descriptor() -> None:
     ours, theirs = socket.socketpair()
     first, second = TakeoverChannel(ours), TakeoverChannel(theirs)
     with socket.socket() as file:
-        word = {"long_running": "x" * 3_000_000}
-        telling = asyncio.create_task(first.send(word, [file.fileno()]))
-        heard, (number,) = await second.receive()
-        await telling
-        assert heard == word
+        message = {"long": "x" * 3_000_000}
+        sending = asyncio.create_task(first.send(message, [file.fileno()]))
+        received, (number,) = await second.receive()
+        await sending
+        assert received == message
         socket.socket(fileno=number).close()
     assert first.is_trusted
     first.close()
@@ -294,8 +293,7 @@ async def test_words_and_files_arrive_whole() -> None:
     second.close()
 
 
-async def test_who_has_heard_all_may_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the very moment in which the last word has been sent."""
+async def test_send_succeeds_if_peer_closes_right_after_last_message(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, theirs = socket.socketpair()
     send_fds = socket.send_fds
 
@@ -309,14 +307,14 @@ async def test_who_has_heard_all_may_go(monkeypatch: pytest.MonkeyPatch) -> None
     ours.close()
 
 
-async def test_there_may_be_nobody(cluster: Cluster) -> None:
+async def test_no_predecessor_is_found_without_running_proxy(cluster: Cluster) -> None:
     settings = cluster.settings().proxy
     assert await find_predecessor(settings) is None
     assert str(settings.write_port) in _build_takeover_address(settings)
 
 
-async def test_whoever_is_not_among_the_new_users_is_told_so(cluster: Cluster, lasting: Server) -> None:
-    """Also if the old proxy had learned his keys."""
+async def test_session_of_removed_user_is_terminated_after_restart(cluster: Cluster, lasting: Server) -> None:
+    """The keys cached by the old proxy must not keep the user valid."""
     await cluster.serve(lasting, 1)
     ((secret,),) = lasting.query(f"select rolpassword from pg_authid where rolname = '{USER}'")
     old = await cluster.start(users=f"{USER} {secret}", pool_mode="transaction")

@@ -1,4 +1,4 @@
-"""Proxies that end, fail or hurry while one takes the place of another: somebody always serves, and nobody is lost."""
+"""Failures and races during an online restart."""
 
 from __future__ import annotations
 
@@ -39,43 +39,43 @@ async def serves(change: Change) -> bool:
         return bool(await fetch(connection, "select 1") == 1)
 
 
-async def crowd(change: Change, count: int) -> list[Connection]:
+async def connect_clients(change: Change, count: int) -> list[Connection]:
     return [await change.cluster.connect() for _ in range(count)]
 
 
-async def alive(connections: list[Connection]) -> int:
-    """How many are served still; they are closed then."""
-    found = 0
+async def count_alive(connections: list[Connection]) -> int:
+    """Count the connections that still work, and close all of them."""
+    count = 0
     for connection in connections:
         try:
             async with asyncio.timeout(20):
-                found += await fetch(connection, "select 1") == 1
+                count += await fetch(connection, "select 1") == 1
         except psycopg.OperationalError:
             pass
         await connection.close()
-    return found
+    return count
 
 
-async def replaced(old: Proxy, new: Proxy) -> None:
+async def wait_until_replaced(old: Proxy, new: Proxy) -> None:
     await until(lambda: bool(new.ports.listeners) and not old.ports.listeners)
 
 
 async def listener(change: Change) -> Connection:
-    """One who cannot move."""
+    """Open a session that cannot be transferred."""
     connection = await change.cluster.connect()
     await connection.execute("listen news")
     return connection
 
 
-async def test_the_old_one_ends_before_the_new_one_serves(change: Change) -> None:
+async def test_new_proxy_starts_if_old_proxy_stops_during_takeover(change: Change) -> None:
     predecessor = await change.predecessor()
     await change.old.stop()
     await new_proxy(change).start(predecessor)
     assert await serves(change)
 
 
-async def test_the_new_one_is_killed_before_it_has_anybody(change: Change) -> None:
-    clients = await crowd(change, 20)
+async def test_old_proxy_keeps_clients_if_new_proxy_dies_before_adopting_any(change: Change) -> None:
+    clients = await connect_clients(change, 20)
     predecessor = await change.predecessor()
     ports = [sock.getsockname()[1] for sockets in predecessor.ports.values() for sock in sockets]
     await predecessor._channel.send({"ports": ports})
@@ -86,17 +86,17 @@ async def test_the_new_one_is_killed_before_it_has_anybody(change: Change) -> No
         for sock in sockets:
             sock.close()
     await until(lambda: bool(change.old.ports.listeners))
-    assert await alive(clients) == 20
+    assert await count_alive(clients) == 20
     assert await serves(change)
 
 
-async def test_the_new_one_is_stopped_in_the_middle(change: Change) -> None:
-    clients = await crowd(change, 80)
+async def test_old_proxy_keeps_remaining_clients_if_new_proxy_stops(change: Change) -> None:
+    clients = await connect_clients(change, 80)
     new, stops, stayed = new_proxy(change), list[asyncio.Task[None]](), list[int]()
-    take_in = new.adopt_client
+    adopt = new.adopt_client
 
-    def take_some(sock: socket.socket, moving: SessionSnapshot) -> None:
-        take_in(sock, moving)
+    def take_some(sock: socket.socket, snapshot: SessionSnapshot) -> None:
+        adopt(sock, snapshot)
         if len(new.clients) == 30 and not stops:
             stayed.append(len(change.old.clients))
             stops.append(asyncio.create_task(new.stop()))
@@ -106,12 +106,14 @@ async def test_the_new_one_is_stopped_in_the_middle(change: Change) -> None:
     await until(lambda: bool(stops))
     await stops[0]
     await until(lambda: bool(change.old.ports.listeners))
-    assert await alive(clients) >= stayed[0] > 0
+    assert await count_alive(clients) >= stayed[0] > 0
 
 
-async def test_a_client_whose_file_is_dropped_comes_later(change: Change, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The new one has no free file for a moment (recvmsg(2), MSG_CTRUNC)."""
-    clients = await crowd(change, 15)
+async def test_client_is_transferred_again_if_its_descriptor_is_dropped(
+    change: Change, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new proxy is briefly out of file descriptors (recvmsg(2), MSG_CTRUNC)."""
+    clients = await connect_clients(change, 15)
     predecessor, receive, came = await change.predecessor(), socket.recv_fds, list[int]()
 
     def drop_the_fifth(*arguments: Any) -> Any:
@@ -125,31 +127,33 @@ async def test_a_client_whose_file_is_dropped_comes_later(change: Change, monkey
     new = new_proxy(change)
     await new.start(predecessor)
     await change.old.takeover_server.completed.wait()
-    assert await alive(clients) == 15
+    assert await count_alive(clients) == 15
 
 
-async def test_one_follows_the_other_while_somebody_stays_with_the_first(change: Change) -> None:
+async def test_chained_restarts_keep_session_on_first_proxy(change: Change) -> None:
     staying = await listener(change)
     first, second = change.old, await change.take_over()
-    await replaced(first, second)
+    await wait_until_replaced(first, second)
     third = new_proxy(change)
     await third.start(await predecessor_of(second))
-    await replaced(second, third)
-    others = await crowd(change, 10)
+    await wait_until_replaced(second, third)
+    others = await connect_clients(change, 10)
     assert len(first.clients) == 1
     running = asyncio.create_task(staying.execute("select pg_sleep(60)"))
     await until(lambda: any(lane.admission.limiter.in_flight for lane in first.endpoints.values()))
-    await staying.cancel_safe()  # by the third, and the second
+    await staying.cancel_safe()  # forwarded by the third and second proxies
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running
     assert not second.takeover_server.completed.is_set()
     await staying.close()
     await first.takeover_server.completed.wait()
     await second.takeover_server.completed.wait()
-    assert await alive(others) == 10
+    assert await count_alive(others) == 10
 
 
-async def test_no_free_file_when_the_successor_comes(change: Change, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_takeover_survives_descriptor_exhaustion_in_accept(
+    change: Change, monkeypatch: pytest.MonkeyPatch
+) -> None:
     loop, failed = asyncio.get_running_loop(), asyncio.Event()
     accept = loop.sock_accept
 
@@ -160,24 +164,24 @@ async def test_no_free_file_when_the_successor_comes(change: Change, monkeypatch
         return await accept(listening)
 
     monkeypatch.setattr(loop, "sock_accept", fail_once)
-    (await change.predecessor())._channel.close()  # the old one waits for the next then
+    (await change.predecessor())._channel.close()  # makes the old proxy call accept again
     await failed.wait()
     new = await change.take_over()
     await change.old.takeover_server.completed.wait()
     assert new.ports.listeners
 
 
-async def test_who_is_in_a_disabled_database_stays_there(change: Change) -> None:
+async def test_session_in_disabled_database_survives_restart(change: Change) -> None:
     connection = await change.cluster.connect()
     change.old.databases.get("app").is_disabled = True
     new = await change.take_over()
     await change.old.takeover_server.completed.wait()
-    assert await alive([connection]) == 1
+    assert await count_alive([connection]) == 1
     assert not new.databases.accepts_logins("app")
 
 
-async def test_a_console_is_closed(change: Change) -> None:
-    """What is said there would not be heard where the clients are."""
+async def test_admin_console_session_is_closed_by_restart(change: Change) -> None:
+    """Its commands would not reach the proxy that now has the clients."""
     change.old.configure(change.cluster.settings(pool_mode=change.pooling, admin_users=(USER,)))
     console = await psycopg.AsyncConnection.connect(change.cluster.dsn(dbname="pgbouncer"), autocommit=True)
     await change.take_over(admin_users=(USER,))
@@ -187,26 +191,26 @@ async def test_a_console_is_closed(change: Change) -> None:
     await console.close()
 
 
-async def test_a_port_that_the_new_one_has_not_refuses_at_once(change: Change) -> None:
+async def test_removed_port_refuses_connections_immediately(change: Change) -> None:
     staying, before = await listener(change), change.cluster.read_port
-    await replaced(change.old, await change.take_over(read_port=free_port()))
+    await wait_until_replaced(change.old, await change.take_over(read_port=free_port()))
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection("127.0.0.1", before)
     await staying.close()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="another user can only be had by root")
-async def test_a_stranger_who_has_the_name_keeps_nobody_from_starting(cluster: Cluster, pooling: str) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
+async def test_takeover_socket_of_another_user_is_ignored(cluster: Cluster, pooling: str) -> None:
     name = _build_takeover_address(cluster.settings(pool_mode=pooling).proxy)
     script = (
         "import os, socket, sys\nos.setgid(65534); os.setuid(65534)\n"
         f"s = socket.socket(socket.AF_UNIX); s.bind({name!r}); s.listen(); print(flush=True); sys.stdin.read()"
     )
     pipe = subprocess.PIPE
-    stranger = await asyncio.create_subprocess_exec(sys.executable, "-c", script, stdin=pipe, stdout=pipe)
-    assert stranger.stdout is not None
-    await stranger.stdout.readline()
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", script, stdin=pipe, stdout=pipe)
+    assert process.stdout is not None
+    await process.stdout.readline()
     try:
         assert await find_predecessor(cluster.settings(pool_mode=pooling).proxy) is None
     finally:
-        await stranger.communicate(b"")
+        await process.communicate(b"")

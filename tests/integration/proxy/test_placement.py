@@ -49,31 +49,33 @@ async def connect_reader(trio: Trio, **parameters: str) -> RawClient:
     return await trio.connect(trio.cluster.read_port, **parameters)
 
 
-async def test_token_is_honoured_however_it_is_set(trio: Trio) -> None:
+async def test_token_applies_however_it_is_set(trio: Trio) -> None:
     trio.run("select")
     await connect_reader(trio)
     await until(
         lambda: len(trio.proxy.replicas.list_readable()) == 2
-    )  # else the paused standbys would be avoided anyway
+    )  # otherwise the paused standbys would be avoided anyway
     with paused(*trio.servers[1:]):
         balance, token = await write(trio, wait_ms=10)
         setting = f"set holdfast.wait_for = '{token}'"
         bound = parse("", "select where set_config('holdfast.wait_for', $1, false) is null") + execute("", token)
         computed = f"select where set_config('holdfast.wait_for', reverse('{token[::-1]}'), false) is null"
         read = parse("r", READ) + execute("r") + SYNC
-        ways: list[list[bytes | str]] = [
+        variants: list[list[bytes | str]] = [
             [setting, READ],
             [f"{setting}; {READ}"],
             ["begin", setting, READ, "commit"],
             [bound + SYNC, read],
             [parse("", "begin") + execute("") + bound + read, "commit"],
         ]
-        for way in ways:
+        for batches in variants:
             stepwise, pipelined = await connect_reader(trio), await connect_reader(trio)
-            assert values([message for batch in way for message in await stepwise.send(batch)]) == [balance], way
-            assert values(await pipelined.send(*way)) == [balance], way
+            assert values([message for batch in batches for message in await stepwise.send(batch)]) == [balance], (
+                batches
+            )
+            assert values(await pipelined.send(*batches)) == [balance], batches
             await trio.replace_connections()
-            assert values(await stepwise.send(READ)) == [balance], way
+            assert values(await stepwise.send(READ)) == [balance], batches
         at_login, late = await connect_reader(trio, options=f"-c holdfast.wait_for={token}"), await connect_reader(trio)
         await late.send(computed)
         assert values(await at_login.send(READ) + await late.send(READ)) == [balance, balance]
@@ -132,16 +134,16 @@ async def test_import_finds_the_server_that_exported_the_snapshot(trio: Trio) ->
         exports = f"select pg_export_snapshot() from generate_series(0, {trio.servers.index(server)})"
         snapshot = values(await exporter.send(BEGIN, exports))[-1]
         take = f"set transaction snapshot '{snapshot}'"
-        ways: list[list[bytes | str]] = [
+        variants: list[list[bytes | str]] = [
             ["begin", "set transaction isolation level repeatable read", "set local lock_timeout = 7", take],
             [f"{BEGIN}; set local lock_timeout = 7; {take}"],
             [b"".join(parse("", sql) + execute("") for sql in (BEGIN, "set local lock_timeout = 7", take)) + SYNC],
         ]
-        for way in ways:
-            for batch in way:
-                assert not sqlstates(await importer.send(batch)), way
+        for batches in variants:
+            for batch in batches:
+                assert not sqlstates(await importer.send(batch)), batches
             state = await importer.send(PORT, "show work_mem", "show lock_timeout", "commit")
-            assert values(state) == [str(server.port), "5MB", "7ms"], way
+            assert values(state) == [str(server.port), "5MB", "7ms"], batches
     missing = BEGIN, "set transaction snapshot '00000063-00000063-9'", "rollback"
     await exporter.send("rollback")
     assert await importer.send(*missing) == await exporter.send(*missing)

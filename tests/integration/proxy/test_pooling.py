@@ -1,4 +1,4 @@
-"""Transaction pooling: many clients, few server connections, and nobody notices whose they were."""
+"""Transaction pooling with more clients than server connections."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 
 class Pooled:
-    """A proxy with a small pool in front of the lasting primary."""
+    """A proxy with a small pool in front of the shared primary."""
 
     def __init__(self, cluster: Cluster, server: Server) -> None:
         self.cluster = cluster
@@ -59,7 +59,7 @@ class Pooled:
         return self._lane.admission.limiter.in_flight
 
     def opened(self) -> int:
-        """Connections to servers since the start."""
+        """Return the number of server connections opened so far."""
         return self._lane.counters.servers_opened
 
     async def close(self) -> None:
@@ -86,8 +86,8 @@ async def test_many_clients_share_one_connection(pooled: Pooled) -> None:
 
 
 @pytest.mark.parametrize("prepare", [False, True])
-async def test_applications_keep_to_connections_that_have_their_name(pooled: Pooled, prepare: bool) -> None:
-    """To give a connection another name takes a round trip."""
+async def test_client_prefers_connection_with_its_application_name(pooled: Pooled, prepare: bool) -> None:
+    """Changing application_name costs a round trip."""
     await pooled.start(2)
     clients = [await pooled.connect(application_name=name) for name in ("one", "two", "one", "two")]
     async with clients[0].transaction(), clients[1].transaction():
@@ -98,7 +98,7 @@ async def test_applications_keep_to_connections_that_have_their_name(pooled: Poo
         assert await cursor.fetchone() == (pids[number % 2],)
 
 
-async def test_a_transaction_keeps_its_connection_and_others_wait_for_it(pooled: Pooled) -> None:
+async def test_transaction_keeps_connection_while_others_wait(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
     async with first.transaction():
@@ -110,7 +110,7 @@ async def test_a_transaction_keeps_its_connection_and_others_wait_for_it(pooled:
     assert await waiting == pid
 
 
-async def test_who_waits_too_long_is_told_of_the_pool(pooled: Pooled) -> None:
+async def test_pool_wait_timeout_names_pool_size(pooled: Pooled) -> None:
     await pooled.start(1, hold_timeout_ms=1500)
     first, second = await pooled.connect(), await pooled.connect()
     async with first.transaction():
@@ -118,10 +118,10 @@ async def test_who_waits_too_long_is_told_of_the_pool(pooled: Pooled) -> None:
         with pytest.raises(psycopg.errors.TooManyConnections, match="all 1 server connections") as refused:
             await second.execute("select 1")
         assert "proxy.default_pool_size" in str(refused.value.diag.message_hint)
-    assert await fetch(second, "select 1") == 1, "the session goes on"
+    assert await fetch(second, "select 1") == 1, "the session must remain usable"
 
 
-async def test_who_waits_is_served_in_the_order_of_coming(pooled: Pooled) -> None:
+async def test_waiting_clients_are_served_in_arrival_order(pooled: Pooled) -> None:
     await pooled.start(1)
     holder = await pooled.connect()
     clients = [await pooled.connect() for _ in range(10)]
@@ -141,7 +141,7 @@ async def test_who_waits_is_served_in_the_order_of_coming(pooled: Pooled) -> Non
     assert order == sorted(order)
 
 
-async def test_settings_follow_the_client_and_stay_with_it(pooled: Pooled) -> None:
+async def test_settings_follow_their_client_only(pooled: Pooled) -> None:
     await pooled.start(1)
     plain, other = await pooled.connect(), await pooled.connect()
     await plain.execute("set search_path = 'one'; set work_mem = '5MB'")
@@ -161,10 +161,10 @@ async def test_settings_follow_the_client_and_stay_with_it(pooled: Pooled) -> No
     async with plain.transaction():
         await plain.execute("set local work_mem = '7MB'")
     assert await fetch(other, "show work_mem") == "4MB"
-    assert pooled.opened() == 1, "all on one connection"
+    assert pooled.opened() == 1, "the clients must share one connection"
 
 
-async def test_an_application_name_that_was_set_is_nobody_elses(pooled: Pooled) -> None:
+async def test_application_name_does_not_leak_between_clients(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(application_name="it's one"), await pooled.connect(application_name="two")
     await first.execute("set application_name = 'renamed'")
@@ -178,10 +178,10 @@ async def test_an_application_name_that_was_set_is_nobody_elses(pooled: Pooled) 
 
 
 @with_oldest_and_newest
-async def test_prepared_statements_of_the_same_name_are_told_apart(pooled: Pooled) -> None:
+async def test_prepared_statements_with_same_name_do_not_collide(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
-    for number in range(12):  # psycopg prepares from the fifth time on, both under the same name
+    for number in range(12):  # psycopg prepares after five executions, with the same name in both sessions
         assert await fetch(first, "select %s::int + 1", number) == number + 1
         assert await fetch(second, "select %s::int * 2", number) == number * 2
     for connection in (first, second):
@@ -189,7 +189,7 @@ async def test_prepared_statements_of_the_same_name_are_told_apart(pooled: Poole
         assert await fetch(connection, "select count(*) from pg_prepared_statements") >= 2
 
 
-async def test_deallocating_takes_away_ones_own_only(pooled: Pooled) -> None:
+async def test_deallocate_affects_only_own_statements(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
     for connection in (first, second):
@@ -207,31 +207,30 @@ async def test_deallocating_takes_away_ones_own_only(pooled: Pooled) -> None:
         assert await fetch(third, "select %s::int", number) == number
 
 
-async def test_statements_that_live_on_many_connections(pooled: Pooled) -> None:
-    """Whichever connection one gets, one's prepared statement is there, or is made again."""
+async def test_prepared_statements_work_on_every_pooled_connection(pooled: Pooled) -> None:
     await pooled.start(3)
 
     async def work(number: int) -> None:
         connection = await pooled.connect()
-        for turn in range(15):
+        for iteration in range(15):
             async with connection.transaction():
-                assert await fetch(connection, f"select {number} + %s::int", turn) == number + turn
+                assert await fetch(connection, f"select {number} + %s::int", iteration) == number + iteration
                 await asyncio.sleep(0)
-                assert await fetch(connection, "select %s::text", f"{number}/{turn}") == f"{number}/{turn}"
+                assert await fetch(connection, "select %s::text", f"{number}/{iteration}") == f"{number}/{iteration}"
 
     await asyncio.gather(*(work(number) for number in range(12)))
     assert pooled.pools()[0]["open"] == 3
 
 
-async def test_asyncpg_with_its_cache_of_statements(pooled: Pooled) -> None:
+async def test_asyncpg_statement_cache_works_with_pooling(pooled: Pooled) -> None:
     await pooled.start(2)
     port = pooled.cluster.write_port
     options: dict[str, Any] = {"user": USER, "password": PASSWORD, "database": "app", "ssl": False}
     clients = [await asyncpg.connect(host="127.0.0.1", port=port, **options) for _ in range(6)]
     try:
-        for turn in range(10):
-            asked = [c.fetchval(f"select $1::int + {n}", turn) for n, c in enumerate(clients)]
-            assert await asyncio.gather(*asked) == [turn + n for n in range(6)]
+        for iteration in range(10):
+            asked = [c.fetchval(f"select $1::int + {n}", iteration) for n, c in enumerate(clients)]
+            assert await asyncio.gather(*asked) == [iteration + n for n in range(6)]
         async with clients[0].transaction():
             rows = [row async for row in clients[0].cursor("select generate_series(1, 200)")]
         assert len(rows) == 200
@@ -247,7 +246,7 @@ class _Sink:
         pass
 
 
-async def test_pipelines_see_no_answer_that_is_not_theirs(pooled: Pooled) -> None:
+async def test_pipelines_receive_only_their_own_responses(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
     for round_ in range(4):
@@ -257,19 +256,19 @@ async def test_pipelines_see_no_answer_that_is_not_theirs(pooled: Pooled) -> Non
                 assert [(await c.fetchone()) for c in cursors] == [(n,) for n in range(round_, 20)]
 
 
-async def test_an_error_in_a_pipeline_leaves_the_next_batch_whole(pooled: Pooled) -> None:
+async def test_pipeline_error_does_not_affect_next_batch(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
     await first.execute("select %s::int as kept", [1], prepare=True)
-    await second.execute("deallocate all")  # on the shared connection: theirs is gone there, too
+    await second.execute("deallocate all")  # also removes the first client's statement from the shared connection
 
-    async def stumble() -> None:
+    async def run_failing_pipeline() -> None:
         async with first.pipeline():
             await first.execute("select 1 / %s::int", [0], prepare=True)
             await first.execute("select %s::int as kept", [1], prepare=True)
 
     with pytest.raises(psycopg.errors.DivisionByZero):
-        await stumble()
+        await run_failing_pipeline()
     assert (await (await first.execute("select %s::int as kept", [2], prepare=True)).fetchone()) == (2,)
 
 
@@ -277,7 +276,7 @@ async def test_an_error_in_a_pipeline_leaves_the_next_batch_whole(pooled: Pooled
     "pinning",
     ["listen news", "create temp table mine (a int)", "select pg_advisory_lock(7)", "prepare p as select 1"],
 )
-async def test_what_cannot_be_shared_keeps_its_connection(pooled: Pooled, pinning: str) -> None:
+async def test_unshareable_state_pins_connection(pooled: Pooled, pinning: str) -> None:
     await pooled.start(2)
     owner, other = await pooled.connect(), await pooled.connect()
     await owner.execute(pinning.encode())
@@ -290,7 +289,7 @@ async def test_what_cannot_be_shared_keeps_its_connection(pooled: Pooled, pinnin
     assert pooled.pools()[0]["idle"] == 2
 
 
-async def test_a_refused_switchover_takes_nothing_from_a_session_that_cannot_be_shared(pooled: Pooled) -> None:
+async def test_canceled_switchover_keeps_pinned_session_state(pooled: Pooled) -> None:
     await pooled.start(2)
     owner = await pooled.connect()
     await owner.execute("create temp table mine as select 7 as kept")
@@ -303,7 +302,7 @@ async def test_a_refused_switchover_takes_nothing_from_a_session_that_cannot_be_
     assert await waiting == 7
 
 
-async def test_a_bound_and_a_smaller_pool_starve_nobody(pooled: Pooled) -> None:
+async def test_pool_smaller_than_concurrency_limit_starves_no_client(pooled: Pooled) -> None:
     await pooled.start(2)
     await pooled.cluster.store.put(
         KEYS.policy, DEFAULT_POLICY.with_changes({"max_concurrent_statements": "3"}).to_json()
@@ -320,33 +319,33 @@ async def test_a_bound_and_a_smaller_pool_starve_nobody(pooled: Pooled) -> None:
     assert pooled.inside() == 0
 
 
-async def test_notifications_reach_the_one_who_listens(pooled: Pooled) -> None:
+async def test_notifications_reach_listening_client(pooled: Pooled) -> None:
     await pooled.start(2)
     listener, speaker = await pooled.connect(), await pooled.connect()
     await listener.execute("listen news")
-    heard = listener.notifies(timeout=10, stop_after=1)
+    notifications = listener.notifies(timeout=10, stop_after=1)
     await speaker.execute("notify news, 'fresh'")
-    assert [n.payload async for n in heard] == ["fresh"]
+    assert [n.payload async for n in notifications] == ["fresh"]
 
 
-async def test_a_listener_knows_its_own_notifications(pooled: Pooled) -> None:
+async def test_own_notification_carries_client_backend_pid(pooled: Pooled) -> None:
     await pooled.start(2)
     listener, speaker = await pooled.connect(), await pooled.connect()
     await listener.execute("listen news")
     await speaker.execute("notify news, 'of another'")
     await listener.execute("notify news, 'own'")
-    heard = [n async for n in listener.notifies(timeout=10, stop_after=2)]
-    assert {n.payload: n.pid == listener.info.backend_pid for n in heard} == {"of another": False, "own": True}
+    notifications = [n async for n in listener.notifies(timeout=10, stop_after=2)]
+    assert {n.payload: n.pid == listener.info.backend_pid for n in notifications} == {"of another": False, "own": True}
 
 
-async def test_a_client_that_ends_itself_by_number_hits_nobody(pooled: Pooled) -> None:
+async def test_reported_backend_pid_matches_no_process(pooled: Pooled) -> None:
     await pooled.start(2)
     client = await pooled.connect()
-    assert client.info.backend_pid > 1 << 22  # no process of Linux has such a number
+    assert client.info.backend_pid > 1 << 22  # above the Linux PID limit
     assert await fetch(client, f"select pg_terminate_backend({client.info.backend_pid})") is False
 
 
-async def test_a_cursor_keeps_its_connection_until_it_is_closed(pooled: Pooled) -> None:
+async def test_holdable_cursor_pins_connection_until_closed(pooled: Pooled) -> None:
     await pooled.start(1)
     reader, other = await pooled.connect(), await pooled.connect()
     async with reader.cursor("rows", withhold=True) as cursor:
@@ -359,17 +358,17 @@ async def test_a_cursor_keeps_its_connection_until_it_is_closed(pooled: Pooled) 
     await waiting
 
 
-async def test_a_database_is_dropped_though_its_connections_were_kept(pooled: Pooled) -> None:
+async def test_idle_pooled_connections_do_not_block_drop_database(pooled: Pooled) -> None:
     await pooled.start(2)
     owner = await pooled.connect(user="trusted", password="anything", dbname="postgres")
     await owner.execute("create database passing")
     visitor = await pooled.connect(user="trusted", password="anything", dbname="passing")
     await visitor.execute("select 1")
-    await owner.execute("alter database passing rename to gone")  # PostgreSQL gives the others five seconds
+    await owner.execute("alter database passing rename to gone")  # PostgreSQL waits five seconds for other sessions
     await owner.execute("drop database gone")
 
 
-async def test_a_cancel_hits_nobody_else(pooled: Pooled) -> None:
+async def test_cancel_does_not_affect_next_client(pooled: Pooled) -> None:
     await pooled.start(1)
     victim, other = await pooled.connect(), await pooled.connect()
     for _ in range(20):
@@ -382,7 +381,7 @@ async def test_a_cancel_hits_nobody_else(pooled: Pooled) -> None:
         await asking
 
 
-async def test_a_client_that_leaves_in_its_transaction_takes_nothing_with_it(pooled: Pooled) -> None:
+async def test_disconnect_rolls_back_open_transaction(pooled: Pooled) -> None:
     await pooled.start(1)
     leaver, other = await pooled.connect(), await pooled.connect()
     await leaver.set_autocommit(False)
@@ -392,7 +391,7 @@ async def test_a_client_that_leaves_in_its_transaction_takes_nothing_with_it(poo
         assert await fetch(other, "select balance from ledger") == 0
 
 
-async def test_a_crowd_never_opens_more_than_the_pool(pooled: Pooled) -> None:
+async def test_connections_never_exceed_pool_size(pooled: Pooled) -> None:
     await pooled.start(4)
     clients = [await pooled.connect() for _ in range(40)]
     for _ in range(3):
@@ -402,7 +401,7 @@ async def test_a_crowd_never_opens_more_than_the_pool(pooled: Pooled) -> None:
     assert pooled.server.query(count) == [(4,)]
 
 
-async def test_unused_and_old_connections_are_closed(pooled: Pooled) -> None:
+async def test_idle_connections_are_closed_after_timeout(pooled: Pooled) -> None:
     await pooled.start(4, server_idle_timeout_s=0.1)
     client = await pooled.connect()
     await client.execute("select 1")
@@ -410,7 +409,7 @@ async def test_unused_and_old_connections_are_closed(pooled: Pooled) -> None:
     assert await fetch(client, "select 1") == 1
 
 
-def test_the_narrowest_setting_counts(cluster: Cluster) -> None:
+def test_most_specific_pool_mode_override_applies(cluster: Cluster) -> None:
     by = {"app": "transaction", "@reports": "transaction", "app@reports": "session"}
     proxy = cluster.settings(pool_mode_overrides=by).proxy
     logins = [("app", "reports"), ("app", "app"), ("etl", "reports"), ("etl", "app")]
@@ -419,7 +418,7 @@ def test_the_narrowest_setting_counts(cluster: Cluster) -> None:
         cluster.settings(pool_mode_overrides={"@": "session"})
 
 
-async def test_one_user_may_pool_and_another_not(pooled: Pooled) -> None:
+async def test_pool_mode_can_differ_between_databases(pooled: Pooled) -> None:
     await pooled.cluster.serve(pooled.server, 1)
     await pooled.cluster.start(pool_mode="transaction", pool_mode_overrides={"app@postgres": "session"})
     alone, shared = await pooled.connect(dbname="postgres"), await pooled.connect()
@@ -437,8 +436,9 @@ async def test_a_lost_idle_connection_is_replaced(pooled: Pooled) -> None:
     assert await pooled.backend(client) != pid
 
 
-async def test_a_failover_is_a_wait(cluster: Cluster, make_server: ServerMaker) -> None:
-    """Clients between transactions notice nothing, the rest is told the truth; prepared statements are made anew."""
+async def test_failover_preserves_idle_sessions_and_fails_open_transactions(
+    cluster: Cluster, make_server: ServerMaker
+) -> None:
     n1 = await asyncio.to_thread(make_server, "n1")
     n2 = await asyncio.to_thread(make_server, "n2", n1)
     await asyncio.to_thread(n1.wait_for, "select exists (select from pg_stat_replication where state = 'streaming')")

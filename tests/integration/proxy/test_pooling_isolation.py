@@ -1,4 +1,4 @@
-"""What shared connections must not pass on, and what must not get lost with them."""
+"""Isolation between clients that share pooled connections."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _CANCEL = (1234 << 16) | 5678
 
 
 class Raw:
-    """A client that speaks bytes."""
+    """A protocol-level client."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -69,7 +69,7 @@ def parse(name: str, sql: str) -> bytes:
 
 
 def run(name: str) -> bytes:
-    """Bind and Execute."""
+    """Build Bind and Execute."""
     return m.message(m.BIND, f"\0{name}\0".encode() + bytes(6)) + m.message(m.EXECUTE, bytes(5))
 
 
@@ -81,7 +81,7 @@ async def pooled(cluster: Cluster, lasting: Server) -> AsyncIterator[Pooled]:
 
 
 async def copying(pooled: Pooled) -> Raw:
-    """A client in the middle of COPY FROM."""
+    """Return a client that has started COPY FROM."""
     raw = await Raw.open(pooled)
     await raw.ask("create table if not exists copied (a int)")
     raw.writer.write(m.query("copy copied from stdin"))
@@ -89,7 +89,7 @@ async def copying(pooled: Pooled) -> Raw:
     return raw
 
 
-async def test_a_copy_that_fails_in_the_middle_of_a_message_hurts_nobody_else(pooled: Pooled) -> None:
+async def test_copy_failure_mid_message_does_not_affect_other_clients(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     first, second = await copying(pooled), await Raw.open(pooled)
     half = m.message(m.COPY_DATA, b"x" * 600_000)[:300_000]
@@ -102,7 +102,7 @@ async def test_a_copy_that_fails_in_the_middle_of_a_message_hurts_nobody_else(po
         raw.writer.close()
 
 
-async def test_a_client_that_goes_in_the_middle_of_a_message_leaves_nothing_behind(pooled: Pooled) -> None:
+async def test_disconnect_mid_copy_message_releases_resources(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     raw = await copying(pooled)
     raw.writer.write(m.message(m.COPY_DATA, b"1\n" * 300_000)[:400_000])
@@ -112,7 +112,7 @@ async def test_a_client_that_goes_in_the_middle_of_a_message_leaves_nothing_behi
     assert pooled.inside() == 0
 
 
-async def test_a_client_that_goes_between_two_messages_of_a_copy_leaves_nothing_behind(pooled: Pooled) -> None:
+async def test_disconnect_between_copy_messages_releases_resources(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     raw = await copying(pooled)
     raw.writer.write(m.message(m.COPY_DATA, b"1\n"))
@@ -122,7 +122,7 @@ async def test_a_client_that_goes_between_two_messages_of_a_copy_leaves_nothing_
     assert pooled.server.query("select count(*) from copied", "app") == [(0,)]
 
 
-async def test_a_client_that_was_held_back_in_a_copy_goes_on_after_it_failed(pooled: Pooled) -> None:
+async def test_client_under_backpressure_resumes_after_copy_failure(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     raw = await copying(pooled)
     raw.writer.write(m.message(m.COPY_DATA, b"no number\n") + m.message(m.COPY_DATA, b"1\n" * 30_000) * 400)
@@ -132,7 +132,7 @@ async def test_a_client_that_was_held_back_in_a_copy_goes_on_after_it_failed(poo
     raw.writer.close()
 
 
-async def test_the_order_of_settings_counts(pooled: Pooled) -> None:
+async def test_settings_are_replayed_in_order(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
     await first.execute("set role pg_signal_backend")
@@ -144,7 +144,7 @@ async def test_the_order_of_settings_counts(pooled: Pooled) -> None:
         assert await fetch(second, "select current_user") == "pg_signal_backend"
 
 
-async def test_settings_of_the_same_name_that_are_about_different_things(pooled: Pooled) -> None:
+async def test_session_characteristics_accumulate(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
     await first.execute("set session characteristics as transaction isolation level serializable")
@@ -153,7 +153,7 @@ async def test_settings_of_the_same_name_that_are_about_different_things(pooled:
     assert await fetch(first, "show default_transaction_isolation") == "serializable"
 
 
-async def test_a_login_is_told_of_nobody_elses_settings(pooled: Pooled) -> None:
+async def test_login_does_not_report_settings_of_other_clients(pooled: Pooled) -> None:
     await pooled.start(2, auth_type="trust")
     first = await Raw.open(pooled)
     await first.ask("set client_encoding = 'latin1'; set timezone = 'Asia/Tokyo'")
@@ -164,8 +164,8 @@ async def test_a_login_is_told_of_nobody_elses_settings(pooled: Pooled) -> None:
         raw.writer.close()
 
 
-async def test_locks_and_settings_are_seen_also_if_not_all_rows_are_fetched(pooled: Pooled) -> None:
-    """asyncpg asks for one row, so that the statement is suspended, not complete."""
+async def test_locks_and_settings_are_tracked_for_partly_fetched_results(pooled: Pooled) -> None:
+    """asyncpg fetches one row, so the portal is suspended instead of completed."""
     await pooled.start(2)
     options: dict[str, Any] = {"user": USER, "password": PASSWORD, "database": "app", "ssl": False}
     port = pooled.cluster.write_port
@@ -181,7 +181,7 @@ async def test_locks_and_settings_are_seen_also_if_not_all_rows_are_fetched(pool
         await second.close()
 
 
-async def test_a_lock_that_was_taken_by_a_statement_that_failed_is_kept(pooled: Pooled) -> None:
+async def test_lock_taken_by_failed_statement_pins_connection(pooled: Pooled) -> None:
     await pooled.start(1)
     owner = await pooled.connect()
     with pytest.raises(psycopg.errors.DivisionByZero):
@@ -192,7 +192,7 @@ async def test_a_lock_that_was_taken_by_a_statement_that_failed_is_kept(pooled: 
     assert pooled.pools()[0]["idle"] == 1
 
 
-async def test_one_text_is_another_statement_where_settings_differ(pooled: Pooled) -> None:
+async def test_same_text_is_prepared_separately_for_different_settings(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
     await first.execute("set timezone = 'UTC'")
@@ -221,7 +221,7 @@ async def test_changed_columns_fail_for_earlier_clients_only(pooled: Pooled) -> 
     sql = "select * from altered"
 
     async def ask() -> list[int]:
-        """How many columns each of the others gets, on both connections."""
+        """Return the column count that each other client gets on each of the two connections."""
         columns = []
         for is_held in (False, True):
             if is_held:
@@ -245,7 +245,7 @@ async def test_changed_columns_fail_for_earlier_clients_only(pooled: Pooled) -> 
         await holder.execute("drop table altered")
 
 
-async def test_tables_of_one_name_in_two_schemas(pooled: Pooled) -> None:
+async def test_prepared_statement_respects_search_path_of_each_client(pooled: Pooled) -> None:
     await pooled.start(1)
     first, second = await pooled.connect(), await pooled.connect()
     await first.execute("create schema one; create schema two; create table one.t (a int); create table two.t (a text)")
@@ -259,7 +259,7 @@ async def test_tables_of_one_name_in_two_schemas(pooled: Pooled) -> None:
         await first.execute("drop schema one, two cascade")
 
 
-async def test_a_cancel_whose_sender_hangs_up_is_passed_on(pooled: Pooled) -> None:
+async def test_cancel_is_forwarded_if_sender_disconnects(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     raw.writer.write(m.query("select pg_sleep(60)"))
@@ -273,7 +273,7 @@ async def test_a_cancel_whose_sender_hangs_up_is_passed_on(pooled: Pooled) -> No
     raw.writer.close()
 
 
-async def test_a_pinned_session_stays_where_it_is_when_its_agent_moves(pooled: Pooled) -> None:
+async def test_pinned_session_survives_change_of_agent_url(pooled: Pooled) -> None:
     await pooled.start(2)
     owner = await pooled.connect()
     await owner.execute("create temp table mine as select 7 as kept")
@@ -290,7 +290,7 @@ async def test_a_pinned_session_stays_where_it_is_when_its_agent_moves(pooled: P
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_what_was_sent_together_with_a_goodbye_still_runs(pooled: Pooled, pooling: str) -> None:
+async def test_query_sent_together_with_terminate_is_executed(pooled: Pooled, pooling: str) -> None:
     await pooled.cluster.serve(pooled.server, 1)
     await pooled.cluster.start(pool_mode=pooling, auth_type="trust")
     raw = await Raw.open(pooled)
@@ -301,7 +301,7 @@ async def test_what_was_sent_together_with_a_goodbye_still_runs(pooled: Pooled, 
     raw.writer.close()
 
 
-async def test_who_is_refused_a_new_connection_takes_one_that_is_given_back(pooled: Pooled) -> None:
+async def test_client_uses_released_connection_if_new_one_is_rejected(pooled: Pooled) -> None:
     await pooled.start(2)
     first, second = await pooled.connect(), await pooled.connect()
     pooled.server.query(f"alter role {USER} connection limit 1")
@@ -310,7 +310,7 @@ async def test_who_is_refused_a_new_connection_takes_one_that_is_given_back(pool
             pid = await pooled.backend(first)
             waiting = asyncio.create_task(pooled.backend(second))
             await until(lambda: pooled.held() == 1)
-        async with asyncio.timeout(10):  # half of what a statement is held for
+        async with asyncio.timeout(10):  # half the hold timeout
             assert await waiting == pid
     finally:
         pooled.server.query(f"alter role {USER} connection limit -1")
@@ -318,17 +318,17 @@ async def test_who_is_refused_a_new_connection_takes_one_that_is_given_back(pool
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_who_has_too_many_connections_keeps_nobody_else_waiting(pooled: Pooled, pooling: str) -> None:
+async def test_user_at_connection_limit_does_not_block_other_users(pooled: Pooled, pooling: str) -> None:
     await pooled.cluster.serve(pooled.server, 1)
     users = f'other "other password"\n{USER} "{PASSWORD}"'
     size = 2 * CONCURRENT_CONNECTS_MAX
     proxy = await pooled.cluster.start(
         users=users, pool_mode=pooling, default_pool_size=size, auth_type="trust", hold_timeout_ms=120_000
     )
-    crowd = [
+    clients = [
         await asyncio.open_connection("127.0.0.1", pooled.cluster.write_port) for _ in range(CONCURRENT_CONNECTS_MAX)
     ]
-    for reader, writer in crowd:
+    for reader, writer in clients:
         writer.write(m.startup_message({"user": "other", "database": "postgres"}))
         await reader.readuntil(m.ready_for_query(m.IDLE))
     pooled.server.query("alter role other connection limit 0")
@@ -336,23 +336,23 @@ async def test_who_has_too_many_connections_keeps_nobody_else_waiting(pooled: Po
         assert all(relay.release_idle_server() for relay in proxy._sessions.values())
         proxy.endpoints[EndpointKind.WRITE].pools.close()
         await until(lambda: not any(pool["open"] for pool in pooled.pools()))
-        for _, writer in crowd:
+        for _, writer in clients:
             writer.write(m.query("select 1"))
         await until(
             lambda: max(pooled.held(), *(pool["waiting"] for pool in pooled.pools()), 0) == CONCURRENT_CONNECTS_MAX
         )
-        async with asyncio.timeout(60):  # half of what a statement is held for
+        async with asyncio.timeout(60):  # half the hold timeout
             assert await fetch(await pooled.connect(), "select 1") == 1
     finally:
         pooled.server.query("alter role other connection limit -1")
-    for reader, writer in crowd:
+    for reader, writer in clients:
         async with asyncio.timeout(60):
             await reader.readuntil(m.ready_for_query(m.IDLE))
         writer.close()
 
 
-async def test_a_setting_that_is_on_its_way_counts_for_what_is_parsed_behind_it(pooled: Pooled) -> None:
-    """Else others of the same text are given a statement whose literals were read with that setting."""
+async def test_pipelined_set_applies_to_following_parse(pooled: Pooled) -> None:
+    """Otherwise other clients would share a statement whose literals were parsed under that setting."""
     await pooled.start(1, auth_type="trust")
     first, second = await Raw.open(pooled), await Raw.open(pooled)
     sql = "select extract(epoch from timestamptz '2020-01-01 00:00')::bigint"
@@ -364,7 +364,7 @@ async def test_a_setting_that_is_on_its_way_counts_for_what_is_parsed_behind_it(
         raw.writer.close()
 
 
-async def test_a_query_in_the_place_of_a_sync_gives_the_connection_back(pooled: Pooled) -> None:
+async def test_query_instead_of_sync_releases_connection(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.send(parse("s", "select 1"), m.message(m.FLUSH), m.query("select 2"))
@@ -372,8 +372,8 @@ async def test_a_query_in_the_place_of_a_sync_gives_the_connection_back(pooled: 
     raw.writer.close()
 
 
-async def test_statements_that_a_block_has_taken_away_are_made_again(pooled: Pooled) -> None:
-    """Whoever meets that first is told; the connection is not spoilt for all others."""
+async def test_statements_deallocated_in_do_block_are_prepared_again(pooled: Pooled) -> None:
+    """Only the first use fails; the connection remains usable."""
     await pooled.start(1, auth_type="trust")
     first, second = await Raw.open(pooled), await Raw.open(pooled)
     for name, number in (("s", 7), ("t", 8)):
@@ -386,8 +386,8 @@ async def test_statements_that_a_block_has_taken_away_are_made_again(pooled: Poo
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_nothing_is_kept_of_statements_that_are_gone(pooled: Pooled, pooling: str) -> None:
-    """Drivers give each statement a name of its own, so that their number grows for as long as a client is there."""
+async def test_deallocated_and_failed_statements_leave_no_state(pooled: Pooled, pooling: str) -> None:
+    """Drivers use a new name for each statement, so leftovers would grow for the life of the session."""
     await pooled.cluster.serve(pooled.server, 1)
     proxy = await pooled.cluster.start(pool_mode=pooling, auth_type="trust")
     raw = await Raw.open(pooled)
@@ -400,10 +400,10 @@ async def test_nothing_is_kept_of_statements_that_are_gone(pooled: Pooled, pooli
     raw.writer.close()
 
 
-async def test_a_server_that_reads_nothing_while_it_works_is_not_lost(
+async def test_busy_server_that_does_not_read_is_not_considered_dead(
     pooled: Pooled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its client sends more than all buffers hold."""
+    """The client sends more data than the socket buffers hold."""
     monkeypatch.setattr(server, "DEAD_PEER_TIMEOUT_MS", 500)
     await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
@@ -414,7 +414,7 @@ async def test_a_server_that_reads_nothing_while_it_works_is_not_lost(
     raw.writer.close()
 
 
-async def test_a_statement_that_is_there_is_not_made_again(pooled: Pooled) -> None:
+async def test_duplicate_statement_name_is_rejected(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.send(parse("s", "select 1"), m.SYNC_MESSAGE)
@@ -428,7 +428,7 @@ async def test_a_statement_that_is_there_is_not_made_again(pooled: Pooled) -> No
     raw.writer.close()
 
 
-async def test_what_was_not_made_in_a_transaction_takes_the_place_of_nothing(pooled: Pooled) -> None:
+async def test_skipped_close_and_parse_keep_existing_statement(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.ask("begin; savepoint a")
@@ -439,12 +439,12 @@ async def test_what_was_not_made_in_a_transaction_takes_the_place_of_nothing(poo
     raw.writer.close()
 
 
-async def test_a_deallocate_in_a_failed_transaction_fails_once(pooled: Pooled) -> None:
+async def test_deallocate_in_failed_transaction_returns_one_error(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.send(parse("s1", "select 1"), m.SYNC_MESSAGE)
     await raw.ask("do $$ begin execute 'deallocate all'; end $$")
-    await raw.send(run("s1"), m.SYNC_MESSAGE)  # it fails, and shows that the statement is not there any more
+    await raw.send(run("s1"), m.SYNC_MESSAGE)  # fails, which tells the proxy that the statement is gone
     await raw.ask("begin; select 1/0")
     assert [kind for kind, _ in await raw.ask("deallocate s1")] == [m.ERROR, m.READY_FOR_QUERY]
     await raw.ask("rollback")

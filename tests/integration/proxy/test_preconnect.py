@@ -1,4 +1,4 @@
-"""Whoever waits for a primary is logged in at the candidate while it is promoted, and runs nothing there before."""
+"""Connections opened to the candidate during promotion, on behalf of held sessions."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ pytestmark = pytest.mark.live
 SESSIONS = "select pid, query from pg_stat_activity where usename = 'app' and backend_type = 'client backend'"
 
 
-async def choose(pair: Pair, name: str) -> None:
+async def set_candidate(pair: Pair, name: str) -> None:
     assert pair.cluster.register is not None
     await pair.cluster.write(pair.cluster.register.with_candidate(member(name)))
 
 
 async def sessions(pair: Pair, count: int) -> list[tuple[int, str]]:
-    """The sessions at the standby, once there are so many."""
+    """Wait until the standby has ``count`` client sessions, and return them."""
     found: list[tuple[int, str]] = []
 
     def are_there() -> bool:
@@ -31,30 +31,30 @@ async def sessions(pair: Pair, count: int) -> list[tuple[int, str]]:
     return found
 
 
-async def test_who_waits_is_logged_in_before_the_candidate_serves(pair: Pair) -> None:
+async def test_held_session_connects_to_candidate_before_promotion(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await pair.lose_primary()
         running = asyncio.create_task(fetch(connection, "select pg_backend_pid()"))
         await pair.wait_until_held(1)
-        await choose(pair, "n2")
-        ((pid, said),) = await sessions(pair, 1)
-        assert said == ""  # logged in, and nothing else
+        await set_candidate(pair, "n2")
+        ((pid, query),) = await sessions(pair, 1)
+        assert query == ""  # no query has run
         assert pair.n2.query("select pg_is_in_recovery()") == [(True,)]
         await pair.promote()
         assert await running == pid
         assert await fetch(connection, "show transaction_read_only") == "off"
 
 
-async def test_another_candidate_ends_it(pair: Pair) -> None:
+async def test_new_epoch_closes_preconnection(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await pair.lose_primary()
         running = asyncio.create_task(fetch(connection, "select 1"))
         await pair.wait_until_held(1)
-        await choose(pair, "n2")
+        await set_candidate(pair, "n2")
         ((first, _),) = await sessions(pair, 1)
         await pair.cluster.open_epoch()
         await sessions(pair, 0)
-        await choose(pair, "n2")  # again, in a later epoch: whoever was logged in for the former is not
+        await set_candidate(pair, "n2")  # same candidate in a later epoch: a new connection is required
         ((second, _),) = await sessions(pair, 1)
         assert first != second
         await pair.cluster.open_epoch()
@@ -63,36 +63,36 @@ async def test_another_candidate_ends_it(pair: Pair) -> None:
         running.cancel()
 
 
-async def test_a_client_that_goes_leaves_none(pair: Pair) -> None:
+async def test_client_disconnect_closes_preconnection(pair: Pair) -> None:
     connection = await pair.cluster.connect()
     await pair.lose_primary()
     running = asyncio.create_task(connection.execute("select 1"))
     await pair.wait_until_held(1)
-    await choose(pair, "n2")
+    await set_candidate(pair, "n2")
     await sessions(pair, 1)
     connection.pgconn.finish()
     running.cancel()
     await sessions(pair, 0)
 
 
-async def test_a_candidate_that_lets_nobody_in_costs_nothing(pair: Pair) -> None:
+async def test_failed_preconnection_does_not_fail_statement(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await asyncio.to_thread(pair.n2.stop)
         await pair.lose_primary()
         running = asyncio.create_task(fetch(connection, "select 7"))
         await pair.wait_until_held(1)
-        await choose(pair, "n2")
+        await set_candidate(pair, "n2")
         await until(lambda: pair.proxy.routing.get_candidate() is not None)
         await asyncio.to_thread(pair.n2.start)
         await pair.promote()
         assert await running == 7
 
 
-async def test_who_does_not_wait_is_not_logged_in(pair: Pair) -> None:
+async def test_idle_session_does_not_preconnect(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await fetch(connection, "select 1")
         await pair.lose_primary()
-        await choose(pair, "n2")
+        await set_candidate(pair, "n2")
         await until(lambda: pair.proxy.routing.get_candidate() is not None)
         await pair.promote()
         assert pair.n2.query(SESSIONS) == []

@@ -1,4 +1,4 @@
-"""Statements that may have killed a primary: who is suspected, and who may run them afterwards."""
+"""Quarantine of queries that may have crashed a server."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 DEATH = "select pg_sleep(60), 'death'"
 ID = fingerprint(DEATH.encode()).id
 QUICK = "select pg_sleep(0.001), 'death'"
-"""The same statement, with other literals."""
+"""The same fingerprint with different literals."""
 NORMAL = "select pg_sleep(0.02)"
 LONG = "select count(*) from generate_series(1, 9999) a, generate_series(1, 9999) b, generate_series(1, 9999) c"
-"""It takes a day, and surely only reads."""
+"""A read-only query that does not finish within any test."""
 
 
 def quarantine(cluster: Cluster) -> Quarantine:
@@ -45,7 +45,7 @@ def quarantine(cluster: Cluster) -> Quarantine:
     return cluster.proxy.quarantine
 
 
-def shown(cluster: Cluster) -> dict[str, dict[str, Any]]:
+def entries(cluster: Cluster) -> dict[str, dict[str, Any]]:
     return {entry["id"]: entry for entry in quarantine(cluster).status()}
 
 
@@ -54,14 +54,14 @@ async def record(cluster: Cluster) -> QuarantinedQuery | None:
     return None if entry is None else QuarantinedQuery.from_json(entry.value)
 
 
-async def accuse(
-    cluster: Cluster, standing: QuarantineState = QuarantineState.PROBATION, sessions: int = 1, sql: str = DEATH
+async def add_to_quarantine(
+    cluster: Cluster, state: QuarantineState = QuarantineState.PROBATION, sessions: int = 1, sql: str = DEATH
 ) -> QuarantinedQuery:
-    """As another proxy would."""
+    """Write a quarantine record to the DCS, as another proxy would."""
     key = fingerprint(sql.encode()).id
-    suspect = QuarantinedQuery(key, "select …", (1,), standing, "quarantine.crashed", sessions, 1, 4e12)
+    suspect = QuarantinedQuery(key, "select …", (1,), state, "quarantine.crashed", sessions, 1, 4e12)
     await cluster.store.put(KEYS.quarantined_query(key), suspect.to_json())
-    await until(lambda: (key in shown(cluster)) is suspect.is_restricted)
+    await until(lambda: (key in entries(cluster)) is suspect.is_restricted)
     return suspect
 
 
@@ -100,7 +100,7 @@ async def find_backend(server: Server, sql: str) -> int:
     return int(str(pid))
 
 
-async def lost(running: asyncio.Task[Any]) -> None:
+async def expect_connection_error(running: asyncio.Task[Any]) -> None:
     with pytest.raises(psycopg.OperationalError):
         await running
 
@@ -112,32 +112,32 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
         running = asyncio.create_task(killers[0].execute(DEATH))
         pid = await find_backend(pair.n1, DEATH)
         await pair.lose_primary()
-        await lost(running)
+        await expect_connection_error(running)
         await report_crash(cluster, pair.n1, pid)
         await pair.promote()
-        assert list(shown(cluster)) == [ID]
+        assert list(entries(cluster)) == [ID]
         known = await until_recorded(cluster)
         assert (known.state, known.epochs, known.rule) == (QuarantineState.PROBATION, (1,), "quarantine.crashed")
         assert "death" not in known.text
         running = asyncio.create_task(killers[0].execute(DEATH))
         await wait_until_active(pair.n2, DEATH.replace("'", "''"))
         waiting = [asyncio.create_task(killer.execute(QUICK)) for killer in killers[1:]]
-        await until(lambda: shown(cluster)[ID]["waiting"] == 2)
+        await until(lambda: entries(cluster)[ID]["waiting"] == 2)
         other = await cluster.connect()
         assert await fetch(other, "select 1") == 1
         await other.execute(NORMAL)
-        assert shown(cluster)[ID]["in_flight"] == 1
+        assert entries(cluster)[ID]["in_flight"] == 1
         await other.execute("begin")
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on probation") as refusal:
-            await other.execute(QUICK)  # whoever may hold locks does not wait for others
+            await other.execute(QUICK)  # a transaction may hold locks, so it is not queued
         assert f"holdfast quarantine release {ID}" in str(refusal.value.diag.message_hint)
-        assert other.closed  # else what it did before could be committed without that
+        assert other.closed  # otherwise the transaction could commit without the rejected statement
         other = await cluster.connect()
-        await killers[0].cancel_safe()  # it has not run to its end, and proves nothing
+        await killers[0].cancel_safe()  # a canceled run does not count toward probation
         with pytest.raises(psycopg.errors.QueryCanceled):
             await running
         await asyncio.gather(*waiting)
-        assert shown(cluster)[ID]["limit"] <= 2
+        assert entries(cluster)[ID]["limit"] <= 2
         for connection in (*killers, other):
             await connection.close()
 
@@ -149,14 +149,14 @@ async def until_recorded(cluster: Cluster) -> QuarantinedQuery:
     return known
 
 
-async def test_a_second_primary_that_dies_under_a_suspect_on_trial_keeps_it_refused(pair: Pair) -> None:
+async def test_second_crash_during_probation_bans_query(pair: Pair) -> None:
     cluster = pair.cluster
     killer = await cluster.connect()
-    await accuse(cluster)
+    await add_to_quarantine(cluster)
     running = asyncio.create_task(killer.execute(DEATH))
     await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))  # the report may precede the loss
     await pair.fail_over()
-    await lost(running)
+    await expect_connection_error(running)
     known = await until_changed(cluster, QuarantineState.REFUSED)
     assert (known.rule, known.state) == ("quarantine.repeat-crash", QuarantineState.REFUSED)
     with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
@@ -169,32 +169,30 @@ async def test_a_second_primary_that_dies_under_a_suspect_on_trial_keeps_it_refu
     await cluster.store.put(
         KEYS.quarantined_query(ID), apply_operator_decision(known, QuarantineDecision.RELEASE, 5e12).to_json()
     )
-    await until(lambda: ID not in shown(cluster))
+    await until(lambda: ID not in entries(cluster))
     await killer.execute(QUICK)
-    told = await cluster.told("quarantine.added")
-    assert [(e.rule, e.epoch, e.detail["state"]) for e in told] == [("quarantine.repeat-crash", 1, "refused")]
+    events = await cluster.told("quarantine.added")
+    assert [(e.rule, e.epoch, e.detail["state"]) for e in events] == [("quarantine.repeat-crash", 1, "refused")]
     await killer.close()
 
 
-async def until_changed(cluster: Cluster, standing: QuarantineState) -> QuarantinedQuery:
-    await until(partial(_has, cluster, standing))
+async def until_changed(cluster: Cluster, state: QuarantineState) -> QuarantinedQuery:
+    await until(partial(_has, cluster, state))
     known = await record(cluster)
     assert known is not None
     return known
 
 
-async def _has(cluster: Cluster, standing: QuarantineState | None) -> bool:
+async def _has(cluster: Cluster, state: QuarantineState | None) -> bool:
     known = await record(cluster)
-    return known is not None and standing in (None, known.state)
+    return known is not None and state in (None, known.state)
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_a_suspect_that_does_no_harm_is_let_in_with_more_and_then_released_everywhere(
-    cluster: Cluster, lasting: Server, pooling: str
-) -> None:
+async def test_harmless_query_passes_probation_and_is_released(cluster: Cluster, lasting: Server, pooling: str) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(pool_mode=pooling)
-    await accuse(cluster, sessions=2)
+    await add_to_quarantine(cluster, sessions=2)
     made = [await cluster.connect() for _ in range(12)]
     most = 0
 
@@ -203,7 +201,7 @@ async def test_a_suspect_that_does_no_harm_is_let_in_with_more_and_then_released
         while quarantine(cluster).is_enabled:
             await connection.execute(QUICK, prepare=True)
             if quarantine(cluster).is_enabled:
-                most = max(most, shown(cluster)[ID]["in_flight"])
+                most = max(most, entries(cluster)[ID]["in_flight"])
 
     await asyncio.gather(*(run(connection) for connection in made))
     assert most <= 8
@@ -213,8 +211,8 @@ async def test_a_suspect_that_does_no_harm_is_let_in_with_more_and_then_released
         await connection.close()
 
 
-async def test_waiting_to_be_let_in_is_not_held_against_a_suspect(cluster: Cluster, lasting: Server) -> None:
-    """After a promotion, when suspects are on trial, everybody waits for a place."""
+async def test_admission_wait_does_not_count_against_probation(cluster: Cluster, lasting: Server) -> None:
+    """Probation typically follows a promotion, when all statements wait for admission."""
     await cluster.serve(lasting, 1)
     proxy = await cluster.start()
     policy = DEFAULT_POLICY.with_changes({"max_concurrent_statements": 1})
@@ -222,35 +220,35 @@ async def test_waiting_to_be_let_in_is_not_held_against_a_suspect(cluster: Clust
     await until(lambda: proxy.routing.policy == policy)
     gate = proxy.endpoints[EndpointKind.WRITE].admission.limiter
     gate.long_running_ms = math.inf
-    await accuse(cluster)
+    await add_to_quarantine(cluster)
     suspect, other = await cluster.connect(), await cluster.connect()
     slow = DEATH.replace("60", "0.2")
     await suspect.execute(slow)
     await other.execute("begin")
     running = asyncio.create_task(suspect.execute(slow))
     await until(lambda: gate.waiting == 1)
-    await asyncio.sleep(1.5)  # far longer than it takes by itself
+    await asyncio.sleep(1.5)  # much longer than the query itself
     await other.execute("commit")
     await running
-    assert shown(cluster)[ID]["limit"] == 2
+    assert entries(cluster)[ID]["limit"] == 2
     for connection in (suspect, other):
         await connection.close()
 
 
-async def test_whoever_waits_for_a_suspect_may_cancel_leave_or_wait_too_long(cluster: Cluster, lasting: Server) -> None:
+async def test_probation_wait_ends_on_cancel_disconnect_or_timeout(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start()
     policy = DEFAULT_POLICY.with_changes({"classes": {"background": {"users": [], "application_names": ["short"]}}})
     policy = policy.with_changes({"classes": {"background": {"queue_timeout_ms": 50}}})
     await cluster.store.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
-    await accuse(cluster)
+    await add_to_quarantine(cluster)
     first, cancelled, gone = [await cluster.connect() for _ in range(3)]
     short = await cluster.connect(application_name="short")
     running = asyncio.create_task(first.execute(DEATH))
     await wait_until_active(lasting, DEATH.replace("'", "''"))
     waiting = [asyncio.create_task(connection.execute(QUICK)) for connection in (cancelled, gone)]
-    await until(lambda: shown(cluster)[ID]["waiting"] == 2)
+    await until(lambda: entries(cluster)[ID]["waiting"] == 2)
     with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on probation"):
         await short.execute(QUICK)
     await cancelled.cancel_safe()
@@ -260,45 +258,43 @@ async def test_whoever_waits_for_a_suspect_may_cancel_leave_or_wait_too_long(clu
     waiting[1].cancel()
     await asyncio.gather(waiting[1], return_exceptions=True)
     await gone.close()
-    await until(lambda: shown(cluster)[ID]["waiting"] == 0)
-    assert shown(cluster)[ID]["in_flight"] == 1
+    await until(lambda: entries(cluster)[ID]["waiting"] == 0)
+    assert entries(cluster)[ID]["in_flight"] == 1
     await first.cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running
-    await cancelled.execute(QUICK)  # its place is free again
-    await until(lambda: shown(cluster)[ID]["in_flight"] == 0)
+    await cancelled.execute(QUICK)  # the slot is free again
+    await until(lambda: entries(cluster)[ID]["in_flight"] == 0)
     for connection in (first, cancelled, short):
         await connection.close()
 
 
-async def test_a_client_that_leaves_its_suspect_running_keeps_the_place_until_it_is_done(
-    cluster: Cluster, lasting: Server
-) -> None:
+async def test_disconnected_client_keeps_probation_slot_until_query_ends(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start()
-    await accuse(cluster)
+    await add_to_quarantine(cluster)
     leaver, waiter = await cluster.connect(), await cluster.connect()
     running = asyncio.create_task(leaver.execute(DEATH))
     await wait_until_active(lasting, DEATH.replace("'", "''"))
     gone = socket.socket(fileno=os.dup(leaver.fileno()))
     gone.shutdown(socket.SHUT_RDWR)
     gone.close()
-    await lost(running)
+    await expect_connection_error(running)
     assert cluster.proxy is not None
     await until(lambda: len(cluster.proxy.endpoints[EndpointKind.WRITE].orphans) == 1)  # type: ignore[union-attr]
     waiting = asyncio.create_task(waiter.execute(QUICK))
-    await until(lambda: shown(cluster)[ID]["waiting"] == 1)
-    assert shown(cluster)[ID]["in_flight"] == 1
+    await until(lambda: entries(cluster)[ID]["waiting"] == 1)
+    assert entries(cluster)[ID]["in_flight"] == 1
     ended = "select pg_cancel_backend(pid) from pg_stat_activity where query like '%pg_sleep(60)%' and usename = 'app'"
     await asyncio.to_thread(lasting.query, ended)
     await waiting
     await waiter.close()
 
 
-async def test_in_the_middle_of_a_batch_a_refusal_ends_the_session(cluster: Cluster, lasting: Server) -> None:
+async def test_rejection_mid_batch_terminates_session(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start()
-    await accuse(cluster, QuarantineState.REFUSED)
+    await add_to_quarantine(cluster, QuarantineState.REFUSED)
     connection = await cluster.connect()
 
     async def run() -> None:
@@ -309,10 +305,10 @@ async def test_in_the_middle_of_a_batch_a_refusal_ends_the_session(cluster: Clus
     with pytest.raises(psycopg.OperationalError):
         await run()
     assert connection.closed
-    assert shown(cluster)[ID]["refused"] == 1
+    assert entries(cluster)[ID]["refused"] == 1
 
 
-async def test_a_switchover_suspects_nobody_and_the_policy_may_do_without(pair: Pair) -> None:
+async def test_policy_can_disable_quarantine(pair: Pair) -> None:
     cluster = pair.cluster
     await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"quarantine": "off"}).to_json())
     await until(lambda: pair.proxy.routing.policy.quarantine.value == "off")
@@ -323,8 +319,8 @@ async def test_a_switchover_suspects_nobody_and_the_policy_may_do_without(pair: 
     running = asyncio.create_task(killer.execute(DEATH))
     await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))
     await pair.fail_over()
-    await lost(running)
-    assert shown(cluster) == {}
+    await expect_connection_error(running)
+    assert entries(cluster) == {}
     assert (await record(cluster)) == suspect
     await killer.close()
 
@@ -332,14 +328,14 @@ async def test_a_switchover_suspects_nobody_and_the_policy_may_do_without(pair: 
 async def test_automatic_ban_expires_and_ban_by_the_operator_remains(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start()
-    kept = apply_operator_decision(await accuse(cluster, sql=LONG), QuarantineDecision.KEEP, 0)
+    kept = apply_operator_decision(await add_to_quarantine(cluster, sql=LONG), QuarantineDecision.KEEP, 0)
     await cluster.store.put(KEYS.quarantined_query(kept.id), kept.to_json())
-    recent = await accuse(cluster, sql=NORMAL)
-    banned = await accuse(cluster, QuarantineState.REFUSED)
+    recent = await add_to_quarantine(cluster, sql=NORMAL)
+    banned = await add_to_quarantine(cluster, QuarantineState.REFUSED)
     await cluster.store.put(KEYS.quarantined_query(ID), replace(banned, at_ms=0).to_json())
     (released,) = await cluster.told("quarantine.released")
     assert (released.rule, released.detail["query"]) == ("quarantine.expired", ID)
-    assert set(shown(cluster)) == {kept.id, recent.id}
+    assert set(entries(cluster)) == {kept.id, recent.id}
     assert await record(cluster) is None
     async with await cluster.connect() as connection:
         await connection.execute(QUICK)
@@ -347,7 +343,7 @@ async def test_automatic_ban_expires_and_ban_by_the_operator_remains(cluster: Cl
 
 async def test_statement_running_during_an_unrelated_crash_is_neither_quarantined_nor_banned(pair: Pair) -> None:
     cluster = pair.cluster
-    await accuse(cluster)
+    await add_to_quarantine(cluster)
     async with await cluster.connect() as on_probation, await cluster.connect() as harmless:
         pid = await fetch(harmless, "select pg_backend_pid()")
         running = [asyncio.create_task(on_probation.execute(DEATH))]
@@ -358,26 +354,26 @@ async def test_statement_running_during_an_unrelated_crash_is_neither_quarantine
         await report_crash(cluster, pair.n1, 1)
         await report_crash(cluster, pair.n2, pid)
         await pair.promote()
-        await asyncio.gather(*map(lost, running))
-        assert {key: entry["state"] for key, entry in shown(cluster).items()} == {ID: "probation"}
+        await asyncio.gather(*map(expect_connection_error, running))
+        assert {key: entry["state"] for key, entry in entries(cluster).items()} == {ID: "probation"}
 
 
-async def test_both_ports_hold_the_same_suspects(pair: Pair) -> None:
+async def test_quarantine_applies_to_both_ports(pair: Pair) -> None:
     cluster = pair.cluster
-    await cluster.store.put(KEYS.quarantined_query("x"), b"{}")  # a record that cannot be read does no harm
-    await accuse(cluster)
+    await cluster.store.put(KEYS.quarantined_query("x"), b"{}")  # a malformed record is ignored
+    await add_to_quarantine(cluster)
     writer, reader = await cluster.connect(options=AUTO), await cluster.connect(read=True)
     await settled(pair, writer)
     running = asyncio.create_task(writer.execute(DEATH))
     await wait_until_active(pair.n1, DEATH.replace("'", "''"))
     waiting = asyncio.create_task(reader.execute(QUICK))
-    await until(lambda: shown(cluster)[ID]["waiting"] == 1)
+    await until(lambda: entries(cluster)[ID]["waiting"] == 1)
     await writer.cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running
     await waiting
-    await accuse(cluster, QuarantineState.REFUSED)
-    await until(lambda: shown(cluster)[ID]["state"] == "refused")
+    await add_to_quarantine(cluster, QuarantineState.REFUSED)
+    await until(lambda: entries(cluster)[ID]["state"] == "refused")
     with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
         await reader.execute(QUICK)
     assert await fetch(reader, "select inet_server_port()") == pair.n2.port
@@ -385,8 +381,8 @@ async def test_both_ports_hold_the_same_suspects(pair: Pair) -> None:
         await connection.close()
 
 
-async def test_a_suspect_does_not_escape_to_standbys(pair: Pair) -> None:
-    await accuse(pair.cluster, sql=LONG)
+async def test_quarantined_query_is_not_routed_to_standby(pair: Pair) -> None:
+    await add_to_quarantine(pair.cluster, sql=LONG)
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         running = asyncio.create_task(connection.execute(LONG))
@@ -396,10 +392,10 @@ async def test_a_suspect_does_not_escape_to_standbys(pair: Pair) -> None:
             await running
 
 
-async def test_a_suspect_that_takes_a_standby_with_it_gets_no_other_server(pair: Pair) -> None:
-    """Else it would be asked again, of the primary."""
+async def test_quarantined_query_that_crashes_standby_is_not_retried(pair: Pair) -> None:
+    """A retry would run it on the primary."""
     cluster = pair.cluster
-    await accuse(cluster, sql=LONG)
+    await add_to_quarantine(cluster, sql=LONG)
     async with await cluster.connect(read=True) as reader:
         running = asyncio.create_task(reader.execute(LONG))
         pid = await find_backend(pair.n2, LONG)
@@ -411,14 +407,14 @@ async def test_a_suspect_that_takes_a_standby_with_it_gets_no_other_server(pair:
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
             await reader.execute(LONG)
         assert await fetch(reader, "select inet_server_port()") == pair.n1.port
-    (told,) = await cluster.told("quarantine.added")
-    assert (told.rule, told.detail["state"]) == ("quarantine.repeat-crash", "refused")
+    (event,) = await cluster.told("quarantine.added")
+    assert (event.rule, event.detail["state"]) == ("quarantine.repeat-crash", "refused")
 
 
 @pytest.mark.parametrize("is_stopped", [True, False])
-async def test_a_standby_that_is_stopped_or_taken_out_accuses_nobody(pair: Pair, is_stopped: bool) -> None:
+async def test_stopped_or_excluded_standby_does_not_ban_query(pair: Pair, is_stopped: bool) -> None:
     cluster = pair.cluster
-    await accuse(cluster)
+    await add_to_quarantine(cluster)
     async with await cluster.connect(read=True) as reader:
         running = asyncio.create_task(reader.execute(DEATH))
         await wait_until_active(pair.n2, DEATH.replace("'", "''"))
@@ -429,29 +425,29 @@ async def test_a_standby_that_is_stopped_or_taken_out_accuses_nobody(pair: Pair,
             await cluster.store.put(KEYS.policy, policy.to_json())
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert shown(cluster)[ID]["state"] == "probation"
+        assert entries(cluster)[ID]["state"] == "probation"
         await reader.execute(QUICK)
 
 
-async def test_kill_in_the_console_accuses_nobody(pair: Pair) -> None:
+async def test_admin_kill_does_not_ban_query(pair: Pair) -> None:
     cluster = pair.cluster
-    await accuse(cluster)
+    await add_to_quarantine(cluster)
     async with await cluster.connect(read=True) as reader:
         running = asyncio.create_task(reader.execute(DEATH))
         await wait_until_active(pair.n2, DEATH.replace("'", "''"))
         pair.proxy.admin_console.commands.kill(reader.info.dbname)
         with pytest.raises(psycopg.OperationalError):
             await running
-    assert (shown(cluster)[ID]["state"], shown(cluster)[ID]["in_flight"]) == ("probation", 0)
+    assert (entries(cluster)[ID]["state"], entries(cluster)[ID]["in_flight"]) == ("probation", 0)
 
 
-async def test_a_client_that_leaves_in_the_middle_of_a_batch_accuses_nobody(pair: Pair) -> None:
-    """Without a Sync the server keeps its answer to itself, and ends the session as silently as if it had died."""
+async def test_disconnect_mid_batch_does_not_ban_query(pair: Pair) -> None:
+    """Without a Sync, the server closes the connection without any response, as it would in a crash."""
     cluster = pair.cluster
-    await accuse(cluster)
+    await add_to_quarantine(cluster)
     reader = await cluster.connect(read=True)
     os.write(reader.fileno(), m.message(m.PARSE, b"\0" + QUICK.encode() + b"\0\0\0"))
-    await until(lambda: shown(cluster)[ID]["in_flight"] == 1)
+    await until(lambda: entries(cluster)[ID]["in_flight"] == 1)
     await reader.close()
-    await until(lambda: shown(cluster)[ID]["in_flight"] == 0)
-    assert shown(cluster)[ID]["state"] == "probation"
+    await until(lambda: entries(cluster)[ID]["in_flight"] == 0)
+    assert entries(cluster)[ID]["state"] == "probation"

@@ -1,4 +1,4 @@
-"""A proxy shows what the primary says only while no other primary can serve."""
+"""Read lease: the proxy returns a primary's results only while no other primary can exist."""
 
 from __future__ import annotations
 
@@ -16,39 +16,39 @@ from tests.support.proxy.servers import Server
 pytestmark = pytest.mark.live
 
 
-async def obeyed(cluster: Cluster, epoch: int) -> None:
-    """Until the proxy's record says that it has obeyed the epoch."""
+async def wait_for_acknowledgment(cluster: Cluster, epoch: int) -> None:
+    """Wait until the proxy has acknowledged the epoch in the DCS."""
     async with contextlib.aclosing(cluster.store.watch(KEYS.proxy_epochs)) as changes:  # type: ignore[type-var]
         async for change in changes:
             if isinstance(change, KeyPut) and change.entry.value == str(epoch).encode():
                 return
-            if not isinstance(change, (KeyPut, KeyDeleted)) and await told(cluster) == [epoch]:
+            if not isinstance(change, (KeyPut, KeyDeleted)) and await acknowledged_epochs(cluster) == [epoch]:
                 return
 
 
-async def told(cluster: Cluster) -> list[int]:
+async def acknowledged_epochs(cluster: Cluster) -> list[int]:
     return [int(entry.value) for entry in (await cluster.store.list(KEYS.proxy_epochs)).entries]
 
 
-async def test_it_says_which_epoch_it_has_obeyed_after_it_left_the_old_primary(pair: Pair) -> None:
+async def test_epoch_is_acknowledged_after_disconnecting_from_old_primary(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await fetch(connection, "select 1")
-        await obeyed(pair.cluster, 1)
+        await wait_for_acknowledgment(pair.cluster, 1)
         assert pair.proxy.status()["servers"] == {"n1": 1}
         await pair.cluster.open_epoch()
-        await obeyed(pair.cluster, 2)
+        await wait_for_acknowledgment(pair.cluster, 2)
         assert pair.proxy.status()["servers"] == {}
 
 
-async def test_a_proxy_that_ends_takes_its_record_with_it(served: Cluster) -> None:
-    await obeyed(served, 1)
+async def test_proxy_deletes_its_record_at_shutdown(served: Cluster) -> None:
+    await wait_for_acknowledgment(served, 1)
     assert served.proxy is not None
     await served.proxy.stop()
-    assert await told(served) == []
+    assert await acknowledged_epochs(served) == []
 
 
-async def cut_off(cluster: Cluster, lasting: Server) -> Any:
-    """A proxy whose store has just been lost, and a session that it let through before."""
+async def start_and_lose_dcs(cluster: Cluster, lasting: Server) -> Any:
+    """Start a proxy, run one statement and make the DCS unreachable. Return the proxy and the connection."""
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(proxy_lease_s=1)
     connection = await cluster.connect()
@@ -57,8 +57,8 @@ async def cut_off(cluster: Cluster, lasting: Server) -> Any:
     return proxy, connection
 
 
-async def test_without_the_store_and_the_primarys_word_statements_wait(cluster: Cluster, lasting: Server) -> None:
-    proxy, connection = await cut_off(cluster, lasting)
+async def test_statements_are_held_after_lease_expires(cluster: Cluster, lasting: Server) -> None:
+    proxy, connection = await start_and_lose_dcs(cluster, lasting)
     async with connection:
         await until(lambda: not proxy._read_lease.deadline.is_valid())
         waiting = asyncio.create_task(fetch(connection, "select 2"))
@@ -68,7 +68,7 @@ async def test_without_the_store_and_the_primarys_word_statements_wait(cluster: 
         assert await waiting == 2
 
 
-async def test_an_answer_that_comes_too_late_is_kept_back(cluster: Cluster, lasting: Server) -> None:
+async def test_response_is_withheld_after_lease_expires(cluster: Cluster, lasting: Server) -> None:
     query = "select pg_advisory_xact_lock(7), 3"
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(proxy_lease_s=1)
@@ -87,8 +87,8 @@ async def test_an_answer_that_comes_too_late_is_kept_back(cluster: Cluster, last
         assert await asked == ""
 
 
-async def test_the_read_only_port_goes_on(cluster: Cluster, lasting: Server) -> None:
-    proxy, connection = await cut_off(cluster, lasting)
+async def test_read_only_port_works_after_lease_expires(cluster: Cluster, lasting: Server) -> None:
+    proxy, connection = await start_and_lose_dcs(cluster, lasting)
     async with connection, await cluster.connect(read=True) as reader:
         await until(lambda: not proxy._read_lease.deadline.is_valid())
         assert await fetch(reader, "select 4") == 4

@@ -1,4 +1,4 @@
-"""Reads that are lost with their server and asked again; and all that is not."""
+"""Retry of reads after the loss of a server connection."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.live
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 READ = "select account + 41 from ledger"
 LONG = "select count(*) from generate_series(1, 9999) a, generate_series(1, 9999) b, generate_series(1, 9999) c"
-"""It takes a day."""
+"""A query that does not finish within any test."""
 
 
 @pytest.fixture(params=["session", "transaction"])
@@ -33,14 +33,14 @@ async def sharing(pair: Pair, request: pytest.FixtureRequest) -> Pair:
 
 
 def locked(server: Server) -> psycopg.Connection[tuple[Any, ...]]:
-    """Keeps everybody from the table for as long as it is open."""
+    """Return a session that holds an exclusive lock on the table until it is closed."""
     session = server.session("app")
     session.execute("begin; lock table ledger")
     return session
 
 
-async def lost_while_it_waits(pair: Pair, query: str, run: Callable[[], Awaitable[Any]]) -> asyncio.Task[Any]:
-    """Begin it, have it wait for a lock on the first server, and lose that one."""
+async def lose_primary_during(pair: Pair, query: str, run: Callable[[], Awaitable[Any]]) -> asyncio.Task[Any]:
+    """Start the query, block it on a lock, and kill the primary."""
     locking = await asyncio.to_thread(locked, pair.n1)
     running = asyncio.ensure_future(run())
     await wait_until_active(pair.n1, query)
@@ -53,37 +53,37 @@ def reads_retried(pair: Pair) -> int:
     return pair.proxy.endpoints[EndpointKind.WRITE].counters.reads_retried
 
 
-async def simply(connection: Connection) -> Any:
+async def read_simple(connection: Connection) -> Any:
     return await fetch(connection, READ)
 
 
-async def with_values(connection: Connection) -> Any:
+async def read_extended(connection: Connection) -> Any:
     cursor = await connection.execute(READ + " where account < %s", (7,))
     return (await cursor.fetchall())[0][0]
 
 
-async def by_name(connection: Connection) -> Any:
+async def read_prepared(connection: Connection) -> Any:
     cursor = await connection.execute(READ + " where account < %s", (7,), prepare=True)
     return (await cursor.fetchall())[0][0]
 
 
-@pytest.mark.parametrize("ask", [simply, with_values, by_name])
-async def test_a_read_is_asked_again(sharing: Pair, ask: Callable[[Connection], Awaitable[Any]]) -> None:
-    query = READ if ask is simply else READ + " where account < $1"
+@pytest.mark.parametrize("ask", [read_simple, read_extended, read_prepared])
+async def test_lost_read_is_retried_on_new_primary(sharing: Pair, read: Callable[[Connection], Awaitable[Any]]) -> None:
+    query = READ if read is read_simple else READ + " where account < $1"
     async with await sharing.cluster.connect() as connection:
-        assert await ask(connection) == 42
-        running = await lost_while_it_waits(sharing, query, lambda: ask(connection))
+        assert await read(connection) == 42
+        running = await lose_primary_during(sharing, query, lambda: read(connection))
         await sharing.wait_until_held(1)
         await sharing.promote()
         assert await running == 42
         assert reads_retried(sharing) == 1
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
-        await connection.execute("update ledger set balance = 5")  # no later transaction is READ ONLY
-        assert await ask(connection) == 42
+        await connection.execute("update ledger set balance = 5")  # READ ONLY applied only to the retry
+        assert await read(connection) == 42
         assert await fetch(connection, "select balance from ledger") == 5
 
 
-async def test_what_writes_behind_a_view_is_not_done_twice(sharing: Pair) -> None:
+async def test_write_hidden_in_view_is_not_repeated(sharing: Pair) -> None:
     query = "select * from innocent"
     async with await sharing.cluster.connect() as connection:
         await connection.execute(
@@ -93,7 +93,7 @@ async def test_what_writes_behind_a_view_is_not_done_twice(sharing: Pair) -> Non
         await connection.execute("create table bumped as select 0 as n; create view innocent as select bump()")
         ((flushed,),) = sharing.n1.query("select pg_current_wal_flush_lsn()")
         await asyncio.to_thread(sharing.n2.wait_for, f"select pg_last_wal_receive_lsn() >= '{flushed}'")
-        running = await lost_while_it_waits(sharing, query, lambda: connection.execute(query))
+        running = await lose_primary_during(sharing, query, lambda: connection.execute(query))
         await sharing.promote()
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
@@ -104,18 +104,18 @@ async def test_what_writes_behind_a_view_is_not_done_twice(sharing: Pair) -> Non
 
 
 @pytest.mark.parametrize("query", ["update ledger set balance = 1", "select count(*), pg_backend_pid() from ledger"])
-async def test_what_may_write_is_not_asked_again(sharing: Pair, query: str) -> None:
+async def test_possible_write_is_not_retried(sharing: Pair, query: str) -> None:
     async with await sharing.cluster.connect() as connection:
-        running = await lost_while_it_waits(sharing, query, lambda: connection.execute(query))
+        running = await lose_primary_during(sharing, query, lambda: connection.execute(query))
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
         assert reads_retried(sharing) == 0
 
 
-async def test_a_read_that_was_lost_twice_is_given_up(sharing: Pair) -> None:
-    """The second server goes while it answers: the read may be what kills them."""
+async def test_read_lost_twice_is_not_retried_again(sharing: Pair) -> None:
+    """The read itself may be crashing the servers."""
     async with await sharing.cluster.connect() as connection:
-        running = await lost_while_it_waits(sharing, READ, lambda: simply(connection))
+        running = await lose_primary_during(sharing, READ, lambda: read_simple(connection))
         await asyncio.to_thread(sharing.n2.promote)
         locking = await asyncio.to_thread(locked, sharing.n2)
         await sharing.cluster.serve(sharing.n2, 2)
@@ -128,9 +128,9 @@ async def test_a_read_that_was_lost_twice_is_given_up(sharing: Pair) -> None:
         locking.close()
 
 
-async def test_a_cancelled_wait_ends(sharing: Pair) -> None:
+async def test_read_waiting_for_retry_can_be_canceled(sharing: Pair) -> None:
     async with await sharing.cluster.connect() as connection:
-        running = await lost_while_it_waits(sharing, READ, lambda: simply(connection))
+        running = await lose_primary_during(sharing, READ, lambda: read_simple(connection))
         await sharing.wait_until_held(1)
         await connection.cancel_safe()
         with pytest.raises(psycopg.errors.QueryCanceled):
@@ -139,14 +139,14 @@ async def test_a_cancelled_wait_ends(sharing: Pair) -> None:
         await connection.execute("update ledger set balance = 6")
 
 
-def ran_for_long(pair: Pair) -> None:
-    """The read of the only session, which a standby answers, began longer ago."""
+def backdate_read(pair: Pair) -> None:
+    """Make the only session's standby read too old to be retried."""
     (relay,) = pair.proxy._sessions.values()
     assert relay.read_router is not None
     relay.read_router._sent_s -= ProxyTimeouts().max_retryable_read_ms / 1000
 
 
-async def test_a_read_that_was_lost_with_its_standby_and_with_the_primary_is_given_up(sharing: Pair) -> None:
+async def test_read_lost_on_standby_and_primary_is_not_retried_again(sharing: Pair) -> None:
     async with await sharing.cluster.connect(options=AUTO) as connection:
         await settled(sharing, connection)
         running = asyncio.ensure_future(connection.execute(LONG))
@@ -159,12 +159,12 @@ async def test_a_read_that_was_lost_with_its_standby_and_with_the_primary_is_giv
         assert reads_retried(sharing) == 0
 
 
-async def test_what_had_run_for_long_when_its_standby_was_lost_is_not_asked_of_the_primary(pair: Pair) -> None:
+async def test_long_read_is_not_retried_after_standby_crash(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         running = asyncio.ensure_future(connection.execute(LONG))
         await wait_until_active(pair.n2, LONG)
-        ran_for_long(pair)
+        backdate_read(pair)
         await asyncio.to_thread(pair.n2.kill)
         with pytest.raises(psycopg.errors.AdminShutdown, match="lost connection to standby") as lost:
             await running
@@ -172,12 +172,12 @@ async def test_what_had_run_for_long_when_its_standby_was_lost_is_not_asked_of_t
         assert await fetch(connection, READ) == 42
 
 
-async def test_what_had_run_for_long_when_its_standby_was_taken_out_is_asked_of_the_primary(pair: Pair) -> None:
+async def test_long_read_is_retried_on_primary_after_standby_exclusion(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         running = asyncio.ensure_future(connection.execute(LONG))
         await wait_until_active(pair.n2, LONG)
-        ran_for_long(pair)
+        backdate_read(pair)
         policy = Policy().with_changes({"nodes": {"n2": {"readable": False}}})
         await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
         await wait_until_active(pair.n1, LONG)
@@ -186,16 +186,16 @@ async def test_what_had_run_for_long_when_its_standby_was_taken_out_is_asked_of_
             await running
 
 
-async def test_a_read_that_was_lost_with_two_standbys_is_given_up(pair: Pair, make_server: Any) -> None:
-    """The connection to the second one was there before the first one was lost."""
+async def test_read_lost_on_two_standbys_is_not_retried_again(pair: Pair, make_server: Any) -> None:
+    """The connection to the second standby exists before the first standby is lost."""
     pair.proxy.configure(pair.cluster.settings(pool_mode="transaction"))
     n3: Server = await asyncio.to_thread(make_server, "n3", pair.n1)
     await pair.cluster.record(n3, NodeState.STANDBY, 1)
     await until(lambda: len(pair.proxy.routing.list_standbys()) == 2)
-    who = "select inet_server_port()"
+    port_query = "select inet_server_port()"
     async with await pair.cluster.connect(read=True) as one, await pair.cluster.connect(read=True) as two:
         async with one.transaction(), two.transaction():
-            assert {await fetch(one, who), await fetch(two, who)} == {pair.n2.port, n3.port}
+            assert {await fetch(one, port_query), await fetch(two, port_query)} == {pair.n2.port, n3.port}
         running = asyncio.ensure_future(one.execute(LONG))
         await until(lambda: bool(pair.proxy.status()["servers"]))
         for server in (pair.n2, n3) if "n2" in str(pair.proxy.status()["servers"]) else (n3, pair.n2):

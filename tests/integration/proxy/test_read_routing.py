@@ -1,4 +1,4 @@
-"""Reads of the writable port on standbys: who answers, and that nobody reads less than what he has written."""
+"""Routing of reads from the read-write port to standbys, with read-your-writes consistency."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_reads_go_to_the_standby_and_all_else_to_the_primary(pair: Pair, p
 
 
 @POOLINGS
-async def test_prepared_statements_are_known_everywhere(pair: Pair, pooling: str) -> None:
+async def test_prepared_statements_work_on_primary_and_standby(pair: Pair, pooling: str) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
         connection.prepare_threshold = 0
         served = 0
@@ -49,12 +49,12 @@ async def test_prepared_statements_are_known_everywhere(pair: Pair, pooling: str
             served += was_standby
             if n % 7 == 3:
                 await connection.execute("update ledger set balance = balance")
-            await asyncio.sleep(0.02)  # a client that thinks
+            await asyncio.sleep(0.02)  # client think time
         assert served
 
 
-async def test_a_session_reads_what_it_has_written(pair: Pair) -> None:
-    """Whether the standby replays or not; while it does not the primary answers."""
+async def test_session_reads_its_own_writes(pair: Pair) -> None:
+    """The primary serves the reads while replay is paused."""
     counters = pair.proxy.replicas.counters
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
@@ -65,14 +65,14 @@ async def test_a_session_reads_what_it_has_written(pair: Pair) -> None:
                 await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
             await connection.execute("update ledger set balance = %s", (n,))
             if n % 3:
-                await asyncio.sleep(0.01)  # a client that thinks
+                await asyncio.sleep(0.01)  # client think time
             assert await fetch(connection, "select balance from ledger") == n
         await settled(pair, connection)
         assert await there(pair, connection, "select balance from ledger") == 39
     assert counters.on_primary_not_replayed > 0
 
 
-async def test_another_session_is_shown_what_its_token_names(pair: Pair) -> None:
+async def test_token_makes_write_visible_to_another_session(pair: Pair) -> None:
     counters = pair.proxy.replicas.counters
     await pair.cluster.store.put(DcsKeys("main").policy, Policy(read_wait_timeout_ms=10_000).to_json())
     async with await pair.cluster.connect() as writer, await pair.cluster.connect(options=AUTO) as reader:
@@ -91,7 +91,7 @@ async def test_another_session_is_shown_what_its_token_names(pair: Pair) -> None
         assert counters.wait_timeouts == 0
 
 
-async def test_a_token_is_waited_for_no_longer_than_the_policy_says(pair: Pair) -> None:
+async def test_token_wait_falls_back_to_primary_after_timeout(pair: Pair) -> None:
     counters = pair.proxy.replicas.counters
     await pair.cluster.store.put(DcsKeys("main").policy, Policy(read_wait_timeout_ms=50).to_json())
     async with await pair.cluster.connect() as writer, await pair.cluster.connect(options=AUTO) as reader:
@@ -108,7 +108,7 @@ async def test_a_token_is_waited_for_no_longer_than_the_policy_says(pair: Pair) 
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
 
 
-async def test_a_wait_can_be_cancelled(pair: Pair) -> None:
+async def test_token_wait_can_be_canceled(pair: Pair) -> None:
     counters = pair.proxy.replicas.counters
     await pair.cluster.store.put(DcsKeys("main").policy, Policy(read_wait_timeout_ms=60_000).to_json())
     async with await pair.cluster.connect(options=AUTO) as reader:
@@ -136,7 +136,7 @@ async def test_a_read_on_a_standby_can_be_cancelled(pair: Pair) -> None:
 
 
 @POOLINGS
-async def test_what_a_session_has_set_holds_on_the_standby(pair: Pair, pooling: str) -> None:
+async def test_session_settings_apply_on_standby(pair: Pair, pooling: str) -> None:
     async with await pair.cluster.connect(options=AUTO) as one, await pair.cluster.connect(options=AUTO) as two:
         await one.execute("create schema own")
         await one.execute("create table own.ledger as select 100 as balance")
@@ -153,20 +153,20 @@ async def test_what_a_session_has_set_holds_on_the_standby(pair: Pair, pooling: 
         assert await there(pair, two, "select date '2030-02-01'::text") == "2030-02-01"
 
 
-async def test_who_has_something_of_his_own_stays_with_the_primary(pair: Pair) -> None:
+async def test_pinned_session_reads_from_primary(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         await connection.execute("create temp table ledger as select 5 as balance")
         for _ in range(3):
-            await asyncio.sleep(0.02)  # it would be long enough for the standby
+            await asyncio.sleep(0.02)  # enough time for the standby to catch up
             assert await on_standby(pair, connection, "select balance from ledger") == (5, False)
         await connection.execute("discard all")
         await settled(pair, connection)
         assert await there(pair, connection, "select balance from ledger") == 0
 
 
-async def test_what_a_standby_cannot_do_the_primary_does(pair: Pair) -> None:
-    """The client does not notice, and the same statement is not tried again at once."""
+async def test_read_that_fails_on_standby_is_retried_on_primary(pair: Pair) -> None:
+    """The client sees no error, and the statement is not sent to a standby again immediately."""
     counters = pair.proxy.replicas.counters
     async with await pair.cluster.connect(options=AUTO) as connection:
         await connection.execute("create unlogged table passing as select 3 as a")
@@ -174,20 +174,20 @@ async def test_what_a_standby_cannot_do_the_primary_does(pair: Pair) -> None:
         await connection.execute("create view hidden as select nextval('counted') as a")
         await settled(pair, connection)
         assert await tried_there(pair, connection, "select a from passing") == 3
-        redone = counters.retried_on_primary
+        retries = counters.retried_on_primary
         assert await on_standby(pair, connection, "select a from passing") == (3, False)
-        assert counters.retried_on_primary == redone
+        assert counters.retried_on_primary == retries
         first = await tried_there(pair, connection, "select a from hidden")
-        redone = counters.retried_on_primary
+        retries = counters.retried_on_primary
         assert [await fetch(connection, "select a from hidden") for _ in range(3)] == [first + n for n in (1, 2, 3)]
-        assert counters.retried_on_primary == redone
+        assert counters.retried_on_primary == retries
         with pytest.raises(psycopg.errors.UndefinedTable):
             await connection.execute("select * from nowhere")
         assert await fetch(connection, "select 1") == 1
 
 
-async def test_a_session_reads_what_a_view_has_written_for_it(pair: Pair) -> None:
-    """Where a standby was not asked, and where it failed before it came to the write."""
+async def test_session_reads_writes_made_through_view(pair: Pair) -> None:
+    """The view runs once after failing on the standby before its write, and once directly on the primary."""
     async with await pair.cluster.connect(options=AUTO) as connection:
         await connection.execute("create table audit (a int)")
         await connection.execute("create unlogged table passing as select 3 as a")
@@ -211,7 +211,7 @@ async def test_a_session_reads_what_a_view_has_written_for_it(pair: Pair) -> Non
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
 
 
-async def test_large_answers_and_errors_in_the_middle_of_them(pair: Pair) -> None:
+async def test_large_results_and_mid_result_errors_are_forwarded(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         before = pair.proxy.replicas.counters.on_standbys
@@ -224,7 +224,7 @@ async def test_large_answers_and_errors_in_the_middle_of_them(pair: Pair) -> Non
         assert await fetch(connection, "select 1") == 1
 
 
-async def test_a_connection_is_good_for_others_after_an_answer_that_was_too_large_for_its_client(pair: Pair) -> None:
+async def test_standby_connection_is_reusable_after_client_backpressure(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         for _ in range(3):
@@ -232,7 +232,7 @@ async def test_a_connection_is_good_for_others_after_an_answer_that_was_too_larg
             assert await there(pair, connection, "select balance from ledger") == 0
 
 
-async def test_a_lost_standby_is_not_noticed(pair: Pair) -> None:
+async def test_standby_loss_is_invisible_to_client(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         slow = "select count(*) from generate_series(1, 3000000) as many(n)"
@@ -243,7 +243,7 @@ async def test_a_lost_standby_is_not_noticed(pair: Pair) -> None:
         assert await on_standby(pair, connection, "select balance from ledger") == (0, False)
 
 
-async def test_a_read_does_not_wait_for_a_lock_that_is_held_by_replay_that_stands_still(pair: Pair) -> None:
+async def test_read_blocked_by_stalled_replay_moves_to_primary(pair: Pair) -> None:
     policy = Policy(max_read_lag_ms=300, standby_readmit_delay_ms=100)
     await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
     locked = "select exists (select from pg_locks where mode = 'AccessExclusiveLock' and relation::regclass::text = "
@@ -264,7 +264,7 @@ async def test_a_read_does_not_wait_for_a_lock_that_is_held_by_replay_that_stand
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
 
 
-async def test_reads_go_on_while_no_primary_serves(pair: Pair) -> None:
+async def test_reads_continue_without_primary(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         await asyncio.to_thread(pair.n1.kill)
@@ -277,7 +277,7 @@ async def test_reads_go_on_while_no_primary_serves(pair: Pair) -> None:
         assert await fetch(connection, "select balance from ledger") == 4
 
 
-async def test_a_session_may_begin_and_end_it_at_any_time(pair: Pair) -> None:
+async def test_session_can_change_route_at_any_time(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         for _ in range(2):
             assert not (await on_standby(pair, connection, "select 1"))[1]
@@ -290,11 +290,11 @@ async def test_a_session_may_begin_and_end_it_at_any_time(pair: Pair) -> None:
         await connection.execute("rollback")
         await settled(pair, connection)
         await connection.execute("set holdfast.route = 'primary'")
-        await asyncio.sleep(0.05)  # it would be long enough for the standby
+        await asyncio.sleep(0.05)  # enough time for the standby to catch up
         assert await on_standby(pair, connection, "select balance from ledger") == (0, False)
 
 
-async def test_the_policy_names_users_and_databases(pair: Pair) -> None:
+async def test_route_overrides_select_by_user_and_database(pair: Pair) -> None:
     policy = Policy(route_overrides={f"{USER}@app": ReadRoute.AUTO})
     await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
     await until(lambda: pair.proxy.routing.policy == policy)
@@ -304,8 +304,8 @@ async def test_the_policy_names_users_and_databases(pair: Pair) -> None:
         assert not (await on_standby(pair, connection, "select 1"))[1]
 
 
-async def test_a_standby_that_falls_behind_leaves_and_comes_back(pair: Pair) -> None:
-    """On both ports: sessions of the read-only one move to the primary meanwhile."""
+async def test_lagging_standby_is_excluded_and_readmitted(pair: Pair) -> None:
+    """Sessions on the read-only port use the primary in the meantime."""
     policy = Policy(max_read_lag_ms=300, standby_readmit_delay_ms=100)
     await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
     async with await pair.cluster.connect(read=True) as reader, await pair.cluster.connect() as writer:
@@ -329,8 +329,8 @@ async def test_a_standby_that_falls_behind_leaves_and_comes_back(pair: Pair) -> 
 
 
 @pytest.mark.parametrize("bytes_written", [10, 20_000])
-async def test_a_quiet_cluster_keeps_its_standby_while_a_transaction_goes_on(pair: Pair, bytes_written: int) -> None:
-    """What it has written is not flushed, or to the middle of a record; and one that is behind leaves even so."""
+async def test_unflushed_wal_of_open_transaction_does_not_exclude_standby(pair: Pair, bytes_written: int) -> None:
+    """The WAL is unflushed, or flushed to the middle of a record. Real lag must still exclude the standby."""
     replicas = pair.proxy.replicas
     policy = Policy(max_read_lag_ms=300, standby_readmit_delay_ms=100)
     await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
@@ -359,8 +359,8 @@ async def test_a_quiet_cluster_keeps_its_standby_while_a_transaction_goes_on(pai
         await until(lambda: the_replica(pair).lag_state.is_eligible)
 
 
-async def test_a_standby_that_has_all_up_to_the_end_of_a_segment_shows_it(pair: Pair) -> None:
-    """The primary's own position is behind the header of the next segment by then."""
+async def test_token_at_segment_boundary_is_satisfied_by_standby(pair: Pair) -> None:
+    """The primary's insert position is already past the header of the next segment."""
     counters = pair.proxy.replicas.counters
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
@@ -371,7 +371,7 @@ async def test_a_standby_that_has_all_up_to_the_end_of_a_segment_shows_it(pair: 
         assert counters.wait_timeouts == 0
 
 
-async def test_sessions_of_the_read_only_port_are_spread(pair: Pair, make_server: Any) -> None:
+async def test_read_only_sessions_are_balanced_across_standbys(pair: Pair, make_server: Any) -> None:
     n3: Server = await asyncio.to_thread(make_server, "n3", pair.n1)
     sql = "select count(*) = 2 from pg_stat_replication where state = 'streaming'"
     await asyncio.to_thread(pair.n1.wait_for, sql)
@@ -388,7 +388,7 @@ async def test_sessions_of_the_read_only_port_are_spread(pair: Pair, make_server
     assert sorted(ports) == sorted([pair.n2.port, n3.port] * 3)
 
 
-async def test_nobody_is_asked_for_positions_unless_somebody_reads_from_standbys(pair: Pair) -> None:
+async def test_positions_are_not_sampled_without_standby_reads(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await connection.execute("update ledger set balance = 0")
         assert next(iter(pair.proxy._sessions.values())).read_router is None
@@ -396,8 +396,8 @@ async def test_nobody_is_asked_for_positions_unless_somebody_reads_from_standbys
     assert pair.proxy.endpoints[EndpointKind.READ].replicas is pair.proxy.endpoints[EndpointKind.WRITE].replicas
 
 
-async def test_an_unnamed_statement_that_a_standby_parsed_is_the_primarys_as_well(pair: Pair) -> None:
-    """Parse, Bind and Execute in one batch, read on the standby; then Bind and Execute alone, in a transaction."""
+async def test_unnamed_statement_parsed_on_standby_works_on_primary(pair: Pair) -> None:
+    """The first batch runs on the standby. A later transaction sends Bind and Execute without Parse."""
     async with await pair.cluster.connect(options=AUTO) as connection:
         await settled(pair, connection)
         counters = pair.proxy.replicas.counters
@@ -421,7 +421,7 @@ def _message(kind: bytes, body: bytes = b"") -> bytes:
 
 
 def _ask(sock: socket.socket, data: bytes) -> bytes:
-    """Send a batch; what comes up to its ReadyForQuery."""
+    """Send a batch and return the response up to ReadyForQuery."""
     sock.setblocking(True)
     sock.sendall(data)
     got = b""
@@ -432,23 +432,23 @@ def _ask(sock: socket.socket, data: bytes) -> bytes:
     return got
 
 
-async def test_what_is_taken_for_reading_is_immutable_or_stable(pair: Pair) -> None:
-    """By the catalog of PostgreSQL itself: all functions of such a name, in the only schema that counts."""
+async def test_read_only_functions_are_immutable_or_stable(pair: Pair) -> None:
+    """Check every overload in pg_catalog."""
     sql = (
         "select coalesce(string_agg(distinct proname, ' '), '') from pg_proc "
-        f"where proname = any('{{{','.join(sorted(READ_ONLY_FUNCTIONS))}}}') and pronamespace = 'pg_catalog'::regnamespace "
+        f"where proname = any('{{{','.join(sorted(READ_ONLY_FUNCTIONS))}}}') "
+        "and pronamespace = 'pg_catalog'::regnamespace "
         "and provolatile not in ('i', 's')"
     )
     assert await asyncio.to_thread(pair.n1.query, sql, "app") in ("", [("",)], [""])
 
 
-async def test_settings_that_were_told_before_a_failed_read_are_known_to_be_there(pair: Pair) -> None:
-    """On connections that are shared: what the next session gets is its own."""
+async def test_settings_applied_before_failed_read_do_not_leak(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as one, await pair.cluster.connect(options=AUTO) as two:
         await one.execute("create unlogged table passing as select date '2030-02-01' as day")
         await one.execute("set datestyle = 'German'")
-        for connection, said in ((one, "01.02.2030"), (two, "2030-02-01")):
-            assert await there(pair, connection, "select date '2030-02-01'::text") == said
+        for connection, expected in ((one, "01.02.2030"), (two, "2030-02-01")):
+            assert await there(pair, connection, "select date '2030-02-01'::text") == expected
         assert await tried_there(pair, one, "select day::text from passing") == "01.02.2030"
-        for connection, said in ((two, "2030-02-01"), (one, "01.02.2030"), (two, "2030-02-01")):
-            assert await there(pair, connection, "select date '2030-02-01'::text") == said
+        for connection, expected in ((two, "2030-02-01"), (one, "01.02.2030"), (two, "2030-02-01")):
+            assert await there(pair, connection, "select date '2030-02-01'::text") == expected

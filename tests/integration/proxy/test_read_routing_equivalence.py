@@ -1,4 +1,4 @@
-"""A routed session answers as the primary does, whoever answers."""
+"""Differential test of sessions with and without read routing."""
 
 from __future__ import annotations
 
@@ -56,10 +56,10 @@ STATEMENTS = (
 
 @POOLINGS
 @pytest.mark.parametrize("seed", range(2))
-async def test_the_answers_are_those_of_the_primary(pair: Pair, pooling: str, seed: int) -> None:
-    """The same statements in two sessions with data of their own, of which one is routed."""
+async def test_routed_session_matches_unrouted_session(pair: Pair, pooling: str, seed: int) -> None:
+    """Both sessions run the same random statements, each in its own schema."""
     rng = random.Random(f"{seed} {pooling}")
-    whole = "; ".join(
+    schema_sql = "; ".join(
         f"create schema {name}; create table {name}.ledger as select 1 as account, 0 as balance; "
         f"create unlogged table {name}.noted as select 1 as a; create sequence {name}.counted; "
         f"create function {name}.own_next() returns bigint language sql as $$ select nextval('{name}.counted') $$; "
@@ -67,7 +67,7 @@ async def test_the_answers_are_those_of_the_primary(pair: Pair, pooling: str, se
         for name in ("routed", "plain")
     )
     async with await pair.cluster.connect() as maker:
-        await maker.execute(whole.encode())
+        await maker.execute(schema_sql.encode())
     path = "-c search_path={},public"
     async with (
         await pair.cluster.connect(options=f"{AUTO} {path.format('routed')}") as routed,
@@ -75,8 +75,8 @@ async def test_the_answers_are_those_of_the_primary(pair: Pair, pooling: str, se
     ):
         for _ in range(150):
             sql, by_parameters = rng.choice(STATEMENTS), rng.random() < 0.5
-            expected = await _said(plain, sql, by_parameters)
-            assert await _said(routed, sql, by_parameters) == expected, sql
+            expected = await _observe(plain, sql, by_parameters)
+            assert await _observe(routed, sql, by_parameters) == expected, sql
             await asyncio.sleep(rng.choice((0, 0, 0.005)))
         for connection in (routed, plain):
             await connection.rollback()
@@ -86,12 +86,12 @@ async def test_the_answers_are_those_of_the_primary(pair: Pair, pooling: str, se
         )
 
 
-async def _said(connection: Connection, sql: str, by_parameters: bool) -> object:
-    """All that a client sees of a statement, by one protocol or the other."""
+async def _observe(connection: Connection, sql: str, by_parameters: bool) -> object:
+    """Run a statement with the simple or extended protocol, and return everything that the client can observe."""
     try:
         cursor = await connection.execute(sql.encode(), () if by_parameters else None, prepare=by_parameters)
         rows = await cursor.fetchall() if cursor.description else None
-        told: object = (rows, cursor.statusmessage)
+        result: object = (rows, cursor.statusmessage)
     except psycopg.Error as error:
-        told = error.sqlstate
-    return told, connection.info.transaction_status, connection.info.parameter_status("DateStyle")
+        result = error.sqlstate
+    return result, connection.info.transaction_status, connection.info.parameter_status("DateStyle")

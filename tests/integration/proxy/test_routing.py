@@ -1,4 +1,4 @@
-"""Which server a session is on: only the one that the register names, of its epoch."""
+"""Selection of servers by cluster state and epoch."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ async def test_server_of_an_old_epoch_is_refused(pair: Pair) -> None:
         assert await fetch(connection, "select inet_server_port()") == pair.n2.port
 
 
-async def test_a_server_that_never_answers_is_left_when_the_register_moves(cluster: Cluster, lasting: Server) -> None:
-    """Long time-outs, so that only the register's change can end the attempt."""
+async def test_cluster_state_change_aborts_hanging_connection_attempt(cluster: Cluster, lasting: Server) -> None:
+    """The connect timeout is long, so only the change can end the attempt."""
     accepted = asyncio.Event()
     writers: list[asyncio.StreamWriter] = []
 
@@ -42,8 +42,8 @@ async def test_a_server_that_never_answers_is_left_when_the_register_moves(clust
         writers.append(writer)
         accepted.set()
 
-    hole = await asyncio.start_server(say_nothing, "127.0.0.1", 0)
-    silent = SimpleNamespace(name="n9", port=hole.sockets[0].getsockname()[1])
+    listener = await asyncio.start_server(say_nothing, "127.0.0.1", 0)
+    silent = SimpleNamespace(name="n9", port=listener.sockets[0].getsockname()[1])
     await cluster.serve(silent, 1)
     await cluster.start(server_connect_timeout_ms=60_000)
     connecting = asyncio.create_task(cluster.connect())
@@ -51,12 +51,12 @@ async def test_a_server_that_never_answers_is_left_when_the_register_moves(clust
     await cluster.serve(lasting, 1)
     async with await connecting as connection:
         assert await fetch(connection, "select inet_server_port()") == lasting.port
-    hole.close()
+    listener.close()
     for writer in writers:
         writer.close()
 
 
-async def test_reads_take_turns(pair: Pair, make_server: ServerMaker) -> None:
+async def test_read_sessions_are_distributed_round_robin(pair: Pair, make_server: ServerMaker) -> None:
     n3 = await asyncio.to_thread(make_server, "n3", pair.n1)
     await pair.cluster.record(n3, NodeState.STANDBY, 1)
     await until(lambda: len(pair.proxy.routing.list_standbys()) == 2)
@@ -68,7 +68,7 @@ async def test_reads_take_turns(pair: Pair, make_server: ServerMaker) -> None:
 
 
 async def test_live_server_of_an_old_epoch_is_dropped(pair: Pair) -> None:
-    """The old primary still answers, but another epoch has begun: nothing of it is forwarded any more."""
+    """The old primary is still running, but its responses must not be forwarded in the new epoch."""
     query = "select pg_sleep(60)"
     async with await pair.cluster.connect() as connection:
         running = asyncio.create_task(connection.execute(query))
@@ -78,7 +78,7 @@ async def test_live_server_of_an_old_epoch_is_dropped(pair: Pair) -> None:
             await running
 
 
-async def test_register_of_an_older_epoch_is_ignored(pair: Pair) -> None:
+async def test_cluster_state_of_older_epoch_is_ignored(pair: Pair) -> None:
     assert pair.cluster.register is not None
     old = pair.cluster.register
     await pair.fail_over()
@@ -89,14 +89,14 @@ async def test_register_of_an_older_epoch_is_ignored(pair: Pair) -> None:
         assert pair.proxy.routing.epoch == 2
 
 
-async def test_reads_go_to_the_standby_and_leave_it_when_it_rises(pair: Pair) -> None:
+async def test_read_sessions_leave_standby_when_it_becomes_candidate(pair: Pair) -> None:
     idle, busy = await pair.cluster.connect(read=True), await pair.cluster.connect(read=True)
     for connection in (idle, busy):
         assert await fetch(connection, "select pg_is_in_recovery()") is True
     await busy.execute("begin")
     assert await fetch(busy, "select 1") == 1
     await pair.lose_primary()
-    assert await fetch(idle, "select pg_is_in_recovery()") is True  # reads go on
+    assert await fetch(idle, "select pg_is_in_recovery()") is True  # reads continue
     assert pair.cluster.register is not None
     await pair.cluster.write(pair.cluster.register.with_candidate(member("n2")))
     sessions = "select count(*) = 0 from pg_stat_activity where usename = 'app'"
@@ -122,8 +122,9 @@ async def test_reads_return_to_a_standby(pair: Pair) -> None:
         assert await fetch(connection, "show work_mem") == "5MB"
 
 
-async def test_reads_stay_on_a_standby_that_follows(pair: Pair, make_server: ServerMaker) -> None:
-    """n2's readers stay where they are when another node becomes the primary."""
+async def test_read_sessions_stay_on_standby_when_another_node_is_promoted(
+    pair: Pair, make_server: ServerMaker
+) -> None:
     async with await pair.cluster.connect(read=True) as connection:
         pid = await fetch(connection, "select pg_backend_pid()")
         await pair.lose_primary()
@@ -134,8 +135,8 @@ async def test_reads_stay_on_a_standby_that_follows(pair: Pair, make_server: Ser
         assert await fetch(connection, "select pg_backend_pid()") == pid
 
 
-def test_a_policy_that_cannot_be_read_lifts_no_bound_after_a_break_either() -> None:
-    """Another version may have written it, and this proxy is still to be replaced."""
+def test_unreadable_policy_keeps_previous_limits_after_resync() -> None:
+    """A newer version may have written the policy during an upgrade."""
     routing = Routing("main")
     routing.apply(KeyPut(DcsEntry(KEYS.policy, Policy(max_concurrent_statements=4).to_json(), 7)))
     for entries, bound in ((DcsEntry(KEYS.policy, b'{"of": "tomorrow"}', 8),), 4), ((), None):

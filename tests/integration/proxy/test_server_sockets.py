@@ -1,4 +1,4 @@
-"""A server on the same machine is reached by its Unix socket."""
+"""Unix socket connections to a server on the same host."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WAY = "select inet_client_addr() is null"
 
 
 @pytest.mark.live
-async def test_statements_and_cancels_take_the_socket(cluster: Cluster, lasting: Server) -> None:
+async def test_statements_and_cancels_use_unix_socket(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(server_sockets={lasting.name: lasting.home})
     async with await cluster.connect() as client:
@@ -32,14 +32,14 @@ async def test_statements_and_cancels_take_the_socket(cluster: Cluster, lasting:
 
 
 @pytest.mark.live
-async def test_a_directory_without_its_socket_costs_nothing(cluster: Cluster, lasting: Server, tmp_path: Path) -> None:
+async def test_missing_socket_falls_back_to_tcp(cluster: Cluster, lasting: Server, tmp_path: Path) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start(server_sockets={lasting.name: tmp_path})
     async with await cluster.connect() as client:
         assert not await fetch(client, WAY)
 
 
-def test_who_does_not_accept_is_not_waited_for(tmp_path: Path) -> None:
+def test_connect_unix_does_not_block_on_full_backlog(tmp_path: Path) -> None:
     path = str(tmp_path / "s")
     assert connect_unix(path) is None
     with socket.socket(socket.AF_UNIX) as listening:

@@ -42,7 +42,7 @@ CHANGES = {
 FORMS: dict[str, tuple[bytes | str, bytes | str]] = {
     "named": (parse("s", SELECT) + SYNC, RUN),
     "described": (parse("s", SELECT) + m.describe_statement(b"s") + RUN, m.describe_statement(b"s") + RUN),
-    "omitted_count": (parse("", SELECT) + SYNC, execute("", "1") + SYNC),
+    "unnamed": (parse("", SELECT) + SYNC, execute("", "1") + SYNC),
     "sql": (f"prepare s as {SELECT}", "execute s(1)"),
 }
 

@@ -1,4 +1,4 @@
-"""What the proxy takes for granted of PostgreSQL's grammar, asked of PostgreSQL."""
+"""The proxy's assumptions about SQL syntax, checked against PostgreSQL."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ pytestmark = pytest.mark.live
 
 
 @with_oldest_and_newest
-def test_nobody_can_call_a_function_by_a_word_of_the_grammar(lasting: Server) -> None:
-    """Unquoted, that is: such words are reserved, or cannot be the name of a function (pg_get_keywords)."""
+def test_keywords_cannot_be_unquoted_function_names(lasting: Server) -> None:
     kept = {word for (word,) in lasting.query("select word from pg_get_keywords() where catcode in ('R', 'C')")}
     assert set() == (KEYWORDS | TYPES) - kept
 

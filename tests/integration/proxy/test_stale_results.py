@@ -1,4 +1,4 @@
-"""Reads that say how old their answers may be are answered while the database cannot be asked."""
+"""Cached results for reads that accept stale data while the database is unavailable."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ READ = "/* holdfast: stale=300 */ select price from goods where id = 1"
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 
-class Shop:
-    """A proxy that keeps answers, and a table; ``close`` announces a switchover, which ``open`` takes back."""
+class StaleCacheHarness:
+    """A proxy with the stale result cache enabled, and a table to query."""
 
     def __init__(self, cluster: Cluster, server: Server) -> None:
         self.cluster = cluster
@@ -46,13 +46,13 @@ class Shop:
         connection.add_notice_handler(lambda notice: self.notices.append(f"{notice.sqlstate} {notice.message_primary}"))
         return connection
 
-    async def close(self) -> None:
-        await self._hand_over("n2")
+    async def start_switchover(self) -> None:
+        await self._set_switchover_target("n2")
 
-    async def open(self) -> None:
-        await self._hand_over(None)
+    async def cancel_switchover(self) -> None:
+        await self._set_switchover_target(None)
 
-    async def _hand_over(self, to: str | None) -> None:
+    async def _set_switchover_target(self, to: str | None) -> None:
         register = self.cluster.register
         assert register is not None
         await self.cluster.write(replace(register, switchover_target=to))
@@ -69,68 +69,70 @@ class Shop:
 
 
 @pytest.fixture
-def shop(cluster: Cluster, lasting: Server) -> Shop:
-    return Shop(cluster, lasting)
+def shop(cluster: Cluster, lasting: Server) -> StaleCacheHarness:
+    return StaleCacheHarness(cluster, lasting)
 
 
-async def refused(connection: Connection, sql: str) -> None:
+async def expect_error(connection: Connection, sql: str) -> None:
     with pytest.raises(psycopg.OperationalError):
         await connection.execute(sql.encode())
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_while_no_primary_serves_a_read_that_says_so_gets_the_last_answer(shop: Shop, pooling: str) -> None:
+async def test_annotated_read_gets_cached_result_while_primary_is_unavailable(
+    shop: StaleCacheHarness, pooling: str
+) -> None:
     await shop.begin(pooling=pooling)
     async with await shop.connect() as one, await shop.connect(application_name="another") as two:
         assert await fetch(one, READ) == 10
         assert shop.notices == []
         shop.server.query("update goods set price = 11", "app")
-        await shop.close()
+        await shop.start_switchover()
         for connection in (one, two):
             assert await fetch(connection, READ) == 10
         assert [notice[:31] for notice in shop.notices] == ["01000 returning a cached result"] * 2
-        await refused(one, "select price from goods where id = 1")
-        await refused(one, READ.replace("id = 1", "id = 2"))
-        await refused(one, "/* holdfast: stale=300 */ update goods set price = 12")
+        await expect_error(one, "select price from goods where id = 1")
+        await expect_error(one, READ.replace("id = 1", "id = 2"))
+        await expect_error(one, "/* holdfast: stale=300 */ update goods set price = 12")
         assert await fetch(one, READ) == 10
-        await shop.open()
+        await shop.cancel_switchover()
         assert await fetch(one, READ) == 11
     assert shop.given == 3
 
 
-async def test_it_is_the_answer_of_the_same_user_with_the_same_settings(shop: Shop) -> None:
+async def test_cached_result_requires_same_user_and_settings(shop: StaleCacheHarness) -> None:
     await shop.begin()
     shop.server.query("grant all on goods to public", "app")
     async with await shop.connect() as one, await shop.connect() as two:
         await two.execute("set datestyle = 'German'")
         other = await shop.connect(user="trusted", password="anything")
         assert await fetch(one, READ) == 10
-        await shop.close()
+        await shop.start_switchover()
         for connection in (two, other):
-            await refused(connection, READ)
+            await expect_error(connection, READ)
         await other.close()
         assert await fetch(one, READ) == 10
 
 
-async def test_an_answer_that_is_too_old_is_not_given(shop: Shop) -> None:
+async def test_expired_result_is_not_returned(shop: StaleCacheHarness) -> None:
     await shop.begin(max_staleness_s_by_query={fingerprint(b"select price from goods").id: 300})
     async with await shop.connect() as one:
         assert await fetch(one, "/* holdfast: stale=1 */ select id from goods") == 1
         assert await fetch(one, "select price from goods") == 10
-        await shop.close()
-        await asyncio.sleep(1.01)  # time passes for the answer alone
-        await refused(one, "/* holdfast: stale=1 */ select id from goods")
-        assert await fetch(one, "select price from goods") == 10, "by rule, with nothing in its text"
+        await shop.start_switchover()
+        await asyncio.sleep(1.01)  # lets the cached result expire
+        await expect_error(one, "/* holdfast: stale=1 */ select id from goods")
+        assert await fetch(one, "select price from goods") == 10, "the policy allows staleness without a comment"
 
 
-async def test_in_a_transaction_nothing_old_is_said(shop: Shop) -> None:
+async def test_cache_is_not_used_inside_transaction(shop: StaleCacheHarness) -> None:
     await shop.begin()
     async with await shop.connect() as one, await shop.connect() as two:
         assert await fetch(one, READ) == 10
         await two.execute("begin")
         assert await fetch(two, READ) == 10
-        await shop.close()
-        assert await fetch(two, READ) == 10, "from the server: transactions under way go on"
+        await shop.start_switchover()
+        assert await fetch(two, READ) == 10, "an open transaction still uses the server"
         assert shop.notices == []
         await two.execute("rollback")
     assert shop.given == 0
@@ -139,31 +141,31 @@ async def test_in_a_transaction_nothing_old_is_said(shop: Shop) -> None:
 PRICE = "/* holdfast: stale=300 */ select price + $1::int from goods"
 
 
-async def prepared(shop: Shop) -> tuple[asyncpg.Connection, asyncpg.prepared_stmt.PreparedStatement]:
+async def prepared(shop: StaleCacheHarness) -> tuple[asyncpg.Connection, asyncpg.prepared_stmt.PreparedStatement]:
     where = {"host": "127.0.0.1", "port": shop.cluster.write_port, "database": "app"}
     one = await asyncpg.connect(**where, user=USER, password=PASSWORD)
     return one, await one.prepare(PRICE)
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_statements_that_are_prepared_by_name_go_on_afterwards(shop: Shop, pooling: str) -> None:
+async def test_named_statement_uses_cache_and_works_afterward(shop: StaleCacheHarness, pooling: str) -> None:
     await shop.begin(pooling=pooling)
     one, price = await prepared(shop)
-    for _ in range(2):  # the first one is in the middle of the batch that prepares it
+    for _ in range(2):  # the first execution shares a batch with the Parse
         assert await price.fetch(1) == [(11,)]
     shop.server.query("update goods set price = 20", "app")
-    await shop.close()
+    await shop.start_switchover()
     assert await price.fetch(1) == [(11,)]
     with pytest.raises(asyncpg.CannotConnectNowError):
         await price.fetch(2)
-    await shop.open()
+    await shop.cancel_switchover()
     assert await price.fetch(1) == [(21,)]
     assert shop.given == 1
     await one.close()
 
 
-async def test_values_of_another_type_make_another_question(shop: Shop) -> None:
-    """Ten is not less than nine, but as a text it is."""
+async def test_parameter_types_are_part_of_cache_key(shop: StaleCacheHarness) -> None:
+    """10 < 9 is false for integers and true for text."""
     await shop.begin()
     less = b"/* holdfast: stale=300 */ select %t < '9'"
     async with await shop.connect() as one, await shop.connect() as two:
@@ -172,26 +174,26 @@ async def test_values_of_another_type_make_another_question(shop: Shop) -> None:
                 cursor = await connection.execute(less, [value], prepare=True)
                 assert await cursor.fetchone() == (is_less,)
             if not closed:
-                await shop.close()
+                await shop.start_switchover()
     assert shop.given == 2
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_statements_without_a_name(shop: Shop, pooling: str) -> None:
+async def test_unnamed_statement_uses_cache(shop: StaleCacheHarness, pooling: str) -> None:
     await shop.begin(pooling=pooling)
     async with await shop.connect() as one:
         assert await fetch(one, PRICE.replace("$1::int", "%s"), 5) == 15
-        await shop.close()
+        await shop.start_switchover()
         assert await fetch(one, PRICE.replace("$1::int", "%s"), 5) == 15
         with pytest.raises(psycopg.OperationalError):
             await fetch(one, PRICE.replace("$1::int", "%s"), 6)
-        await shop.open()
+        await shop.cancel_switchover()
         assert await fetch(one, PRICE.replace("$1::int", "%s"), 6) == 16
     assert shop.given == 1
 
 
-async def test_where_a_server_is_attached_it_is_asked_if_the_statement_has_no_name(shop: Shop) -> None:
-    """It would not have the unnamed statement that comes after it."""
+async def test_unnamed_statement_bypasses_cache_if_server_is_attached(shop: StaleCacheHarness) -> None:
+    """Otherwise the server would miss the Parse of the unnamed statement."""
     await shop.begin(max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
     async with await shop.connect() as one, await shop.connect() as two:
         assert await fetch(two, PRICE.replace("$1::int", "%s"), 5) == 15
@@ -204,7 +206,7 @@ async def test_where_a_server_is_attached_it_is_asked_if_the_statement_has_no_na
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_who_is_shed_or_waits_in_vain_gets_the_last_answer(shop: Shop, pooling: str) -> None:
+async def test_rejected_or_timed_out_read_gets_cached_result(shop: StaleCacheHarness, pooling: str) -> None:
     classes: dict[str, Any] = {"normal": {"max_queue_length": 1, "queue_timeout_ms": 200}}
     await shop.begin(pooling=pooling, max_concurrent_statements=1, classes=classes)
     async with await shop.connect() as one, await shop.connect() as two, await shop.connect() as three:
@@ -214,7 +216,7 @@ async def test_who_is_shed_or_waits_in_vain_gets_the_last_answer(shop: Shop, poo
         waiting = asyncio.create_task(fetch(two, READ))
         await until(lambda: gate.waiting == 1 or waiting.done())
         assert await fetch(three, READ) == 10, "the queue is full"
-        assert await waiting == 10, "it waited in vain"
+        assert await waiting == 10, "the wait timed out"
         assert shop.given == 2
         assert len(shop.notices) == 2
         await one.execute("rollback")
@@ -222,7 +224,7 @@ async def test_who_is_shed_or_waits_in_vain_gets_the_last_answer(shop: Shop, poo
             assert await fetch(connection, "select 2") == 2
 
 
-async def test_a_cancelled_statement_is_cancelled(shop: Shop) -> None:
+async def test_canceled_read_gets_no_cached_result(shop: StaleCacheHarness) -> None:
     await shop.begin(max_concurrent_statements=1)
     async with await shop.connect() as one, await shop.connect() as two:
         assert await fetch(two, READ) == 10
@@ -236,19 +238,19 @@ async def test_a_cancelled_statement_is_cancelled(shop: Shop) -> None:
         await one.execute("rollback")
 
 
-async def test_it_is_off_unless_asked_for(shop: Shop) -> None:
+async def test_zero_cache_size_disables_and_clears_cache(shop: StaleCacheHarness) -> None:
     await shop.begin()
     async with await shop.connect() as one:
         assert await fetch(one, READ) == 10
         await shop.rule(stale_cache_mib=0)
-        await shop.close()
-        await refused(one, READ)
+        await shop.start_switchover()
+        await expect_error(one, READ)
         await shop.rule(stale_cache_mib=8)
-        await refused(one, READ)
+        await expect_error(one, READ)
     assert shop.given == 0
 
 
-async def test_where_the_primary_fails_one_statement_tries_and_the_others_need_not_wait(pair: Pair) -> None:
+async def test_one_read_waits_for_failed_primary_while_others_use_cache(pair: Pair) -> None:
     policy = DEFAULT_POLICY.with_changes({"stale_cache_mib": 8})
     await pair.cluster.store.put(KEYS.policy, policy.to_json())
     await until(lambda: pair.proxy.routing.policy == policy)

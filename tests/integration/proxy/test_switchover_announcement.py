@@ -1,4 +1,4 @@
-"""When a switchover is announced, servers that nobody uses are let go; no client notices."""
+"""Closing of unused server connections when a switchover is announced."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def sessions_left(pair: Pair, count: int) -> None:
     await asyncio.to_thread(pair.n1.wait_for, SESSIONS.replace("count(*)", f"count(*) = {count}"))
 
 
-async def test_an_unused_session_is_let_go_and_has_all_it_had_at_its_next_statement(pair: Pair) -> None:
+async def test_idle_session_is_disconnected_and_restored_on_next_statement(pair: Pair) -> None:
     async with await pair.cluster.connect(options="-c statement_timeout=77s") as connection:
         pid = await fetch(connection, "select pg_backend_pid()")
         await connection.execute("set work_mem = '7MB'")
@@ -60,17 +60,17 @@ async def test_an_unused_session_is_let_go_and_has_all_it_had_at_its_next_statem
         "begin",
     ],
 )
-async def test_a_session_that_another_server_could_not_have_is_kept(pair: Pair, holds: str) -> None:
+async def test_pinned_session_keeps_its_connection(pair: Pair, holds: str) -> None:
     async with await pair.cluster.connect() as keeper, await pair.cluster.connect():
         await keeper.execute(holds.encode())
         pid = await fetch(keeper, "select pg_backend_pid()")
         await announce(pair)
-        await until(lambda: let_go(pair) == 1)  # the other one, which came later
+        await until(lambda: let_go(pair) == 1)  # the second session's connection
         await sessions_left(pair, 1)
         assert await fetch(keeper, "select pg_backend_pid()") == pid
 
 
-async def test_what_runs_or_is_used_meanwhile_goes_on(pair: Pair) -> None:
+async def test_active_sessions_keep_their_connections(pair: Pair) -> None:
     async with AsyncExitStack() as stack:
         running, used, unused = [await stack.enter_async_context(await pair.cluster.connect()) for _ in range(3)]
         pids = [await fetch(connection, "select pg_backend_pid()") for connection in (running, used)]
@@ -84,8 +84,8 @@ async def test_what_runs_or_is_used_meanwhile_goes_on(pair: Pair) -> None:
         assert let_go(pair) == 1
 
 
-async def test_half_a_batch_is_in_use(pair: Pair) -> None:
-    """A client that has not sent its Sync yet may be silent for long."""
+async def test_session_with_unfinished_batch_keeps_its_connection(pair: Pair) -> None:
+    """A client may wait a long time before it sends Sync."""
     async with await pair.cluster.connect() as batching, await pair.cluster.connect():
         pid = await fetch(batching, "select pg_backend_pid()")
         async with batching.pipeline():
@@ -98,21 +98,22 @@ async def test_half_a_batch_is_in_use(pair: Pair) -> None:
         assert await cursor.fetchone() == (pid,)
 
 
-async def test_readers_and_the_announcement_of_another_epoch_are_left_alone(pair: Pair) -> None:
+async def test_announcement_is_ignored_for_readers_and_other_epochs(pair: Pair) -> None:
     async with await pair.cluster.connect(read=True) as reader, await pair.cluster.connect() as writer:
         pid = await fetch(reader, "select pg_backend_pid()")
         before = pair.proxy.routing.version
         await announce(pair, 2)
         await pair.cluster.record(pair.n1, NodeState.PRIMARY, 1)
-        await until(lambda: pair.proxy.routing.version > before)  # by now it has seen the announcement, too
-        assert await fetch(writer, "select 1") == 1  # were it obeyed, this would keep the server, for good
+        await until(lambda: pair.proxy.routing.version > before)  # the announcement has been seen too
+        # would keep the connection open if the announcement had been applied
+        assert await fetch(writer, "select 1") == 1
         await announce(pair, 1)
         await until(lambda: let_go(pair) == 1)
         assert await fetch(reader, "select pg_backend_pid()") == pid
         assert pair.proxy.endpoints[EndpointKind.READ].counters.idle_servers_closed == 0
 
 
-async def test_those_let_go_wait_in_a_switchover_as_all_do(pair: Pair) -> None:
+async def test_disconnected_sessions_are_held_during_switchover(pair: Pair) -> None:
     connections = [await pair.cluster.connect() for _ in range(30)]
     await announce(pair)
     await sessions_left(pair, 0)

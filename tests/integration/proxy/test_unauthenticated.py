@@ -43,7 +43,7 @@ pytestmark = pytest.mark.live
 GSS_REQUEST = struct.pack("!II", 8, 80877104)
 STARTUP = m.startup_message({"user": USER, "database": "app"})
 STALLED = {
-    "unreachable": b"",
+    "silent": b"",
     "partial-startup": STARTUP[:-1],
     "tls-handshake": TLS_REQUEST,
     "sasl": STARTUP,

@@ -1,4 +1,4 @@
-"""A cluster for the proxy's tests: servers, a store that the test writes, and a running proxy."""
+"""Test cluster for the proxy: servers, an in-memory DCS that the test writes, and a running proxy."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def member(name: str) -> Member:
 
 
 class Address(Protocol):
-    """A server, as far as the store knows it."""
+    """The attributes of a server that are published in the DCS."""
 
     name: str
     port: int
 
 
 class Cluster:
-    """What a test plays with. ``serve``, ``open_epoch`` and ``record`` are what agents would write."""
+    """A DCS and a proxy. ``serve``, ``open_epoch`` and ``record`` write the keys that agents would write."""
 
     def __init__(self, tmp_path: Path) -> None:
         self.tmp_path = tmp_path
@@ -98,13 +98,13 @@ class Cluster:
         await self.store.close()
 
     async def told(self, kind: str, wanted: Callable[[list[Event]], object] = bool) -> list[Event]:
-        """What the journal has of this kind, or of kinds that begin so, once it has what is wanted."""
+        """Wait until the events whose kind starts with ``kind`` satisfy ``wanted``, and return them."""
         async with asyncio.timeout(30):
             while True:
                 found = [e for e in await self.store.read_events() if e.kind.startswith(kind)]
                 if wanted(found):
                     return found
-                await asyncio.sleep(0.05)  # the journal is read, not watched
+                await asyncio.sleep(0.05)  # the event log cannot be watched
 
     async def record(self, server: Address, state: NodeState, epoch: int) -> None:
         record = NodeRecord(member(server.name), state, epoch, "127.0.0.1", server.port, "http://127.0.0.1:1")
@@ -115,7 +115,7 @@ class Cluster:
         await self.store.put(KEYS.cluster_state, register.to_json())
 
     async def serve(self, server: Address, epoch: int) -> None:
-        """``server`` serves in ``epoch``."""
+        """Publish ``server`` as the serving primary of ``epoch``."""
         await self.record(server, NodeState.PRIMARY, epoch)
         leader = LeaderConfiguration(member(server.name), epoch, NO_QUORUM)
         if self.register is None:
@@ -141,19 +141,19 @@ class Cluster:
         return psycopg.conninfo.make_conninfo(**values)
 
     async def connect(self, *, read: bool = False, **more: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
-        """A connection in autocommit."""
+        """Connect to the proxy in autocommit mode."""
         return await psycopg.AsyncConnection.connect(self.dsn(read=read, **more), autocommit=True)
 
 
 async def fetch(connection: psycopg.AsyncConnection[tuple[Any, ...]], sql: str, *values: object) -> Any:
-    """The first column of the first row."""
+    """Return the first column of the first row."""
     cursor = await connection.execute(sql.encode(), values or None)
     row = await cursor.fetchone()
     return row[0] if row is not None else None
 
 
 async def until(condition: Callable[[], bool | Awaitable[bool]]) -> None:
-    """Wait for something that has no event; the test's own time limit ends a vain wait."""
+    """Poll until the condition is true. Only the test's timeout limits the wait."""
     while True:
         result = condition()
         if result if isinstance(result, bool) else await result:
@@ -162,7 +162,7 @@ async def until(condition: Callable[[], bool | Awaitable[bool]]) -> None:
 
 
 class Pair:
-    """A primary, its standby, a proxy, and the failover from one to the other."""
+    """A primary, its standby and a proxy, with the steps of a failover."""
 
     def __init__(self, cluster: Cluster, n1: Server, n2: Server, proxy: Proxy) -> None:
         self.cluster = cluster
@@ -177,13 +177,13 @@ class Pair:
         await until(lambda: self.held() == count)
 
     async def lose_primary(self) -> None:
-        """The primary dies, and an epoch is opened."""
+        """Kill the primary and open epoch 2."""
         await asyncio.to_thread(self.n1.kill)
         await self.cluster.open_epoch()
         await until(lambda: self.proxy.routing.epoch == 2)
 
     async def promote(self) -> None:
-        """The standby becomes the primary of epoch 2 (and of timeline 2)."""
+        """Promote the standby to primary of epoch 2 and timeline 2."""
         await asyncio.to_thread(self.n2.promote)
         await self.cluster.serve(self.n2, 2)
         await until(lambda: self.proxy.routing.get_primary() is not None)

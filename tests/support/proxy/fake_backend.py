@@ -1,4 +1,4 @@
-"""A server that makes up its answers from what it is sent, behind a sink in place of a socket."""
+"""Fake PostgreSQL backend that derives its responses from the requests and needs no socket."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BIG_BYTES = 300_000
 
 
 class Sink(asyncio.Transport):
-    """Writes down what it is told."""
+    """Transport that records written data and calls."""
 
     def __init__(self, sock: socket.socket) -> None:
         super().__init__({"socket": sock})
@@ -47,7 +47,7 @@ class Sink(asyncio.Transport):
         self.told.append("resume")
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """There is no buffer."""
+        """Do nothing: there is no buffer."""
 
 
 def _complete(tag: bytes) -> bytes:
@@ -62,7 +62,7 @@ _ERROR = m.error("22012", "division by zero").encode()
 
 
 class Backend:
-    """A server's side of one connection: no PostgreSQL, but as consistent as the proxy can tell."""
+    """Server side of one connection. It imitates PostgreSQL as far as the proxy can observe."""
 
     def __init__(self, target: ServerTarget, sink: Sink, parameters: dict[str, str]) -> None:
         self.sink = sink
@@ -79,7 +79,7 @@ class Backend:
         self._is_copying = False
 
     def listen(self) -> None:
-        """Answer what has come since the last time."""
+        """Queue responses to the messages received since the last call."""
         new, self._heard = bytes(self.sink.written[self._heard :]), len(self.sink.written)
         buffer, frames = self._cutter.feed(new)
         for kind, start, end in frames:
@@ -90,7 +90,7 @@ class Backend:
             if kind in (m.COPY_DONE, m.COPY_FAIL):
                 self._is_copying = False
                 self._say(_complete(b"COPY 1") + self._ready())
-            elif kind == m.TERMINATE:  # to COPY it is a wrong message (copyfromparse.c, CopyGetData)
+            elif kind == m.TERMINATE:  # an unexpected message during COPY (copyfromparse.c, CopyGetData)
                 self._is_copying = False
                 self._say(_ERROR + self._ready())
             return
@@ -110,11 +110,11 @@ class Backend:
             if not statement:
                 self._say(m.message(m.EMPTY_QUERY))
                 continue
-            answer = self._run(statement)
-            self._say(answer)
+            response = self._run(statement)
+            self._say(response)
             if self._is_copying:
                 return
-            if answer.endswith(_ERROR):
+            if response.endswith(_ERROR):
                 break
         self._say(self._ready())
 
@@ -146,17 +146,17 @@ class Backend:
         elif kind == m.EXECUTE:
             self._execute(self._portals.get(body[:first]), body[first + 1 :])
 
-    def _execute(self, sql: bytes | None, most: bytes) -> None:
+    def _execute(self, sql: bytes | None, max_rows: bytes) -> None:
         if sql is None:
             self._fail()
         elif not sql.strip():
             self._say(m.message(m.EMPTY_QUERY))
-        elif most != bytes(4) and sql.startswith(b"select"):
+        elif max_rows != bytes(4) and sql.startswith(b"select"):
             self._say(_ROW + m.message(m.PORTAL_SUSPENDED))
         else:
-            answer = self._run(sql).removeprefix(_DESCRIPTION)
-            self._say(answer)
-            self._is_skipping = answer.endswith(_ERROR)
+            response = self._run(sql).removeprefix(_DESCRIPTION)
+            self._say(response)
+            self._is_skipping = response.endswith(_ERROR)
 
     def _fail(self) -> None:
         self._say(_ERROR)
@@ -165,41 +165,43 @@ class Backend:
 
     def _run(self, sql: bytes) -> bytes:
         words = sql.lower().split()
-        word = words[0]
-        if word in (b"commit", b"rollback") and b"to" not in words:
+        command = words[0]
+        if command in (b"commit", b"rollback") and b"to" not in words:
             failed, self._status = self._status == m.IN_FAILED_TRANSACTION, m.IDLE
-            return _complete(b"ROLLBACK" if failed else word.upper())
+            return _complete(b"ROLLBACK" if failed else command.upper())
         if self._status == m.IN_FAILED_TRANSACTION or b"1/0" in sql:
             self._status = m.IN_FAILED_TRANSACTION if self._status != m.IDLE else m.IDLE
             return (_ROW if b"late" in words else b"") + _ERROR
-        if word == b"begin":
+        if command == b"begin":
             self._status = m.IN_TRANSACTION
             return _complete(b"BEGIN")
         if b"pg_logical_emit_message" in sql:
             return _GUARDED + _complete(b"SELECT 1")
-        if word == b"select":
+        if command == b"select":
             rows = next((int(w) for w in words if w.isdigit()), 1)
             big = m.message(m.DATA_ROW, bytes(BIG_BYTES)) if b"big" in words else b""
             return _DESCRIPTION + _ROW * rows + _ROW_LIKE_AN_END + big + _complete(b"SELECT %d" % rows)
-        if word == b"insert":
+        if command == b"insert":
             return (HOLE if b"hole" in words else b"") + _complete(b"INSERT 0 1")
-        if word == b"notice":
+        if command == b"notice":
             return m.ErrorReport("NOTICE", "00000", "hello").encode(m.NOTICE) + _complete(b"CALL")
-        if word == b"set":
+        if command == b"set":
             return m.parameter_status("x", "changed") + _complete(b"SET")
-        if word == b"copy":
+        if command == b"copy":
             self._is_copying = True
             return m.message(m.COPY_IN, b"\0\0\0")
-        if word == b"dump":
+        if command == b"dump":
             return (
                 m.message(m.COPY_OUT, b"\0\0\0")
                 + m.message(m.COPY_DATA, b"x")
                 + m.message(m.COPY_DONE)
                 + _complete(b"COPY 1")
             )
-        if word == b"die":
+        if command == b"die":
             return m.fatal("57P01", "terminating").encode()
-        return _complete(b" ".join(words[:2]).upper() if word in (b"create", b"drop", b"discard") else word.upper())
+        return _complete(
+            b" ".join(words[:2]).upper() if command in (b"create", b"drop", b"discard") else command.upper()
+        )
 
     def _ready(self) -> bytes:
         return m.ready_for_query(self._status)

@@ -19,7 +19,7 @@ from tests.support.proxy.servers import PASSWORD, USER, Server
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """What knows of sockets runs in any event loop, the rest in the one that the command uses."""
+    """Run all tests in the proxy's event loop, and the transport tests also in the standard one."""
     ours: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"ours": new_event_loop}
     return (
         {**ours, "plain": asyncio.SelectorEventLoop} if item.path.name in ("test_streams.py", "test_tls.py") else ours
@@ -27,7 +27,7 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 
 
 def new_home() -> Path:
-    """A directory that the servers' user may enter (pytest's own is closed to others)."""
+    """Create a directory that the server's OS user can access, which pytest's tmp_path is not."""
     home = Path(tempfile.mkdtemp(prefix="holdfast-proxy-"))
     home.chmod(0o755)
     user = find_server_user()
@@ -49,7 +49,7 @@ def bin_dir(request: pytest.FixtureRequest) -> Path:
 
 @pytest.fixture(scope="session")
 def template(bin_dir: Path) -> Iterator[Server]:
-    """A stopped server with the applications' roles and a table."""
+    """Provide a stopped server with the test roles and a table."""
     home = new_home()
     server = Server(home, "template", bin_dir)
     try:
@@ -94,7 +94,7 @@ def make_server(template: Server) -> Iterator[ServerMaker]:
 
 @pytest.fixture(scope="session")
 def lasting(template: Server) -> Iterator[Server]:
-    """One primary, with pgbench's tables, for all tests that break nothing."""
+    """Provide one primary with pgbench tables, shared by all non-destructive tests."""
     home = new_home()
     server = Server(home, "n1", template.bin_dir)
     try:
@@ -109,7 +109,6 @@ def lasting(template: Server) -> Iterator[Server]:
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    """A store and a proxy to start."""
     made = Cluster(tmp_path)
     yield made
     await made.close()
@@ -117,7 +116,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 @pytest.fixture
 async def served(cluster: Cluster, lasting: Server) -> Cluster:
-    """A running proxy in front of the lasting primary."""
+    """Start a proxy in front of the shared primary."""
     await cluster.serve(lasting, 1)
     await cluster.start()
     return cluster
@@ -125,7 +124,6 @@ async def served(cluster: Cluster, lasting: Server) -> Cluster:
 
 @pytest.fixture
 async def reactor() -> AsyncIterator[Reactor]:
-    """One of the running event loop."""
     reactor = Reactor()
     reactor.open()
     yield reactor

@@ -1,4 +1,4 @@
-"""The real PgBouncer, to compare with: a process of its own, asked as its user asks it."""
+"""A real PgBouncer process, for comparing admin console responses."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PGBOUNCER = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sb
 
 @contextmanager
 def pgbouncer(settings: str = "", databases: str = "app = host=127.0.0.1 port=1") -> Iterator[int]:
-    """Run one; gives its port. Its users are ``admin`` and ``stats``, who need no password."""
+    """Run PgBouncer and yield its port. The users ``admin`` and ``stats`` need no password."""
     assert PGBOUNCER is not None
     home = Path(tempfile.mkdtemp(prefix="holdfast-pgbouncer-"))
     port = free_port()
@@ -44,26 +44,26 @@ def pgbouncer(settings: str = "", databases: str = "app = host=127.0.0.1 port=1"
 
 def _wait_until_up(process: subprocess.Popen[bytes]) -> None:
     assert process.stderr is not None
-    said = []
+    log_lines = []
     for line in process.stderr:
-        said.append(line)
+        log_lines.append(line)
         if b"process up" in line:
             return
-    raise AssertionError(b"".join(said).decode())
+    raise AssertionError(b"".join(log_lines).decode())
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What is the same in two answers that mean the same."""
+    """The parts of a response that must match between PgBouncer and the proxy."""
 
     status: str
     tag: str | None
     columns: list[tuple[str, int, int]]
-    """Name, type and size of each."""
+    """Name, type OID and size of each column."""
 
 
 async def answer(connection: psycopg.AsyncConnection[Any], sql: str) -> Answer:
-    """Ask by a simple Query."""
+    """Run a command with the simple query protocol."""
     try:
         cursor = await connection.execute(sql.encode())
     except psycopg.DatabaseError:

@@ -1,4 +1,4 @@
-"""A protocol that writes down what a transport tells it."""
+"""An asyncio protocol that records the callbacks of its transport."""
 
 from __future__ import annotations
 
@@ -9,8 +9,6 @@ HIGH_BYTES = 64 * 1024
 
 
 class Recorder(asyncio.Protocol):
-    """Writes down what a transport tells it."""
-
     def __init__(self) -> None:
         self.received = bytearray()
         self.told: list[str] = []
@@ -36,8 +34,8 @@ class Recorder(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._note("resume")
 
-    def _note(self, word: str) -> None:
-        self.told.append(word)
+    def _note(self, call: str) -> None:
+        self.told.append(call)
         self.changed.set()
 
     async def until(self, condition: Callable[[], bool]) -> None:

@@ -1,4 +1,4 @@
-"""Real PostgreSQL servers for the proxy's tests: a primary and a standby, promoted by hand."""
+"""Real PostgreSQL servers without agents, for proxy tests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PASSWORD = "app password"
 
 
 class Server:
-    """One PostgreSQL in a directory of its own."""
+    """A PostgreSQL instance with its own data directory."""
 
     def __init__(self, home: Path, name: str, bin_dir: Path) -> None:
         self.name = name
@@ -68,7 +68,7 @@ class Server:
             )
 
     def copy(self, source: Server) -> None:
-        """Become a copy of a stopped server."""
+        """Copy the data directory of a stopped server."""
         subprocess.run(["cp", "-a", "--reflink=auto", str(source.data), str(self.data)], check=True)
 
     def follow(self, primary: Server) -> None:
@@ -102,11 +102,11 @@ class Server:
                 time.sleep(0.02)
 
     def session(self, database: str) -> psycopg.Connection[tuple[Any, ...]]:
-        """As superuser, by the Unix socket."""
+        """Connect as superuser through the Unix socket."""
         return psycopg.connect(host=str(self.home), port=self.port, user="postgres", dbname=database, autocommit=True)
 
     def query(self, sql: str, database: str = "postgres") -> list[tuple[Any, ...]]:
-        """As superuser, in a session of its own."""
+        """Run SQL as superuser in a new session."""
         with self.session(database) as connection:
             cursor = connection.execute(sql.encode())
             return cursor.fetchall() if cursor.description else []
@@ -115,37 +115,37 @@ class Server:
         self.query("select pg_promote()")
 
     def wait_for(self, sql: str) -> None:
-        """Until a query returns true."""
+        """Wait until the query returns true."""
         deadline = time.monotonic() + 60
         while not self.query(sql)[0][0]:
             assert time.monotonic() < deadline, sql
             time.sleep(0.02)
 
     def set_standby_names(self, names: str | None) -> None:
-        """Which standbys confirm commits; returns when every commit that begins asks for them."""
+        """Set synchronous_standby_names, and wait until it applies to all new commits."""
         verb = "reset synchronous_standby_names" if names is None else f"set synchronous_standby_names = '{names}'"
         self.query(f"alter system {verb}")
         self.query("select pg_reload_conf()")
         self.wait_for(f"select current_setting('synchronous_standby_names') = '{names or ''}'")
-        # The checkpointer, told before any session is forked with the new names, tells all others; it looks for such
-        # news before it takes up a checkpoint, but the first may be under way.
+        # The checkpointer publishes the setting in shared memory. It reloads before each checkpoint, but the first
+        # checkpoint may already be in progress.
         self.query("checkpoint")
         self.query("checkpoint")
 
     def stop(self) -> None:
-        """A fast shutdown."""
+        """Perform a fast shutdown."""
         assert self.process is not None
         self.process.send_signal(signal.SIGINT)
         self.process.wait(60)
         self.process = None
 
     def kill(self) -> None:
-        """Kill the postmaster and every backend, as a crash of the host's memory would."""
+        """Kill the postmaster and all its children, simulating a host crash."""
         if self.process is None:
             return
         postmaster = ProcessHandle.from_pid(self.process.pid) if self.process.poll() is None else None
         if postmaster is not None:
-            postmaster.send_signal(signal.SIGSTOP)  # it forks nobody meanwhile
+            postmaster.send_signal(signal.SIGSTOP)  # prevent new forks
             family = [
                 p
                 for p in map(ProcessHandle.from_pid, (self.process.pid, *find_descendants(self.process.pid)))
@@ -155,7 +155,7 @@ class Server:
             for process in family:
                 process.send_signal(signal.SIGKILL)
             for process in family:
-                process.wait(60)  # the end is enough: whoever adopts the orphans may be slow to reap them
+                process.wait(60)  # wait for exit only: orphans may be reaped late
             remove_shared_memory(shared)
         self.process.wait()
         self.process = None
@@ -163,7 +163,7 @@ class Server:
 
 @contextmanager
 def frozen(*pids: int) -> Iterator[None]:
-    """These processes stand still until the block ends, unless they have ended."""
+    """Suspend the processes with SIGSTOP for the duration of the block. Ignore processes that have exited."""
     with ExitStack() as thaw:
         for pid in pids:
             with suppress(ProcessLookupError):

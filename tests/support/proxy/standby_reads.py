@@ -1,4 +1,4 @@
-"""What tests of reads on standbys have in common."""
+"""Fixtures and helpers for read routing tests."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 @pytest.fixture
 async def pair(cluster: Any, make_server: Any, request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
-    faults: list[object] = []  # the loop tells of them, and the proxy goes on
+    faults: list[object] = []  # the event loop only logs unhandled exceptions
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: faults.append(context))
     n1 = await asyncio.to_thread(make_server, "n1")
     n2 = await asyncio.to_thread(make_server, "n2", n1)
@@ -48,26 +48,26 @@ def the_replica(pair: Pair) -> ReadReplica:
 
 
 async def settled(pair: Pair, connection: Connection) -> None:
-    """Until a read of this session went to the standby."""
+    """Run reads until one is served by the standby."""
     counters = pair.proxy.replicas.counters
-    served = counters.on_standbys
+    reads_before = counters.on_standbys
 
     async def read() -> bool:
         await connection.execute("select 1")
-        return counters.on_standbys > served
+        return counters.on_standbys > reads_before
 
     await until(read)
 
 
 async def on_standby(pair: Pair, connection: Connection, sql: str, *values: object) -> tuple[Any, bool]:
-    """What a read answers, and whether a standby did."""
+    """Run a read; return its value and whether a standby served it."""
     before = pair.proxy.replicas.counters.on_standbys
     value = await fetch(connection, sql, *values)
     return value, pair.proxy.replicas.counters.on_standbys > before
 
 
 async def there(pair: Pair, connection: Connection, sql: str, *values: object) -> Any:
-    """What a standby answers, once one does: on a busy machine it may be known too late how far it is."""
+    """Repeat a read until a standby serves it, and return its value. Under load, replay positions may arrive late."""
     while True:
         value, was_standby = await on_standby(pair, connection, sql, *values)
         if was_standby:
@@ -76,23 +76,23 @@ async def there(pair: Pair, connection: Connection, sql: str, *values: object) -
 
 
 async def tried_there(pair: Pair, connection: Connection, sql: str) -> Any:
-    """What the primary answers, once a standby was asked before."""
+    """Repeat a read until it fails on a standby and is retried on the primary, and return its value."""
     counters = pair.proxy.replicas.counters
     while True:
-        redone = counters.retried_on_primary
+        retries_before = counters.retried_on_primary
         value = await fetch(connection, sql)
-        if counters.retried_on_primary > redone:
+        if counters.retried_on_primary > retries_before:
             return value
         await asyncio.sleep(0.01)
 
 
 class RoutedHarness(SessionHarness):
-    """A routed session between sinks: its primary is the first backend, its standby the second one."""
+    """Session harness with read routing. The first backend is the primary, the second the standby."""
 
     def __init__(self) -> None:
         super().__init__("session", fast=True)
-        told = {"x": "y", "standard_conforming_strings": "on"}
-        self.session.replies.set_reported_parameters(told)
+        parameters = {"x": "y", "standard_conforming_strings": "on"}
+        self.session.replies.set_reported_parameters(parameters)
         replicas = self.endpoint.replicas
         replicas.set_sampler_login = lambda user, database: None  # type: ignore[method-assign]
         self.primary = self.backends[0]
@@ -106,21 +106,21 @@ class RoutedHarness(SessionHarness):
         assert self.session.read_router is not None
         self.reads = self.session.read_router
         self.sampled()
-        self.reads._get_required_positions()  # what was before is taken for written
+        self.reads._get_required_positions()  # treats earlier activity as a write
         self.sampled()
 
     def new_reader(self) -> Backend:
-        """One more connection to the standby, ready to be borrowed."""
-        told = {"x": "y", "standard_conforming_strings": "on"}
-        backend = Backend(self.replica.target, Sink(self._sock), told)
+        """Add an idle standby connection to the pool."""
+        parameters = {"x": "y", "standard_conforming_strings": "on"}
+        backend = Backend(self.replica.target, Sink(self._sock), parameters)
         backend.connection.backend_state.application_name = "test"
         self.backends.append(backend)
-        replica, moments = self.replica, self.endpoint.replicas.ticks
-        replica.sampler.connected_tick = replica.sampler.connected_tick or next(moments)
+        replica, ticks = self.replica, self.endpoint.replicas.ticks
+        replica.sampler.connected_tick = replica.sampler.connected_tick or next(ticks)
         pool = replica.pools._get_pool(self.key)
         pool.open_count += 1
-        replica.pools._open_ticks[backend.connection] = next(moments), next(moments)
-        replica.sampler.confirmed_tick = next(moments)
+        replica.pools._open_ticks[backend.connection] = next(ticks), next(ticks)
+        replica.sampler.confirmed_tick = next(ticks)
         pool.add_connection(backend.connection)
         pool.put(backend.connection)
         return backend
@@ -131,7 +131,7 @@ class RoutedHarness(SessionHarness):
         return make_pool_key(login.user, login.database, login.parameters.items())
 
     def sampled(self, written: int = 100, replayed: int | None = None) -> None:
-        """Both servers tell how far they are; the standby as far as the primary unless told otherwise."""
+        """Record the WAL positions of both servers. By default, the standby has replayed everything."""
         replicas = self.endpoint.replicas
         reached = WalPosition(1, Lsn(written))
         replicas.primary.record_sample(replicas.primary.begin_sample(), 0.0, reached, 0.0)
@@ -139,19 +139,19 @@ class RoutedHarness(SessionHarness):
         self.replica.lag_state = StandbyEligibility(is_eligible=True, lag_ms=0.0, was_evaluated=True)
 
     def ask(self, data: bytes) -> Backend | None:
-        """The client sends a batch and gets the answer; who was asked for it last."""
-        heard = [len(backend.sink.written) for backend in self.backends]
+        """Send a batch and deliver all responses. Return the backend that last received a request."""
+        offsets = [len(backend.sink.written) for backend in self.backends]
         self.client.data_received(data)
-        asked, is_news = None, True
-        while is_news:
-            is_news = False
+        last_backend, has_new_data = None, True
+        while has_new_data:
+            has_new_data = False
             for index, backend in enumerate(self.backends):
-                news, heard[index] = bytes(backend.sink.written[heard[index] :]), len(backend.sink.written)
-                if news and news != m.TERMINATE_MESSAGE:
-                    asked, is_news = backend, True
+                new_data, offsets[index] = bytes(backend.sink.written[offsets[index] :]), len(backend.sink.written)
+                if new_data and new_data != m.TERMINATE_MESSAGE:
+                    last_backend, has_new_data = backend, True
                 backend.listen()
             self.answer(100)
-        return asked
+        return last_backend
 
     def close(self) -> None:
         self.replica.close()

@@ -1,4 +1,4 @@
-"""Somebody who stands between a client and a server, decrypts what they say, and passes it on encrypted."""
+"""A man in the middle that terminates TLS and re-encrypts the traffic."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HOST = "127.0.0.1"
 
 
 class Between:
-    """Listens on ``port``, with a certificate of this authority, and passes everything on to ``target_port``."""
+    """TLS relay from ``port`` to ``target_port`` that presents a certificate issued by ``authority``."""
 
     def __init__(self, authority: trustme.CA, target_port: int) -> None:
         self.name = "n1"
