@@ -97,13 +97,14 @@ class SessionFuzzer:
         if self._side == "client":
             world.send(data, 0)
         else:
-            world.say(data)
+            world.queue_server_output(data)
 
     def _inject_event(self, world: SessionHarness, which: int) -> None:
         """What may happen to any session meanwhile."""
         events: tuple[Callable[[], None], ...] = (
-            world.lose, world.attach, world.cancel, world.cancelled, world.let_go, world.fall_back, world.give_up,
-            lambda: world.busy(True), lambda: world.busy(False),
+            world.lose, world.attach, world.cancel, world.finish_cancels, world.close_unused_server,
+            world.fall_back, world.time_out_wait,
+            lambda: world.set_client_backpressure(True), lambda: world.set_client_backpressure(False),
         )  # fmt: skip
         events[which % len(events)]()
 
@@ -127,7 +128,7 @@ class SessionFuzzer:
         await self._finish_session(world)
 
     async def _finish_session(self, world: SessionHarness) -> None:
-        world.leave()
+        world.disconnect_client()
         for backend in world.backends:
             backend.connection.connection_lost(None)
         await asyncio.sleep(0)

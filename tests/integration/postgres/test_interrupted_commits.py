@@ -99,7 +99,7 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
     await primary.commit_waits.sample()
     url = f"http://127.0.0.1:{port}"
     record = NodeRecord(member("a"), NodeState.PRIMARY, 1, "127.0.0.1", lab.upstream("a").port, url)
-    await cluster.store.put(KEYS.node("a"), record.to_json())
+    await cluster.dcs.put(KEYS.node("a"), record.to_json())
     committed = LeaderConfiguration(member("a"), 1, quorum)
     await cluster.write(ClusterState("main", "c" * 32, "1", 1, EpochPhase.SERVING, None, ("a", "b"), committed))
     await cluster.start(users=f'app "{PASSWORD}"\nquiet "{PASSWORD}"\n', pool_mode=getattr(request, "param", "session"))
@@ -263,7 +263,7 @@ async def test_sessions_that_lower_synchronous_commit_are_reported(setup: Setup)
         assert proxy.status()["durability_opt_outs"] == []
         await statements("BEGIN", "SET LOCAL synchronous_commit TO OFF", INSERT, "COMMIT")(connection)
     await (await setup.connect(user="quiet", options="--synchronous-commit=local")).close()
-    events = await setup.cluster.told("durability.weakened", lambda found: len(found) == 2)
+    events = await setup.cluster.wait_for_events("durability.weakened", lambda found: len(found) == 2)
     expected = [
         f"sessions of role '{r}' in database 'postgres' have lowered synchronous_commit" for r in ("app", "quiet")
     ]

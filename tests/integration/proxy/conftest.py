@@ -1,12 +1,12 @@
 from tests.support.proxy.fixtures import (
     bin_dir,
     cluster,
-    lasting,
     make_server,
     pair,
     pytest_asyncio_loop_factories,
     reactor,
-    served,
+    running_cluster,
+    shared_primary,
     template,
     unused_port,
 )
@@ -14,12 +14,12 @@ from tests.support.proxy.fixtures import (
 __all__ = [
     "bin_dir",
     "cluster",
-    "lasting",
     "make_server",
     "pair",
     "pytest_asyncio_loop_factories",
     "reactor",
-    "served",
+    "running_cluster",
+    "shared_primary",
     "template",
     "unused_port",
 ]

@@ -8,19 +8,19 @@ import pytest
 
 from holdfast.admission.ramp import MIN_CONCURRENCY
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from tests.integration.proxy.test_admission import Connection, admission, connections, rule
+from tests.integration.proxy.test_admission import Connection, admission, connections, set_policy
 from tests.support.proxy.cluster import Cluster, until
 
 pytestmark = pytest.mark.live
 
 CLIENTS = 40
-ALONE = "select pg_sleep(0.04)"
+PARALLEL = "select pg_sleep(0.04)"
 """A statement whose throughput grows with concurrency."""
-ONE_BY_ONE = "select pg_advisory_xact_lock(1), pg_sleep(0.003)"
+SERIAL = "select pg_advisory_xact_lock(1), pg_sleep(0.003)"
 """A statement that runs serially at any concurrency."""
 
 
-def settled(cluster: Cluster) -> int:
+def get_base_limit(cluster: Cluster) -> int:
     adaptive = admission(cluster).adaptive
     assert adaptive is not None
     return adaptive.base_limit
@@ -36,35 +36,35 @@ async def load(made: list[Connection], sql: list[str]) -> None:
     await asyncio.gather(*(one(connection) for connection in made))
 
 
-async def test_limit_rises_without_contention_and_falls_with_it(served: Cluster) -> None:
-    await rule(served, adaptive_concurrency=True, max_concurrent_statements=32)
-    assert settled(served) == MIN_CONCURRENCY  # no baseline yet
-    async with connections(served, CLIENTS) as made:
-        sql = [ALONE]
+async def test_limit_rises_without_contention_and_falls_with_it(running_cluster: Cluster) -> None:
+    await set_policy(running_cluster, adaptive_concurrency=True, max_concurrent_statements=32)
+    assert get_base_limit(running_cluster) == MIN_CONCURRENCY  # no baseline yet
+    async with connections(running_cluster, CLIENTS) as made:
+        sql = [PARALLEL]
         loading = asyncio.create_task(load(made, sql))
-        await until(lambda: settled(served) > MIN_CONCURRENCY)
-        sql[0] = ONE_BY_ONE
-        await until(lambda: settled(served) == MIN_CONCURRENCY)
-        status = admission(served).status()
+        await until(lambda: get_base_limit(running_cluster) > MIN_CONCURRENCY)
+        sql[0] = SERIAL
+        await until(lambda: get_base_limit(running_cluster) == MIN_CONCURRENCY)
+        status = admission(running_cluster).status()
         assert (
             status["adaptive"]["min_limit"]
             == MIN_CONCURRENCY
             <= status["adaptive"]["limit"]
             <= status["limit"] + MIN_CONCURRENCY
         )
-        assert admission(served).limiter.take_peak() <= 32
+        assert admission(running_cluster).limiter.take_peak() <= 32
         sql.clear()
         await loading
-    assert served.proxy is not None
-    assert served.proxy.endpoints[EndpointKind.WRITE].counters.statements_shed == 0
+    assert running_cluster.proxy is not None
+    assert running_cluster.proxy.endpoints[EndpointKind.WRITE].counters.statements_shed == 0
 
 
-async def test_adaptive_limit_can_be_toggled_and_respects_fixed_limit(served: Cluster) -> None:
-    await rule(served, adaptive_concurrency=True)
-    assert admission(served).limiter.limit == MIN_CONCURRENCY
-    await rule(served, adaptive_concurrency=True, max_concurrent_statements=3)
-    assert admission(served).limiter.limit == 3
-    await rule(served, adaptive_concurrency=False, max_concurrent_statements=3)
-    assert (admission(served).limiter.limit, admission(served).status()["adaptive"]) == (3, None)
-    await rule(served, adaptive_concurrency=True, admission=False)
-    assert admission(served).limiter.limit is None
+async def test_adaptive_limit_can_be_toggled_and_respects_fixed_limit(running_cluster: Cluster) -> None:
+    await set_policy(running_cluster, adaptive_concurrency=True)
+    assert admission(running_cluster).limiter.limit == MIN_CONCURRENCY
+    await set_policy(running_cluster, adaptive_concurrency=True, max_concurrent_statements=3)
+    assert admission(running_cluster).limiter.limit == 3
+    await set_policy(running_cluster, adaptive_concurrency=False, max_concurrent_statements=3)
+    assert (admission(running_cluster).limiter.limit, admission(running_cluster).status()["adaptive"]) == (3, None)
+    await set_policy(running_cluster, adaptive_concurrency=True, admission=False)
+    assert admission(running_cluster).limiter.limit is None

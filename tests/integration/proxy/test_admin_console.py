@@ -31,9 +31,9 @@ SAME = [
 
 
 @pytest.fixture
-async def console(cluster: Cluster, lasting: Server) -> Cluster:
+async def console(cluster: Cluster, shared_primary: Server) -> Cluster:
     """Start a proxy with admin and stats users."""
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     await cluster.start(admin_users=(USER,), stats_users=("trusted",))
     return cluster
 
@@ -121,8 +121,8 @@ async def test_console_enforces_admin_and_stats_privileges(console: Cluster) -> 
         await console.connect(password="wrong", dbname="pgbouncer")
 
 
-async def test_statistics_match_traffic(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_statistics_match_traffic(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
     console = await cluster.connect(dbname="pgbouncer")
     first, second = await cluster.connect(), await cluster.connect()
@@ -147,8 +147,8 @@ async def test_statistics_match_traffic(cluster: Cluster, lasting: Server) -> No
     await asyncio.gather(first.close(), second.close(), console.close())
 
 
-async def test_set_changes_settings_at_run_time(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_set_changes_settings_at_run_time(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
     console = await cluster.connect(dbname="pgbouncer")
     first, second = await cluster.connect(), await cluster.connect()
@@ -168,12 +168,12 @@ async def test_set_changes_settings_at_run_time(cluster: Cluster, lasting: Serve
     await asyncio.gather(first.close(), second.close(), console.close())
 
 
-async def test_reload_rereads_settings_and_users_file(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_reload_rereads_settings_and_users_file(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     settings = cluster.settings(admin_users=(USER,))
     wanted = [settings]
     proxy = cluster.proxy = Proxy(
-        settings, cluster.store, UserRegistry.load(settings.proxy.users_file), lambda: wanted[-1]
+        settings, cluster.dcs, UserRegistry.load(settings.proxy.users_file), lambda: wanted[-1]
     )
     await proxy.start()
     console = await cluster.connect(dbname="pgbouncer")

@@ -17,7 +17,7 @@ from tests.support.proxy.servers import USER, Server
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
-both_poolings = pytest.mark.parametrize("pooling", ["session", "transaction"])
+both_pool_modes = pytest.mark.parametrize("pooling", ["session", "transaction"])
 
 
 class ConsoleHarness:
@@ -48,17 +48,17 @@ class ConsoleHarness:
     async def wait_until_backends_exit(self) -> None:
         """Wait for the backends, which exit asynchronously after PAUSE has closed their connections."""
 
-        async def is_so() -> bool:
+        async def is_reached() -> bool:
             return await self.sessions() == 0
 
-        await until(is_so)
+        await until(is_reached)
 
     async def wait_until_waiting(self, count: int) -> None:
-        async def is_so() -> bool:
+        async def is_reached() -> bool:
             states = [row["state"] for row in await self.rows("clients")]
             return states.count("waiting") == count
 
-        await until(is_so)
+        await until(is_reached)
 
     async def wait_until_paused(self) -> None:
         proxy = self.cluster.proxy
@@ -67,15 +67,15 @@ class ConsoleHarness:
 
 
 @pytest.fixture
-async def room(cluster: Cluster, lasting: Server, pooling: str) -> AsyncIterator[ConsoleHarness]:
-    await cluster.serve(lasting, 1)
+async def harness(cluster: Cluster, shared_primary: Server, pooling: str) -> AsyncIterator[ConsoleHarness]:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(admin_users=(USER,), pool_mode=pooling, default_pool_size=5)
-    made = ConsoleHarness(cluster, lasting, await cluster.connect(dbname="pgbouncer"))
+    made = ConsoleHarness(cluster, shared_primary, await cluster.connect(dbname="pgbouncer"))
     yield made
     await asyncio.gather(made.console.close(), *(client.close() for client in made.clients))
 
 
-@both_poolings
+@both_pool_modes
 async def test_pause_waits_for_open_transactions_and_holds_new_statements(harness: ConsoleHarness) -> None:
     busy, idle = await harness.client(), await harness.client()
     await idle.execute("set application_name = 'kept'")
@@ -104,7 +104,7 @@ async def test_pause_waits_for_open_transactions_and_holds_new_statements(harnes
     await second.close()
 
 
-@both_poolings
+@both_pool_modes
 async def test_pause_completes_under_continuous_load(harness: ConsoleHarness) -> None:
     """Each client is idle only for an instant between statements."""
     clients = [await harness.client() for _ in range(8)]
@@ -129,7 +129,7 @@ async def test_pause_completes_under_continuous_load(harness: ConsoleHarness) ->
     await asyncio.gather(*load, return_exceptions=True)
 
 
-@both_poolings
+@both_pool_modes
 async def test_disconnects_during_pause_clear_waiters_and_keep_pause(harness: ConsoleHarness) -> None:
     leaving, staying = await harness.client(), await harness.client()
     console = await harness.cluster.connect(dbname="pgbouncer")
@@ -181,7 +181,7 @@ async def test_pause_keeps_pinned_sessions_and_reports_them(harness: ConsoleHarn
     assert await held == 42
 
 
-@both_poolings
+@both_pool_modes
 async def test_pause_and_failover_hold_are_independent(pair: Pair, pooling: str) -> None:
     cluster, proxy = pair.cluster, pair.proxy
     proxy.configure(
@@ -208,7 +208,7 @@ async def test_pause_and_failover_hold_are_independent(pair: Pair, pooling: str)
     await asyncio.gather(client.close(), console.close(), (await other).close(), return_exceptions=True)
 
 
-@both_poolings
+@both_pool_modes
 async def test_kill_terminates_sessions_and_holds_new_ones(harness: ConsoleHarness) -> None:
     working, idle = await harness.client(), await harness.client()
     elsewhere = await harness.client(dbname="postgres")
@@ -221,7 +221,7 @@ async def test_kill_terminates_sessions_and_holds_new_ones(harness: ConsoleHarne
     coming = asyncio.create_task(fetch(await harness.client(), "select 1"))
     proxy = harness.cluster.proxy
     assert proxy is not None
-    await until(lambda: any(relay.waiting_since_s for relay in proxy._sessions.values()))
+    await until(lambda: any(proxy_session.waiting_since_s for proxy_session in proxy._sessions.values()))
     assert await fetch(elsewhere, "select 1") == 1
     assert not coming.done()
     await harness.console.execute("resume app")
@@ -242,7 +242,7 @@ async def test_disable_rejects_only_new_clients(harness: ConsoleHarness) -> None
     await harness.client()
 
 
-@both_poolings
+@both_pool_modes
 async def test_reconnect_replaces_connections_when_released(harness: ConsoleHarness) -> None:
     busy, idle = await harness.client(), await harness.client()
     await busy.execute("begin")

@@ -22,27 +22,27 @@ from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.limits import KEYS_PER_CACHED_USER_MAX
 from holdfast.proxy.pool.users import KeysMissingError, UserRegistry
 from holdfast.proxy.run import Proxy
-from tests.integration.proxy.test_login import Raw, refusal
-from tests.integration.proxy.test_online_restart import predecessor_of
+from tests.integration.proxy.test_login import RawClient, login_error
+from tests.integration.proxy.test_online_restart import connect_to_predecessor
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 
 DOCS = Path(__file__).parents[3] / "docs/admin/pooling.md"
-ASKER = "trusted"
+AUTH_USER = "trusted"
 """A superuser that needs no password."""
 COUNTED = "select rolname, rolpassword from pg_authid, nextval('auth_queries') where rolname = $1"
 OTHER: dict[str, Any] = {"user": "other", "password": "other password", "dbname": "postgres"}
 
-both_poolings = pytest.mark.parametrize("pooling", ["session", "transaction"])
+both_pool_modes = pytest.mark.parametrize("pooling", ["session", "transaction"])
 
 
 @pytest.fixture
-def counting(lasting: Server) -> Iterator[Server]:
+def counting(shared_primary: Server) -> Iterator[Server]:
     """Provide the shared primary with a sequence that counts authentication queries."""
-    lasting.query("create sequence auth_queries")
-    yield lasting
-    lasting.query("drop sequence auth_queries")
-    lasting.query("alter role other login valid until 'infinity' password 'other password'")
+    shared_primary.query("create sequence auth_queries")
+    yield shared_primary
+    shared_primary.query("drop sequence auth_queries")
+    shared_primary.query("alter role other login valid until 'infinity' password 'other password'")
 
 
 def count_auth_queries(server: Server) -> int:
@@ -50,64 +50,68 @@ def count_auth_queries(server: Server) -> int:
     return int(count)
 
 
-async def begin_login(cluster: Cluster) -> Raw:
+async def begin_login(cluster: Cluster) -> RawClient:
     """Connect and send only the startup message."""
-    client = await Raw.open(cluster.write_port)
+    client = await RawClient.open(cluster.write_port)
     client.writer.write(m.startup_message({"user": "other", "database": "postgres"}))
     return client
 
 
 @pytest.mark.live
-@both_poolings
+@both_pool_modes
 async def test_documented_auth_function_authenticates_server_users(
-    cluster: Cluster, lasting: Server, pooling: str
+    cluster: Cluster, shared_primary: Server, pooling: str
 ) -> None:
     (function,) = re.findall(r"```sql\n(.+?)```", DOCS.read_text(), re.DOTALL)
-    lasting.query(function)
+    shared_primary.query(function)
     try:
-        await cluster.serve(lasting, 1)
-        users = "asker 'its password'".replace("'", '"')
+        await cluster.serve(shared_primary, 1)
+        users = "auth_user 'its password'".replace("'", '"')
         query = "select * from login_of($1)"
-        await cluster.start(users=users, auth_user="asker", auth_query=query, pool_mode=pooling)
+        await cluster.start(users=users, auth_user="auth_user", auth_query=query, pool_mode=pooling)
         async with await cluster.connect() as client, await cluster.connect(read=True, **OTHER) as other:
             assert await fetch(client, "select current_user") == USER
             assert await fetch(other, "select current_user") == "other"
-        wrong, unknown = await refusal(cluster, password="wrong"), await refusal(cluster, user="nobody")
-        assert wrong.replace(USER, "nobody") == unknown
-        assert "password authentication failed" in await refusal(cluster, user="postgres")
+        wrong, unknown = await login_error(cluster, password="wrong"), await login_error(cluster, user="unknown")
+        assert wrong.replace(USER, "unknown") == unknown
+        assert "password authentication failed" in await login_error(cluster, user="postgres")
     finally:
-        lasting.query("drop function login_of; drop role asker")
+        shared_primary.query("drop function login_of; drop role auth_user")
 
 
 @pytest.mark.live
-async def test_custom_authentication_query_ignores_a_hostile_search_path(cluster: Cluster, lasting: Server) -> None:
-    lasting.query("create schema evil; create view evil.pg_shadow as select 'other'::name as usename, 'x' as passwd")
-    lasting.query(f"alter role {ASKER} set search_path = evil, pg_catalog")
+async def test_custom_authentication_query_ignores_a_hostile_search_path(
+    cluster: Cluster, shared_primary: Server
+) -> None:
+    shared_primary.query(
+        "create schema evil; create view evil.pg_shadow as select 'other'::name as usename, 'x' as passwd"
+    )
+    shared_primary.query(f"alter role {AUTH_USER} set search_path = evil, pg_catalog")
     try:
-        await cluster.serve(lasting, 1)
-        await cluster.start(auth_user=ASKER, auth_query="select usename, passwd from pg_shadow where usename = $1")
+        await cluster.serve(shared_primary, 1)
+        await cluster.start(auth_user=AUTH_USER, auth_query="select usename, passwd from pg_shadow where usename = $1")
         async with await cluster.connect(**OTHER, options="-c search_path=evil,pg_catalog") as client:
             assert await fetch(client, "select current_user") == "other"
     finally:
-        lasting.query(f"alter role {ASKER} reset search_path; drop schema evil cascade")
+        shared_primary.query(f"alter role {AUTH_USER} reset search_path; drop schema evil cascade")
 
 
 @pytest.mark.live
-async def test_authentication_query_ignores_role_defaults(cluster: Cluster, lasting: Server) -> None:
-    lasting.query(f"alter role {ASKER} set role = other")
+async def test_authentication_query_ignores_role_defaults(cluster: Cluster, shared_primary: Server) -> None:
+    shared_primary.query(f"alter role {AUTH_USER} set role = other")
     try:
-        await cluster.serve(lasting, 1)
-        await cluster.start(auth_user=ASKER)
+        await cluster.serve(shared_primary, 1)
+        await cluster.start(auth_user=AUTH_USER)
         async with await cluster.connect(**OTHER) as client:
             assert await fetch(client, "select current_user") == "other"
     finally:
-        lasting.query(f"alter role {ASKER} reset role")
+        shared_primary.query(f"alter role {AUTH_USER} reset role")
 
 
 @pytest.mark.live
 async def test_role_changes_apply_immediately_without_cache(cluster: Cluster, counting: Server) -> None:
     await cluster.serve(counting, 1)
-    await cluster.start(auth_user=ASKER, auth_cache_ttl_s=0)
+    await cluster.start(auth_user=AUTH_USER, auth_cache_ttl_s=0)
     for change, password in (
         ("password 'second'", "second"),
         ("password 'third'", "third"),
@@ -119,7 +123,7 @@ async def test_role_changes_apply_immediately_without_cache(cluster: Cluster, co
     ):
         await asyncio.to_thread(counting.query, f"alter role other {change}")
         if password is None:
-            assert "password authentication failed" in await refusal(cluster, **OTHER | {"password": "third"})
+            assert "password authentication failed" in await login_error(cluster, **OTHER | {"password": "third"})
         else:
             async with await cluster.connect(**OTHER | {"password": password}) as client:
                 assert await fetch(client, "select current_user") == "other"
@@ -129,7 +133,7 @@ async def test_role_changes_apply_immediately_without_cache(cluster: Cluster, co
 async def test_session_must_reconnect_after_password_change(cluster: Cluster, counting: Server) -> None:
     """After any login with the new password, the user's remaining sessions work again."""
     await cluster.serve(counting, 1)
-    proxy = await cluster.start(auth_user=ASKER, auth_cache_ttl_s=0, pool_mode="transaction")
+    proxy = await cluster.start(auth_user=AUTH_USER, auth_cache_ttl_s=0, pool_mode="transaction")
     async with await cluster.connect(**OTHER) as idle, await cluster.connect(**OTHER) as former:
         await asyncio.to_thread(counting.query, "alter role other password 'second'")
         proxy.endpoints[EndpointKind.WRITE].pools.close()
@@ -144,12 +148,12 @@ async def test_session_must_reconnect_after_password_change(cluster: Cluster, co
 
 @pytest.mark.live
 async def test_concurrent_logins_share_one_auth_query(cluster: Cluster, counting: Server) -> None:
-    proxy = await cluster.start(auth_user=ASKER, auth_query=COUNTED)
-    lane = proxy.endpoints[EndpointKind.WRITE]
+    proxy = await cluster.start(auth_user=AUTH_USER, auth_query=COUNTED)
+    endpoint = proxy.endpoints[EndpointKind.WRITE]
     leaving = await begin_login(cluster)
-    await until(lambda: lane.held_count == 1)
+    await until(lambda: endpoint.held_count == 1)
     coming = [asyncio.create_task(cluster.connect(**OTHER)) for _ in range(9)]
-    await until(lambda: len(proxy.clients) == 10 and lane.held_count == 1)
+    await until(lambda: len(proxy.clients) == 10 and endpoint.held_count == 1)
     await leaving.close()
     await until(lambda: len(proxy.clients) == 9)
     await cluster.serve(counting, 1)
@@ -165,14 +169,14 @@ async def test_login_burst_shares_one_auth_query_on_responsive_server(cluster: C
     await cluster.serve(counting, 1)
     any_user_query = COUNTED.replace("rolpassword", "'a password'")
     proxy = await cluster.start(
-        users="", auth_type="trust", auth_user=ASKER, auth_query=any_user_query, pool_mode="transaction"
+        users="", auth_type="trust", auth_user=AUTH_USER, auth_query=any_user_query, pool_mode="transaction"
     )
 
     async def log_in(count: int) -> None:
-        clients = [await Raw.open(cluster.write_port) for _ in range(count)]
+        clients = [await RawClient.open(cluster.write_port) for _ in range(count)]
         await until(lambda: len(proxy.clients) == count)
         for client in clients:
-            client.writer.write(m.startup_message({"user": ASKER, "database": "postgres"}))
+            client.writer.write(m.startup_message({"user": AUTH_USER, "database": "postgres"}))
         for client in clients:
             await client.until_ready()
             await client.close()
@@ -184,47 +188,47 @@ async def test_login_burst_shares_one_auth_query_on_responsive_server(cluster: C
 
 
 @pytest.mark.live
-async def test_later_login_does_not_reuse_running_auth_query(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_later_login_does_not_reuse_running_auth_query(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     held_up = "select rolname, rolpassword from pg_authid, pg_advisory_xact_lock_shared(7) where rolname = $1"
-    await cluster.start(auth_user=ASKER, auth_query=held_up, server_connect_timeout_ms=60_000)
-    with lasting.session("postgres") as holding:
+    await cluster.start(auth_user=AUTH_USER, auth_query=held_up, server_connect_timeout_ms=60_000)
+    with shared_primary.session("postgres") as holding:
         holding.execute("select pg_advisory_lock(7)")
         coming = []
         for count in (1, 2):
             coming.append(asyncio.create_task(cluster.connect(**OTHER)))
             waiting = f"select count(*) = {count} from pg_locks where locktype = 'advisory' and not granted"
-            await asyncio.to_thread(lasting.wait_for, waiting)
+            await asyncio.to_thread(shared_primary.wait_for, waiting)
     for client in await asyncio.gather(*coming):
         await client.close()
 
 
 @pytest.mark.live
-async def test_auth_query_is_retried_if_its_backend_is_terminated(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_auth_query_is_retried_if_its_backend_is_terminated(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     held_up = "select rolname, rolpassword from pg_authid, pg_advisory_xact_lock_shared(7) where rolname = $1"
-    await cluster.start(auth_user=ASKER, auth_query=held_up)
+    await cluster.start(auth_user=AUTH_USER, auth_query=held_up)
     waiting = "from pg_locks where locktype = 'advisory' and not granted"
-    with lasting.session("postgres") as holding:
+    with shared_primary.session("postgres") as holding:
         holding.execute("select pg_advisory_lock(7)")
         coming = asyncio.create_task(cluster.connect(**OTHER))
-        await asyncio.to_thread(lasting.wait_for, f"select count(*) = 1 {waiting}")
-        ((process_id,),) = await asyncio.to_thread(lasting.query, f"select pid {waiting}")
-        await asyncio.to_thread(lasting.query, f"select pg_terminate_backend({process_id})")
-        await asyncio.to_thread(lasting.wait_for, f"select count(*) = 1 {waiting} and pid <> {process_id}")
+        await asyncio.to_thread(shared_primary.wait_for, f"select count(*) = 1 {waiting}")
+        ((process_id,),) = await asyncio.to_thread(shared_primary.query, f"select pid {waiting}")
+        await asyncio.to_thread(shared_primary.query, f"select pg_terminate_backend({process_id})")
+        await asyncio.to_thread(shared_primary.wait_for, f"select count(*) = 1 {waiting} and pid <> {process_id}")
     async with await coming as client:
         assert await fetch(client, "select current_user") == "other"
 
 
 @pytest.mark.live
-async def test_abandoned_auth_query_does_not_block_later_logins(cluster: Cluster, lasting: Server) -> None:
-    proxy = await cluster.start(auth_user=ASKER)
-    lane = proxy.endpoints[EndpointKind.WRITE]
+async def test_abandoned_auth_query_does_not_block_later_logins(cluster: Cluster, shared_primary: Server) -> None:
+    proxy = await cluster.start(auth_user=AUTH_USER)
+    endpoint = proxy.endpoints[EndpointKind.WRITE]
     leaving = await begin_login(cluster)
-    await until(lambda: lane.held_count == 1)
+    await until(lambda: endpoint.held_count == 1)
     await leaving.close()
-    await until(lambda: lane.held_count == 0 and not proxy.clients)
-    await cluster.serve(lasting, 1)
+    await until(lambda: endpoint.held_count == 0 and not proxy.clients)
+    await cluster.serve(shared_primary, 1)
     async with await cluster.connect(**OTHER) as client:
         assert await fetch(client, "select 1") == 1
 
@@ -242,13 +246,13 @@ async def test_abandoned_auth_query_does_not_block_later_logins(cluster: Cluster
     ],
 )
 async def test_auth_query_failure_is_logged_once(
-    cluster: Cluster, lasting: Server, settings: dict[str, Any], reason: str
+    cluster: Cluster, shared_primary: Server, settings: dict[str, Any], reason: str
 ) -> None:
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     with capture_logs() as logs:
-        await cluster.start(**{"auth_user": ASKER, **settings})
+        await cluster.start(**{"auth_user": AUTH_USER, **settings})
         for user in ("other", "postgres"):
-            assert "could not run authentication query" in await refusal(cluster, user=user)
+            assert "could not run authentication query" in await login_error(cluster, user=user)
     (log_entry,) = [entry for entry in logs if entry["event"] == "auth_query.failed"]
     assert reason in log_entry["reason"]
     async with await cluster.connect() as client:
@@ -256,31 +260,31 @@ async def test_auth_query_failure_is_logged_once(
 
 
 @pytest.mark.live
-async def test_cached_user_logs_in_when_auth_query_hangs(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
-    proxy = await cluster.start(auth_user=ASKER, server_connect_timeout_ms=1000)
+async def test_cached_user_logs_in_when_auth_query_hangs(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start(auth_user=AUTH_USER, server_connect_timeout_ms=1000)
     async with await cluster.connect(**OTHER):
         pass
     slow = "select rolname, rolpassword from pg_authid, pg_sleep(60) where rolname = $1"
-    proxy.configure(cluster.settings(auth_user=ASKER, auth_query=slow))
+    proxy.configure(cluster.settings(auth_user=AUTH_USER, auth_query=slow))
     async with await cluster.connect(**OTHER) as client:
         assert await fetch(client, "select current_user") == "other"
-    proxy.configure(cluster.settings(auth_user=ASKER, auth_query=slow, auth_cache_ttl_s=0, hold_timeout_ms=500))
-    assert "no primary could be reached within 500 ms" in await refusal(cluster, **OTHER)
+    proxy.configure(cluster.settings(auth_user=AUTH_USER, auth_query=slow, auth_cache_ttl_s=0, hold_timeout_ms=500))
+    assert "no primary could be reached within 500 ms" in await login_error(cluster, **OTHER)
     proxy.configure(cluster.settings())
-    assert "password authentication failed" in await refusal(cluster, **OTHER)
+    assert "password authentication failed" in await login_error(cluster, **OTHER)
 
 
 @pytest.mark.live
 async def test_cached_user_logs_in_during_failover(pair: Pair) -> None:
-    cluster, settings = pair.cluster, pair.cluster.settings(auth_user=ASKER, pool_mode="transaction")
+    cluster, settings = pair.cluster, pair.cluster.settings(auth_user=AUTH_USER, pool_mode="transaction")
     pair.proxy.configure(settings)
     async with await cluster.connect(**OTHER) as client:
         assert await fetch(client, "select current_user") == "other"
         await pair.lose_primary()
         async with await cluster.connect(**OTHER) as second:
-            assert "password authentication failed" in await refusal(cluster, **OTHER | {"password": "wrong"})
-            unknown_login = asyncio.create_task(cluster.connect(user=ASKER + "s", dbname="postgres"))
+            assert "password authentication failed" in await login_error(cluster, **OTHER | {"password": "wrong"})
+            unknown_login = asyncio.create_task(cluster.connect(user=AUTH_USER + "s", dbname="postgres"))
             known = [asyncio.create_task(fetch(each, "select current_user")) for each in (client, second)]
             await pair.wait_until_held(3)
             await pair.promote()
@@ -292,7 +296,7 @@ async def test_cached_user_logs_in_during_failover(pair: Pair) -> None:
 @pytest.mark.live
 async def test_auth_query_on_stalled_primary_is_retried_on_new_primary(pair: Pair) -> None:
     cluster = pair.cluster
-    pair.proxy.configure(cluster.settings(auth_user=ASKER, auth_cache_ttl_s=0))
+    pair.proxy.configure(cluster.settings(auth_user=AUTH_USER, auth_cache_ttl_s=0))
     async with await cluster.connect(**OTHER):
         pass
     (pool,) = pair.proxy.endpoints[EndpointKind.WRITE].pools
@@ -307,13 +311,13 @@ async def test_auth_query_on_stalled_primary_is_retried_on_new_primary(pair: Pai
 
 
 @pytest.mark.live
-async def test_online_restart_transfers_scram_keys(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
-    old = await cluster.start(auth_user=ASKER, pool_mode="transaction")
+async def test_online_restart_transfers_scram_keys(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    old = await cluster.start(auth_user=AUTH_USER, pool_mode="transaction")
     client = await cluster.connect(**OTHER)
     assert await fetch(client, "select 1") == 1
-    new = Proxy(old.settings, cluster.store, UserRegistry.load(old.settings.proxy.users_file))
-    await new.start(await predecessor_of(old))
+    new = Proxy(old.settings, cluster.dcs, UserRegistry.load(old.settings.proxy.users_file))
+    await new.start(await connect_to_predecessor(old))
     try:
         await old.takeover_server.completed.wait()
         assert len(new.clients) == 1
@@ -367,12 +371,12 @@ def test_unsupported_secret_invalidates_cached_user() -> None:
 
 def test_mock_salt_is_identical_across_proxies() -> None:
     """Otherwise a restart would reveal which user names do not exist."""
-    text = f'asker "{PASSWORD}"\n'
+    text = f'auth_user "{PASSWORD}"\n'
     salts = set()
     for more in ("", "second x"):
         users = UserRegistry.parse(text + more)
-        users.seed_mock_auth("asker")
+        users.seed_mock_auth("auth_user")
         users.update_queried_user("plain", "a password")
-        salts.add(tuple(users.get_secret(name)[0].salt for name in ("nobody", "plain", "asker")))
+        salts.add(tuple(users.get_secret(name)[0].salt for name in ("unknown", "plain", "auth_user")))
     assert len(salts) == 1
     assert len(set(*salts)) == 3

@@ -177,12 +177,12 @@ def _has_server_connection(proxy: Proxy) -> bool:
     return any(r.server is not None for r in proxy._sessions.values())
 
 
-async def test_sql_errors_and_rejected_logins_do_not_open_breaker(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_sql_errors_and_rejected_logins_do_not_open_breaker(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(users=f'{USER} "{PASSWORD}"\nstranger "unknown there"\n')
     for _ in range(2 * DEFAULT_POLICY.breaker_failure_threshold):
         with pytest.raises(psycopg.OperationalError):
-            await cluster.connect(user="stranger", password="unknown there")
+            await cluster.connect(user="outsider", password="unknown there")
     connection = await cluster.connect()
     for _ in range(2 * DEFAULT_POLICY.breaker_failure_threshold):
         with pytest.raises(psycopg.errors.DivisionByZero):
@@ -195,14 +195,14 @@ async def test_policy_sets_or_disables_failure_threshold(cluster: Cluster, unuse
     server = UnresponsiveServer("n1", unused_port)  # not listening, so connections are refused
     await cluster.serve(server, 1)
     proxy = await cluster.start(hold_timeout_ms=1000)
-    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"breaker_failure_threshold": 0}).to_json())
+    await cluster.dcs.put(KEYS.policy, DEFAULT_POLICY.with_changes({"breaker_failure_threshold": 0}).to_json())
     await until(lambda: proxy.routing.policy.breaker_failure_threshold == 0)
     with pytest.raises(psycopg.OperationalError):
         await cluster.connect()
     assert status(proxy) == {"n1": "closed"}
-    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"breaker_failure_threshold": 2}).to_json())
+    await cluster.dcs.put(KEYS.policy, DEFAULT_POLICY.with_changes({"breaker_failure_threshold": 2}).to_json())
     await until(lambda: proxy.routing.policy.breaker_failure_threshold == 2)
     with pytest.raises(psycopg.OperationalError):
         await cluster.connect()
     assert status(proxy)["n1"] != "closed"
-    assert [e.kind for e in await cluster.told("breaker")] == ["breaker.opened"]
+    assert [e.kind for e in await cluster.wait_for_events("breaker")] == ["breaker.opened"]

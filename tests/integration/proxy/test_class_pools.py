@@ -14,8 +14,7 @@ import pytest
 
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
-from tests.integration.proxy.test_admission import connections
-from tests.integration.proxy.test_admission import rule as bound
+from tests.integration.proxy.test_admission import connections, set_policy
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.support.proxy.fixtures import ServerMaker
 from tests.support.proxy.servers import USER, Server, frozen
@@ -26,46 +25,46 @@ REPORTS = {"application_names": ["reports"], "queue_timeout_ms": 1000}
 BUSY = "all 1 server connections"
 
 
-def lane(cluster: Cluster) -> Endpoint:
+def endpoint(cluster: Cluster) -> Endpoint:
     assert cluster.proxy is not None
     return cluster.proxy.endpoints[EndpointKind.WRITE]
 
 
-async def rule(cluster: Cluster, **classes: Any) -> None:
+async def set_classes(cluster: Cluster, **classes: Any) -> None:
     policy = DEFAULT_POLICY.with_changes({"classes": classes})
-    await cluster.store.put(KEYS.policy, policy.to_json())
-    await until(lambda: lane(cluster).admission.version > 0 and lane(cluster).routing.policy == policy)
+    await cluster.dcs.put(KEYS.policy, policy.to_json())
+    await until(lambda: endpoint(cluster).admission.version > 0 and endpoint(cluster).routing.policy == policy)
 
 
 @pytest.fixture
-async def narrow(cluster: Cluster, lasting: Server) -> Cluster:
+async def small_pools(cluster: Cluster, shared_primary: Server) -> Cluster:
     """Start a proxy with one connection per pool."""
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     await cluster.start(pool_mode="transaction", default_pool_size=1)
     return cluster
 
 
-async def test_class_cannot_exhaust_pool_of_another_class(narrow: Cluster) -> None:
-    await rule(narrow, background=REPORTS)
+async def test_class_cannot_exhaust_pool_of_another_class(small_pools: Cluster) -> None:
+    await set_classes(small_pools, background=REPORTS)
     async with AsyncExitStack() as opened:
         report, other, shop = [
-            await opened.enter_async_context(await narrow.connect(application_name=name))
+            await opened.enter_async_context(await small_pools.connect(application_name=name))
             for name in ("reports", "reports", "shop")
         ]
         async with report.transaction():
             pid = await fetch(report, "select pg_backend_pid()")
             assert await fetch(shop, "select pg_backend_pid()") != pid
             waiting = asyncio.create_task(other.execute("select 1"))
-            await until(lambda: any(pool["waiting"] for pool in lane(narrow).pools.status()))
+            await until(lambda: any(pool["waiting"] for pool in endpoint(small_pools).pools.status()))
             assert await fetch(shop, "select 1") == 1
         await waiting
-        assert {pool["class"] for pool in lane(narrow).pools.status()} == {"background", "normal"}
+        assert {pool["class"] for pool in endpoint(small_pools).pools.status()} == {"background", "normal"}
 
 
 @pytest.mark.parametrize("prepare", [False, True])
-async def test_session_uses_pool_of_its_current_class(narrow: Cluster, prepare: bool) -> None:
+async def test_session_uses_pool_of_its_current_class(small_pools: Cluster, prepare: bool) -> None:
     """The class can change through the policy, or for one statement through a comment."""
-    async with await narrow.connect(application_name="reports") as report, await narrow.connect() as shop:
+    async with await small_pools.connect(application_name="reports") as report, await small_pools.connect() as shop:
         ask = "select pg_backend_pid(), 'of all'"
 
         async def backend(text: str = ask) -> int:
@@ -74,7 +73,7 @@ async def test_session_uses_pool_of_its_current_class(narrow: Cluster, prepare: 
 
         first = await backend()
         assert await fetch(shop, "select pg_backend_pid()") == first
-        await rule(narrow, background=REPORTS)
+        await set_classes(small_pools, background=REPORTS)
         second = await backend()
         assert second != first
         assert await backend() == second
@@ -83,31 +82,31 @@ async def test_session_uses_pool_of_its_current_class(narrow: Cluster, prepare: 
         assert await fetch(shop, "select pg_backend_pid()") == first
 
 
-async def test_table_change_is_detected_in_pools_of_all_classes(narrow: Cluster) -> None:
+async def test_table_change_is_detected_in_pools_of_all_classes(small_pools: Cluster) -> None:
     text = "select * from of_all_classes"
-    await rule(narrow, background=REPORTS)
-    async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
+    await set_classes(small_pools, background=REPORTS)
+    async with await small_pools.connect() as shop, await small_pools.connect(application_name="reports") as report:
         await shop.execute("create table of_all_classes (one int)")
         for session in (shop, report):
             await session.execute(text, prepare=True)
-        async with await narrow.connect() as owner:  # psycopg drops its prepared statements after ALTER
+        async with await small_pools.connect() as owner:  # psycopg drops its prepared statements after ALTER
             await owner.execute("alter table of_all_classes add two int")
         for session in (shop, report):
             with pytest.raises(psycopg.errors.FeatureNotSupported, match="cached plan"):
                 await session.execute(text, prepare=True)
-        async with await narrow.connect(application_name="reports") as later:
+        async with await small_pools.connect(application_name="reports") as later:
             cursor = await later.execute(text, prepare=True)
         assert cursor.description is not None
         assert len(cursor.description) == 2
 
 
 @pytest.mark.parametrize("begin", ["select 1", "begin; select 1"], ids=["fast-path", "general-path"])
-async def test_pool_wait_uses_queue_timeout_of_class(narrow: Cluster, begin: str) -> None:
-    await rule(narrow, background=REPORTS)
+async def test_pool_wait_uses_queue_timeout_of_class(small_pools: Cluster, begin: str) -> None:
+    await set_classes(small_pools, background=REPORTS)
     names = ("reports", "reports", "shop", "shop")
     async with AsyncExitStack() as opened:
         report, other, shop, patient = [
-            await opened.enter_async_context(await narrow.connect(application_name=name)) for name in names
+            await opened.enter_async_context(await small_pools.connect(application_name=name)) for name in names
         ]
         async with report.transaction(), shop.transaction():
             await report.execute("select 1")
@@ -125,7 +124,7 @@ async def test_pool_wait_uses_queue_timeout_of_class(narrow: Cluster, begin: str
 async def test_time_without_primary_does_not_count_toward_queue_timeout(pair: Pair) -> None:
     cluster = pair.cluster
     pair.proxy.configure(cluster.settings(pool_mode="transaction", default_pool_size=1))
-    await rule(cluster, background={**REPORTS, "queue_timeout_ms": 0})
+    await set_classes(cluster, background={**REPORTS, "queue_timeout_ms": 0})
     async with AsyncExitStack() as opened:
         reports = [await opened.enter_async_context(await cluster.connect(application_name="reports")) for _ in "123"]
         await pair.lose_primary()
@@ -137,97 +136,103 @@ async def test_time_without_primary_does_not_count_toward_queue_timeout(pair: Pa
         assert await asyncio.gather(*waiting) == [1, 1, 1]
 
 
-async def test_idle_connection_of_another_class_is_closed_when_server_is_full(narrow: Cluster, lasting: Server) -> None:
-    await rule(narrow, background=REPORTS)
-    async with await narrow.connect(application_name="reports") as report:
+async def test_idle_connection_of_another_class_is_closed_when_server_is_full(
+    small_pools: Cluster, shared_primary: Server
+) -> None:
+    await set_classes(small_pools, background=REPORTS)
+    async with await small_pools.connect(application_name="reports") as report:
         await report.execute("select 1")
-        lasting.query(f"alter role {USER} connection limit 1")
+        shared_primary.query(f"alter role {USER} connection limit 1")
         try:
-            async with await narrow.connect() as shop:
+            async with await small_pools.connect() as shop:
                 assert await fetch(shop, "select 1") == 1
         finally:
-            lasting.query(f"alter role {USER} connection limit -1")
+            shared_primary.query(f"alter role {USER} connection limit -1")
 
 
-async def test_session_reclassified_while_waiting_leaves_former_pool(narrow: Cluster) -> None:
-    async with await narrow.connect(application_name="reports") as report, await narrow.connect() as shop:
+async def test_session_reclassified_while_waiting_leaves_former_pool(small_pools: Cluster) -> None:
+    async with await small_pools.connect(application_name="reports") as report, await small_pools.connect() as shop:
         async with shop.transaction():
             pid = await fetch(shop, "select pg_backend_pid()")
             waiting = asyncio.create_task(report.execute("begin"))
-            await until(lambda: any(pool["waiting"] for pool in lane(narrow).pools.status()))
-            await rule(narrow, background=REPORTS)
+            await until(lambda: any(pool["waiting"] for pool in endpoint(small_pools).pools.status()))
+            await set_classes(small_pools, background=REPORTS)
         await waiting
         await report.execute("commit")
         assert await fetch(report, "select pg_backend_pid()") != pid
 
 
 @pytest.mark.parametrize("is_taken", [False, True], ids=["kept", "taken"])
-async def test_slow_server_login_does_not_bypass_concurrency_limit(narrow: Cluster, is_taken: bool) -> None:
+async def test_slow_server_login_does_not_bypass_concurrency_limit(small_pools: Cluster, is_taken: bool) -> None:
     """In-flight time starts once connected. If the slot was taken meanwhile, the statement waits again."""
-    await bound(narrow, max_concurrent_statements=1, classes={"background": {**REPORTS, "queue_timeout_ms": 60_000}})
-    gate = lane(narrow).admission.limiter
-    async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
+    await set_policy(
+        small_pools, max_concurrent_statements=1, classes={"background": {**REPORTS, "queue_timeout_ms": 60_000}}
+    )
+    limiter = endpoint(small_pools).admission.limiter
+    async with await small_pools.connect() as shop, await small_pools.connect(application_name="reports") as report:
         await shop.execute("begin")
         late = asyncio.create_task(report.execute("begin"))
-        await until(lambda: gate.waiting == 1)
-        lane(narrow).pools.close()
+        await until(lambda: limiter.waiting == 1)
+        endpoint(small_pools).pools.close()
         with frozen(psutil.Process(await fetch(shop, "select pg_backend_pid()")).ppid()):
             await shop.execute("commit")
             if is_taken:
-                gate.long_running_ms = 0
+                limiter.long_running_ms = 0
                 await shop.execute("begin")
-                gate.long_running_ms = math.inf
+                limiter.long_running_ms = math.inf
             thawed_ms = time.monotonic() * 1000
         if is_taken:
-            await until(lambda: late.done() or gate.waiting == 1)
-            assert gate.in_flight == 1
+            await until(lambda: late.done() or limiter.waiting == 1)
+            assert limiter.in_flight == 1
             await shop.execute("commit")
         await late
-        assert gate.queues["background"].short_running.first.since_ms >= thawed_ms
+        assert limiter.queues["background"].short_running.first.since_ms >= thawed_ms
 
 
-async def test_sessions_waiting_for_quota_open_no_connections(narrow: Cluster) -> None:
-    assert narrow.proxy is not None
-    narrow.proxy.configure(narrow.settings(pool_mode="transaction", default_pool_size=20))
-    await rule(narrow, normal={"max_concurrent_statements": 1, "queue_timeout_ms": 60_000})
-    async with connections(narrow, 12) as sessions:
+async def test_sessions_waiting_for_quota_open_no_connections(small_pools: Cluster) -> None:
+    assert small_pools.proxy is not None
+    small_pools.proxy.configure(small_pools.settings(pool_mode="transaction", default_pool_size=20))
+    await set_classes(small_pools, normal={"max_concurrent_statements": 1, "queue_timeout_ms": 60_000})
+    async with connections(small_pools, 12) as sessions:
         for number, session in enumerate(sessions):  # no session matches the open connection's settings
             await session.execute(f"set work_mem = {100 + number}")
         await asyncio.gather(*(session.execute("select pg_sleep(0.01)") for session in sessions))
-        assert lane(narrow).counters.servers_opened == 1
+        assert endpoint(small_pools).counters.servers_opened == 1
 
 
 @pytest.mark.parametrize("why", ["paused", "full"])
-async def test_session_without_connection_uses_no_quota(cluster: Cluster, lasting: Server, why: str) -> None:
-    await cluster.serve(lasting, 1)
+async def test_session_without_connection_uses_no_quota(cluster: Cluster, shared_primary: Server, why: str) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
-    await bound(cluster, classes={"normal": {"max_concurrent_statements": 1}})
+    await set_policy(cluster, classes={"normal": {"max_concurrent_statements": 1}})
     async with await cluster.connect() as stuck, await cluster.connect(dbname="postgres") as other:
         try:
             if why == "paused":
                 await proxy.admin_console.commands.pause("app")
             else:
-                lasting.query("alter database app connection limit 0")
-                lane(cluster).pools.close_idle_in_database("app")
-            await until(lambda: not any(pool.open_count for pool in lane(cluster).pools if pool.key.database == "app"))
+                shared_primary.query("alter database app connection limit 0")
+                endpoint(cluster).pools.close_idle_in_database("app")
+            await until(
+                lambda: not any(pool.open_count for pool in endpoint(cluster).pools if pool.key.database == "app")
+            )
             held = asyncio.create_task(fetch(stuck, "select 2"))
-            await until(lambda: lane(cluster).held_count == 1)
+            await until(lambda: endpoint(cluster).held_count == 1)
             assert await fetch(other, "select 1") == 1
         finally:
-            lasting.query("alter database app connection limit -1")
+            shared_primary.query("alter database app connection limit -1")
             if why == "paused":
                 proxy.admin_console.commands.resume("app")
         assert await held == 2
 
 
-async def test_held_statement_counts_once_toward_rate_limit(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_held_statement_counts_once_toward_rate_limit(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
-    await bound(cluster, classes={"normal": {"max_statements_per_s": 0.01, "queue_timeout_ms": 1000}})
+    await set_policy(cluster, classes={"normal": {"max_statements_per_s": 0.01, "queue_timeout_ms": 1000}})
     async with await cluster.connect() as session:
         await proxy.admin_console.commands.pause("app")
         held = asyncio.create_task(fetch(session, "select 2"))
-        await until(lambda: lane(cluster).held_count == 1)
+        await until(lambda: endpoint(cluster).held_count == 1)
         proxy.admin_console.commands.resume("app")
         assert await held == 2
         with pytest.raises(psycopg.OperationalError, match=r"0\.01 statements per second"):

@@ -35,8 +35,8 @@ def ports(cluster: Cluster) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("read", [False, True])
-async def test_psql(served: Cluster, bin_dir: Path, read: bool) -> None:
-    port = str(ports(served)[read])
+async def test_psql(running_cluster: Cluster, bin_dir: Path, read: bool) -> None:
+    port = str(ports(running_cluster)[read])
     script = "select 1 as one;\n\\d pgbench_accounts\nbegin; select count(*) from pgbench_branches; commit;\nselect 2;"
     output = await run_program(bin_dir / "psql", "-h", "127.0.0.1", "-p", port, "-U", USER, "-d", "app", stdin=script)
     assert "Indexes:" in output
@@ -45,19 +45,19 @@ async def test_psql(served: Cluster, bin_dir: Path, read: bool) -> None:
 
 @pytest.mark.parametrize("mode", ["simple", "extended", "prepared"])
 @pytest.mark.parametrize("script", ["select-only", "tpcb-like"])
-async def test_pgbench(served: Cluster, bin_dir: Path, mode: str, script: str) -> None:
+async def test_pgbench(running_cluster: Cluster, bin_dir: Path, mode: str, script: str) -> None:
     shared = ["-h", "127.0.0.1", "-U", USER, "-n", "-M", mode, "-c", "4", "-t", "50", "-b", script]
-    output = await run_program(bin_dir / "pgbench", *shared, "-p", str(served.write_port), "app")
+    output = await run_program(bin_dir / "pgbench", *shared, "-p", str(running_cluster.write_port), "app")
     assert "number of failed transactions: 0" in output
     assert "processed: 200/200" in output
     if script == "select-only":
-        output = await run_program(bin_dir / "pgbench", *shared, "-p", str(served.read_port), "app")
+        output = await run_program(bin_dir / "pgbench", *shared, "-p", str(running_cluster.read_port), "app")
         assert "processed: 200/200" in output
 
 
 @pytest.mark.parametrize("read", [False, True])
-async def test_psycopg(served: Cluster, read: bool) -> None:
-    async with await psycopg.AsyncConnection.connect(served.dsn(read=read)) as connection:
+async def test_psycopg(running_cluster: Cluster, read: bool) -> None:
+    async with await psycopg.AsyncConnection.connect(running_cluster.dsn(read=read)) as connection:
         for _ in range(8):  # prepared by the driver after five
             assert await fetch(connection, "select %s::int + 1", 41) == 42
         async with connection.pipeline():
@@ -69,8 +69,8 @@ async def test_psycopg(served: Cluster, read: bool) -> None:
         assert await fetch(connection, "show server_version") == connection.info.parameter_status("server_version")
 
 
-async def test_psycopg_writes(served: Cluster) -> None:
-    async with await psycopg.AsyncConnection.connect(served.dsn()) as connection:
+async def test_psycopg_writes(running_cluster: Cluster) -> None:
+    async with await psycopg.AsyncConnection.connect(running_cluster.dsn()) as connection:
         await connection.execute("create table t_psycopg (n int primary key)")
         async with connection.transaction():
             await connection.execute("insert into t_psycopg values (1)")
@@ -87,8 +87,8 @@ async def connect_asyncpg(port: int) -> Any:
 
 
 @pytest.mark.parametrize("read", [False, True])
-async def test_asyncpg(served: Cluster, read: bool) -> None:
-    connection = await connect_asyncpg(ports(served)[read])
+async def test_asyncpg(running_cluster: Cluster, read: bool) -> None:
+    connection = await connect_asyncpg(ports(running_cluster)[read])
     try:
         assert await connection.fetchval("select $1::int + 1", 41) == 42
         statement = await connection.prepare("select generate_series(1, $1::int)")
@@ -103,8 +103,8 @@ async def test_asyncpg(served: Cluster, read: bool) -> None:
         await connection.close()
 
 
-async def test_asyncpg_copies(served: Cluster) -> None:
-    connection = await connect_asyncpg(served.write_port)
+async def test_asyncpg_copies(running_cluster: Cluster) -> None:
+    connection = await connect_asyncpg(running_cluster.write_port)
     try:
         await connection.execute("create table t_asyncpg (n int, s text)")
         rows = [(n, "x" * (n % 100)) for n in range(5000)]
@@ -118,8 +118,8 @@ async def test_asyncpg_copies(served: Cluster) -> None:
         await connection.close()
 
 
-async def test_sqlalchemy(served: Cluster) -> None:
-    await asyncio.to_thread(work_with_sqlalchemy, *ports(served))
+async def test_sqlalchemy(running_cluster: Cluster) -> None:
+    await asyncio.to_thread(work_with_sqlalchemy, *ports(running_cluster))
 
 
 def work_with_sqlalchemy(write_port: int, read_port: int) -> None:
@@ -140,17 +140,17 @@ def work_with_sqlalchemy(write_port: int, read_port: int) -> None:
             engine.dispose()
 
 
-async def test_read_port_rejects_writes_on_primary(served: Cluster) -> None:
-    async with await served.connect(read=True) as connection:
+async def test_read_port_rejects_writes_on_primary(running_cluster: Cluster) -> None:
+    async with await running_cluster.connect(read=True) as connection:
         with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
             await connection.execute("create table nothing ()")
         assert await fetch(connection, "select count(*) from pgbench_branches") == 2
 
 
-async def test_cancel(served: Cluster) -> None:
-    async with await served.connect() as connection:
+async def test_cancel(running_cluster: Cluster) -> None:
+    async with await running_cluster.connect() as connection:
         running = asyncio.create_task(connection.execute("select pg_sleep(60)"))
-        async with await served.connect() as watcher:
+        async with await running_cluster.connect() as watcher:
             seen = "select count(*) from pg_stat_activity where query = 'select pg_sleep(60)' and state = 'active'"
 
             async def is_running() -> bool:
@@ -163,8 +163,8 @@ async def test_cancel(served: Cluster) -> None:
         assert await fetch(connection, "select 1") == 1
 
 
-async def test_copy(served: Cluster) -> None:
-    async with await served.connect() as connection:
+async def test_copy(running_cluster: Cluster) -> None:
+    async with await running_cluster.connect() as connection:
         await connection.execute("create table t_copy (n int, s text)")
         cursor = connection.cursor()
         async with cursor.copy("copy t_copy from stdin") as copy:
@@ -182,25 +182,25 @@ async def test_copy(served: Cluster) -> None:
         await connection.execute("drop table t_copy")
 
 
-async def test_slow_reader_is_not_buffered(served: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_reader_is_not_buffered(running_cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the client does not read a 400 MB result, the proxy stops reading from the server."""
-    async with await served.connect() as connection:
+    async with await running_cluster.connect() as connection:
         connection.pgconn.send_query(b"select repeat('x', 1000000) from generate_series(1, 400)")
         connection.pgconn.flush()
-        assert served.proxy is not None
-        relay = next(iter(served.proxy._sessions.values()))
+        assert running_cluster.proxy is not None
+        proxy_session = next(iter(running_cluster.proxy._sessions.values()))
         paused = asyncio.Event()
         original = Session.on_client_backpressure
 
-        def watched(relay: Session, busy: bool) -> None:
-            original(relay, busy)
+        def watched(proxy_session: Session, busy: bool) -> None:
+            original(proxy_session, busy)
             if busy:
                 paused.set()
 
         monkeypatch.setattr(Session, "on_client_backpressure", watched)
         await asyncio.wait_for(paused.wait(), 120)
-        assert relay.client._transport is not None
-        assert relay.client._transport.get_write_buffer_size() < 4 * 1024 * 1024
+        assert proxy_session.client.transport is not None
+        assert proxy_session.client.transport.get_write_buffer_size() < 4 * 1024 * 1024
         rows = 0
         while (result := await next_result(connection)) is not None:
             rows += result.ntuples

@@ -152,7 +152,7 @@ async def test_canceled_synchronous_replication_wait_reports_unknown_outcome(pai
     """PostgreSQL returns INSERT 0 1 with a warning, although the row exists only on the primary."""
     async with await pair.cluster.connect() as connection, await pair.cluster.connect() as extended:
         await connection.execute("create table t (n int)")
-        await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
+        await asyncio.to_thread(pair.n1.set_standby_names, "absent")
         waiting = "select count(*) = 1 from pg_stat_activity where wait_event = 'SyncRep'"
         for victim, values in ((connection, None), (extended, [])):
             running = asyncio.create_task(victim.execute("insert into t values (1)", values, prepare=values == []))
@@ -168,7 +168,7 @@ async def test_canceled_synchronous_replication_wait_reports_unknown_outcome(pai
 async def test_waiting_commit_is_not_cancelled(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await connection.execute("create table t (n int)")
-        await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
+        await asyncio.to_thread(pair.n1.set_standby_names, "absent")
         await connection.execute("begin")
         await connection.execute("insert into t values (1)")
         running = asyncio.create_task(connection.execute("commit"))
@@ -221,7 +221,7 @@ async def test_failover_under_load_loses_no_acknowledged_write(pair: Pair) -> No
 async def test_pinned_session_reports_unknown_outcome_for_lost_write(pair: Pair) -> None:
     async with await pair.cluster.connect() as session:
         await session.execute("create temporary table mine ()")
-        await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
+        await asyncio.to_thread(pair.n1.set_standby_names, "absent")
         writing = asyncio.create_task(session.execute("insert into ledger values (7, 7)"))
         await until(lambda: bool(pair.n2.query("select 1 from ledger where account = 7", "app")))
         await pair.fail_over()

@@ -25,8 +25,8 @@ async def count_outcomes(dsn: str, count: int) -> Counter[str]:
     return outcomes
 
 
-async def test_storm_clients_log_in_query_and_stay_connected(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_storm_clients_log_in_query_and_stay_connected(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(pool_mode="transaction", default_pool_size=2)
     outcomes: list[str] = []
     with closing(LoginStorm(cluster.dsn(), "newcomers", lambda due_s, error: outcomes.append(error))) as storm:
@@ -37,9 +37,9 @@ async def test_storm_clients_log_in_query_and_stay_connected(cluster: Cluster, l
     assert b'proxy_transactions_total{database="app"} 40' in proxy.metrics()
 
 
-async def test_storm_clients_can_connect_directly_to_server(cluster: Cluster, lasting: Server) -> None:
-    assert await count_outcomes(cluster.dsn(port=str(lasting.port)), 3) == {"": 3}
-    assert await count_outcomes(cluster.dsn(port=str(lasting.port), password="wrong"), 3) == {"28P01": 3}
+async def test_storm_clients_can_connect_directly_to_server(cluster: Cluster, shared_primary: Server) -> None:
+    assert await count_outcomes(cluster.dsn(port=str(shared_primary.port)), 3) == {"": 3}
+    assert await count_outcomes(cluster.dsn(port=str(shared_primary.port), password="wrong"), 3) == {"28P01": 3}
 
 
 async def test_failed_and_unfinished_logins_are_counted(cluster: Cluster) -> None:

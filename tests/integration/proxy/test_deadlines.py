@@ -12,10 +12,10 @@ from holdfast.admission.deadlines import SessionWait, check_deadline
 from holdfast.config.timeouts import Timeouts
 from holdfast.config.traffic_classes import TrafficClass
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from tests.integration.proxy.test_admission import inside, rule
+from tests.integration.proxy.test_admission import in_flight, set_policy
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.servers import frozen
-from tests.support.proxy.standby_reads import AUTO, POOLINGS, settled
+from tests.support.proxy.standby_reads import AUTO, both_pool_modes, wait_for_standby_read
 from tests.support.proxy.standby_reads import pair as pair
 
 pytestmark = pytest.mark.live
@@ -28,7 +28,7 @@ async def limit(pair: Pair, **limits: Any) -> None:
     """Set limits for the application ``reports``, with a short grace period for the agent."""
     settings = pair.proxy.settings
     pair.proxy.settings = settings.model_copy(update={"timeouts": settings.timeouts.model_copy(update=QUICK)})
-    await rule(pair.cluster, classes={"background": {"application_names": ["reports"], **limits}})
+    await set_policy(pair.cluster, classes={"background": {"application_names": ["reports"], **limits}})
 
 
 def test_deadline_includes_agent_grace_and_scales_with_batch_size() -> None:
@@ -39,7 +39,7 @@ def test_deadline_includes_agent_grace_and_scales_with_batch_size() -> None:
     assert check_deadline(SessionWait("", 0), 1e9, limits, times) is None
 
 
-@POOLINGS
+@both_pool_modes
 async def test_stalled_backend_times_out_client_but_keeps_slot(pair: Pair, pooling: str) -> None:
     cluster = pair.cluster
     async with await cluster.connect(application_name="reports") as session:
@@ -48,20 +48,20 @@ async def test_stalled_backend_times_out_client_but_keeps_slot(pair: Pair, pooli
             await limit(pair, statement_timeout_ms=100)
             with pytest.raises(psycopg.errors.QueryCanceled, match=r"classes\.background\.statement_timeout_ms is 100"):
                 await session.execute("update ledger set balance = 4711")
-            assert inside(cluster) == len(pair.proxy.endpoints[EndpointKind.WRITE].orphans) == 1
-    await until(lambda: inside(cluster) == 0)
+            assert in_flight(cluster) == len(pair.proxy.endpoints[EndpointKind.WRITE].orphans) == 1
+    await until(lambda: in_flight(cluster) == 0)
     assert pair.n1.query("select balance from ledger for update", "app") == [(0,)]
-    (event,) = await cluster.told("session.timed-out")
+    (event,) = await cluster.wait_for_events("session.timed-out")
     assert (event.rule, event.detail["statement"]) == ("limit.no-response", "update ledger set balance = ?")
 
 
-@POOLINGS
+@both_pool_modes
 async def test_timeout_during_replication_wait_does_not_acknowledge_or_expose_write(pair: Pair, pooling: str) -> None:
     """COMMIT keeps waiting. For other statements, the proxy cannot tell why they wait."""
     connect = pair.cluster.connect
     async with await connect(application_name="reports") as one, await connect(application_name="reports") as other:
         await one.execute("begin; insert into ledger values (2, 2)")
-        await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
+        await asyncio.to_thread(pair.n1.set_standby_names, "absent")
         commit = asyncio.create_task(one.execute("commit"))
         await asyncio.to_thread(pair.n1.wait_for, WAITS_FOR_STANDBYS)
         await limit(pair, statement_timeout_ms=100)
@@ -75,7 +75,7 @@ async def test_timeout_during_replication_wait_does_not_acknowledge_or_expose_wr
         await commit
 
 
-@POOLINGS
+@both_pool_modes
 async def test_idle_transaction_timeout_applies_only_to_its_class(pair: Pair, pooling: str) -> None:
     cluster = pair.cluster
     await limit(pair, idle_in_transaction_timeout_ms=100)
@@ -83,7 +83,7 @@ async def test_idle_transaction_timeout_applies_only_to_its_class(pair: Pair, po
         await other.execute("begin")
         await forgetful.execute("select pg_sleep(1)")
         await forgetful.execute("begin; update ledger set balance = 1")
-        (event,) = await cluster.told("session.timed-out")
+        (event,) = await cluster.wait_for_events("session.timed-out")
         assert (event.rule, event.detail["application"]) == ("limit.idle", "reports")
         assert await fetch(other, "select balance from ledger for update") == 0
         with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
@@ -114,7 +114,7 @@ async def test_changing_application_name_lifts_limit_of_former_class(pair: Pair)
 
 async def test_timeout_applies_to_read_routed_to_standby(pair: Pair) -> None:
     async with await pair.cluster.connect(application_name="reports", options=AUTO) as session:
-        await settled(pair, session)
+        await wait_for_standby_read(pair, session)
         await limit(pair, statement_timeout_ms=2000)
         readers = "select pid from pg_stat_activity where application_name = 'reports'"
 

@@ -17,7 +17,7 @@ from holdfast.proxy.online_restart import POLL_INTERVAL_S
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.sandbox.prerequisites import find_server_user
-from tests.integration.proxy.test_online_restart import predecessor_of
+from tests.integration.proxy.test_online_restart import connect_to_predecessor
 from tests.support.proxy.cluster import Cluster, fetch, until
 from tests.support.proxy.servers import Server
 
@@ -44,23 +44,23 @@ def authority(tmp_path: Path) -> trustme.CA:
 
 
 @pytest.fixture
-def shown(authority: trustme.CA, tmp_path: Path) -> dict[str, Any]:
+def tls_settings(authority: trustme.CA, tmp_path: Path) -> dict[str, Any]:
     """Return the settings for the proxy's certificate."""
     certificate, key = write_certificate(authority, tmp_path, "proxy")
     return {"tls_cert_file": certificate, "tls_key_file": key}
 
 
 @pytest.fixture
-def encrypting(lasting: Server, authority: trustme.CA) -> Iterator[Server]:
+def tls_server(shared_primary: Server, authority: trustme.CA) -> Iterator[Server]:
     """Provide the shared primary with TLS enabled."""
-    certificate, key = write_certificate(authority, lasting.home, "server")
+    certificate, key = write_certificate(authority, shared_primary.home, "server")
     if (user := find_server_user()) is not None:
         shutil.chown(key, user)
-    lasting.query(f"alter system set ssl_cert_file = '{certificate}'")
-    lasting.query(f"alter system set ssl_key_file = '{key}'")
-    set_ssl(lasting, "on")
-    yield lasting
-    set_ssl(lasting, "off")
+    shared_primary.query(f"alter system set ssl_cert_file = '{certificate}'")
+    shared_primary.query(f"alter system set ssl_key_file = '{key}'")
+    set_ssl(shared_primary, "on")
+    yield shared_primary
+    set_ssl(shared_primary, "off")
 
 
 def set_ssl(server: Server, ssl: str) -> None:
@@ -71,15 +71,15 @@ def set_ssl(server: Server, ssl: str) -> None:
 
 @pytest.mark.live
 @pytest.mark.parametrize("mode", ["prefer", "require", "verify-ca", "verify-full"])
-async def test_server_connection_uses_tls(cluster: Cluster, encrypting: Server, tmp_path: Path, mode: str) -> None:
-    await cluster.serve(encrypting, 1)
+async def test_server_connection_uses_tls(cluster: Cluster, tls_server: Server, tmp_path: Path, mode: str) -> None:
+    await cluster.serve(tls_server, 1)
     await cluster.start(server_tls_mode=mode, server_tls_ca_file=tmp_path / "authority.pem")
     async with await cluster.connect() as client:
         assert await fetch(client, IS_ENCRYPTED)
         assert len(await fetch(client, A_MEGABYTE)) == 1_000_000
         sleeping = asyncio.create_task(fetch(client, "select pg_sleep(60)"))
         where = "query = 'select pg_sleep(60)' and state = 'active'"
-        await asyncio.to_thread(encrypting.wait_for, f"select exists (select from pg_stat_activity where {where})")
+        await asyncio.to_thread(tls_server.wait_for, f"select exists (select from pg_stat_activity where {where})")
         await client.cancel_safe()
         with pytest.raises(psycopg.errors.QueryCanceled):
             await sleeping
@@ -87,10 +87,10 @@ async def test_server_connection_uses_tls(cluster: Cluster, encrypting: Server, 
 
 @pytest.mark.live
 async def test_server_certificate_from_unknown_ca_is_rejected(
-    cluster: Cluster, encrypting: Server, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    cluster: Cluster, tls_server: Server, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     trustme.CA().cert_pem.write_to_path(tmp_path / "other.pem")
-    await cluster.serve(encrypting, 1)
+    await cluster.serve(tls_server, 1)
     await cluster.start(server_tls_mode="verify-ca", server_tls_ca_file=tmp_path / "other.pem", hold_timeout_ms=300)
     with pytest.raises(psycopg.OperationalError, match="no primary could be reached"):
         await cluster.connect()
@@ -99,9 +99,9 @@ async def test_server_certificate_from_unknown_ca_is_rejected(
 
 @pytest.mark.live
 async def test_server_without_tls_is_used_unless_tls_is_required(
-    cluster: Cluster, lasting: Server, capsys: pytest.CaptureFixture[str]
+    cluster: Cluster, shared_primary: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(server_tls_mode="prefer", hold_timeout_ms=300)
     async with await cluster.connect() as client:
         assert not await fetch(client, IS_ENCRYPTED)
@@ -113,8 +113,8 @@ async def test_server_without_tls_is_used_unless_tls_is_required(
 
 
 @pytest.mark.live
-async def test_requiring_server_tls_replaces_unencrypted_connections(cluster: Cluster, encrypting: Server) -> None:
-    await cluster.serve(encrypting, 1)
+async def test_requiring_server_tls_replaces_unencrypted_connections(cluster: Cluster, tls_server: Server) -> None:
+    await cluster.serve(tls_server, 1)
     proxy = await cluster.start(pool_mode="transaction")
     async with await cluster.connect() as client:
         assert not await fetch(client, IS_ENCRYPTED)
@@ -124,10 +124,10 @@ async def test_requiring_server_tls_replaces_unencrypted_connections(cluster: Cl
 
 @pytest.mark.live
 async def test_unencrypted_client_is_rejected_if_tls_is_required(
-    cluster: Cluster, lasting: Server, shown: dict[str, Any]
+    cluster: Cluster, shared_primary: Server, tls_settings: dict[str, Any]
 ) -> None:
-    await cluster.serve(lasting, 1)
-    await cluster.start(**shown, tls_mode="require")
+    await cluster.serve(shared_primary, 1)
+    await cluster.start(**tls_settings, tls_mode="require")
     with pytest.raises(psycopg.OperationalError, match="must be encrypted"):
         await cluster.connect(sslmode="disable")
     async with await cluster.connect(sslmode="require") as client:
@@ -136,11 +136,11 @@ async def test_unencrypted_client_is_rejected_if_tls_is_required(
 
 @pytest.mark.live
 async def test_verify_ca_requires_trusted_client_certificate(
-    cluster: Cluster, lasting: Server, shown: dict[str, Any], authority: trustme.CA, tmp_path: Path
+    cluster: Cluster, shared_primary: Server, tls_settings: dict[str, Any], authority: trustme.CA, tmp_path: Path
 ) -> None:
-    await cluster.serve(lasting, 1)
-    await cluster.start(**shown, tls_mode="verify-ca", tls_ca_file=tmp_path / "authority.pem")
-    for files in (None, write_certificate(trustme.CA(), tmp_path, "stranger")):
+    await cluster.serve(shared_primary, 1)
+    await cluster.start(**tls_settings, tls_mode="verify-ca", tls_ca_file=tmp_path / "authority.pem")
+    for files in (None, write_certificate(trustme.CA(), tmp_path, "untrusted")):
         own: dict[str, Any] = {"sslcert": str(files[0]), "sslkey": str(files[1])} if files is not None else {}
         with pytest.raises(psycopg.OperationalError):
             await cluster.connect(sslmode="require", **own)
@@ -151,10 +151,10 @@ async def test_verify_ca_requires_trusted_client_certificate(
 
 @pytest.mark.live
 async def test_certificate_is_reloaded_without_restart(
-    cluster: Cluster, lasting: Server, shown: dict[str, Any], tmp_path: Path
+    cluster: Cluster, shared_primary: Server, tls_settings: dict[str, Any], tmp_path: Path
 ) -> None:
-    await cluster.serve(lasting, 1)
-    proxy = await cluster.start(**shown)
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start(**tls_settings)
     newer = trustme.CA()
     newer.cert_pem.write_to_path(tmp_path / "newer.pem")
     wanted: dict[str, Any] = {"sslmode": "verify-full", "sslrootcert": str(tmp_path / "newer.pem")}
@@ -162,7 +162,7 @@ async def test_certificate_is_reloaded_without_restart(
         with pytest.raises(psycopg.OperationalError):
             await cluster.connect(**wanted)
         write_certificate(newer, tmp_path, "proxy")
-        assert proxy.configure(cluster.settings(**shown)) == []
+        assert proxy.configure(cluster.settings(**tls_settings)) == []
         async with await cluster.connect(**wanted) as client:
             assert await fetch(client, "select 1") == 1
         assert await fetch(former, "select 2") == 2
@@ -170,15 +170,20 @@ async def test_certificate_is_reloaded_without_restart(
 
 @pytest.mark.live
 async def test_certificate_is_selected_by_sni(
-    cluster: Cluster, lasting: Server, shown: dict[str, Any], authority: trustme.CA, tmp_path: Path
+    cluster: Cluster, shared_primary: Server, tls_settings: dict[str, Any], authority: trustme.CA, tmp_path: Path
 ) -> None:
     by_name = {}
     for host in ("db.example", "*.apps.example"):
         certificate, key = write_certificate(authority, tmp_path, host.lstrip("*."), host)
         by_name[host] = {"cert_file": certificate, "key_file": key}
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     ours = tmp_path / "authority.pem"
-    settings: dict[str, Any] = {**shown, "tls_sni_certificates": by_name, "tls_mode": "verify-ca", "tls_ca_file": ours}
+    settings: dict[str, Any] = {
+        **tls_settings,
+        "tls_sni_certificates": by_name,
+        "tls_mode": "verify-ca",
+        "tls_ca_file": ours,
+    }
     proxy = await cluster.start(**settings)
     certificate, key = write_certificate(authority, tmp_path, "client")
     seen: dict[str, Any] = {"sslmode": "verify-full", "sslrootcert": str(ours), "channel_binding": "require"}
@@ -209,20 +214,20 @@ async def test_incomplete_tls_settings_name_missing_item(
     cluster: Cluster, settings: dict[str, Any], named: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=named):
-        Proxy(cluster.settings(**settings), cluster.store, UserRegistry.parse(""))
+        Proxy(cluster.settings(**settings), cluster.dcs, UserRegistry.parse(""))
 
 
 @pytest.mark.live
 async def test_tls_client_stays_on_old_proxy_after_online_restart(
-    cluster: Cluster, lasting: Server, shown: dict[str, Any]
+    cluster: Cluster, shared_primary: Server, tls_settings: dict[str, Any]
 ) -> None:
     """The old proxy keeps its pooled connections; otherwise each statement would need a new one."""
-    await cluster.serve(lasting, 1)
-    old = await cluster.start(pool_mode="transaction", **shown)
+    await cluster.serve(shared_primary, 1)
+    old = await cluster.start(pool_mode="transaction", **tls_settings)
     connection = await cluster.connect(sslmode="require")
     pid = await fetch(connection, "select pg_backend_pid()")
-    new = Proxy(old.settings, cluster.store, old.users)
-    await new.start(await predecessor_of(old))
+    new = Proxy(old.settings, cluster.dcs, old.users)
+    await new.start(await connect_to_predecessor(old))
     try:
         await until(lambda: not old.ports.listeners)
         deadline_s = asyncio.get_running_loop().time() + 4 * POLL_INTERVAL_S

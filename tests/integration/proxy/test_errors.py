@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import until
-from tests.support.proxy.differential import Response, Trio, servers, sqlstates, trio, values
+from tests.support.proxy.differential import Response, ThreeNodeCluster, servers, sqlstates, trio, values
 
 __all__ = ["servers", "trio"]
 pytestmark = pytest.mark.live
@@ -16,7 +16,7 @@ def reports(response: Response) -> Response:
     return [message for message in response if message[0] in ("E", "N", "closed")]
 
 
-async def test_login_errors_and_notices_are_unchanged(trio: Trio) -> None:
+async def test_login_errors_and_notices_are_unchanged(trio: ThreeNodeCluster) -> None:
     trio.run("alter database postgres set default_text_search_config = 'missing'")
     logins = {"database": "missing"}, {"options": "-c work_mem=much"}, {"DateStyle": "x"}, {"database": "postgres"}
     for parameters in logins:
@@ -25,7 +25,7 @@ async def test_login_errors_and_notices_are_unchanged(trio: Trio) -> None:
         assert reports(proxied.greeting) == reports(direct.greeting)
 
 
-async def test_connection_limit_error_is_forwarded_unchanged(trio: Trio) -> None:
+async def test_connection_limit_error_is_forwarded_unchanged(trio: ThreeNodeCluster) -> None:
     settings = trio.proxy.settings
     trio.proxy.endpoints[EndpointKind.WRITE].configure(
         trio.cluster.settings(hold_timeout_ms=500, pool_mode=settings.proxy.pool_mode)
@@ -53,7 +53,7 @@ async def test_connection_limit_error_is_forwarded_unchanged(trio: Trio) -> None
     "sql",
     ["begin; set idle_in_transaction_session_timeout = 50", "listen a; set idle_session_timeout = 200"],
 )
-async def test_session_timeout_ends_the_session_with_its_own_error(trio: Trio, sql: str) -> None:
+async def test_session_timeout_ends_the_session_with_its_own_error(trio: ThreeNodeCluster, sql: str) -> None:
     direct, proxied = await trio.connect(trio.servers[0].port), await trio.connect()
     for client in (direct, proxied):
         assert not sqlstates(await client.send(sql))

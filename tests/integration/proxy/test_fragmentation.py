@@ -14,7 +14,7 @@ from tests.support.proxy.servers import Server
 
 pytestmark = pytest.mark.live
 
-TURNS = 3
+LOOP_ITERATIONS = 3
 """Event loop iterations that let the proxy process the first fragment alone."""
 
 
@@ -28,7 +28,7 @@ class SplittingRelay(Relay):
         if 0 < self.at < len(data):
             self.cuts += 1
             target.write(data[: self.at])
-            for _ in range(TURNS):
+            for _ in range(LOOP_ITERATIONS):
                 await asyncio.sleep(0)
             data = data[self.at :]
         target.write(data)
@@ -68,9 +68,11 @@ async def run_workload(connection: psycopg.AsyncConnection[tuple[object, ...]]) 
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_session_results_do_not_depend_on_fragmentation(cluster: Cluster, lasting: Server, pooling: str) -> None:
+async def test_session_results_do_not_depend_on_fragmentation(
+    cluster: Cluster, shared_primary: Server, pooling: str
+) -> None:
     client_side, server_side = (
-        SplittingRelay(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, lasting.port)
+        SplittingRelay(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, shared_primary.port)
     )
     async with client_side.running(), server_side.running():
         await cluster.serve(Address(server_side.upstream), 1)
@@ -85,9 +87,9 @@ async def test_session_results_do_not_depend_on_fragmentation(cluster: Cluster, 
         assert client_side.at > 150
 
 
-async def test_login_succeeds_with_any_fragmentation(cluster: Cluster, lasting: Server) -> None:
+async def test_login_succeeds_with_any_fragmentation(cluster: Cluster, shared_primary: Server) -> None:
     client_side, server_side = (
-        SplittingRelay(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, lasting.port)
+        SplittingRelay(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, shared_primary.port)
     )
     async with client_side.running(), server_side.running():
         await cluster.serve(Address(server_side.upstream), 1)

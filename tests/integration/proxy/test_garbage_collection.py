@@ -53,12 +53,12 @@ async def test_full_collection_runs_when_idle_or_overdue() -> None:
 
 
 @pytest.mark.live
-async def test_short_gap_between_statements_is_not_idle(served: Cluster) -> None:
-    assert served.proxy is not None
-    async with await served.connect() as session:
+async def test_short_gap_between_statements_is_not_idle(running_cluster: Cluster) -> None:
+    assert running_cluster.proxy is not None
+    async with await running_cluster.connect() as session:
         started_s = time.monotonic()
         await session.execute("select 1")
-        await until(served.proxy.is_quiet)
+        await until(running_cluster.proxy.is_quiet)
         assert time.monotonic() - started_s >= QUIET_PERIOD_S
 
 

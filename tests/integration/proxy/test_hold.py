@@ -55,8 +55,8 @@ async def test_statement_is_held_before_cluster_state_changes(pair: Pair) -> Non
         assert await running == 1
 
 
-async def test_hold_times_out_with_retry_hint(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_hold_times_out_with_retry_hint(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(hold_timeout_ms=1500)  # also limits logins
     async with await cluster.connect() as connection:
         await cluster.open_epoch()
@@ -67,16 +67,16 @@ async def test_hold_times_out_with_retry_hint(cluster: Cluster, lasting: Server)
         with pytest.raises(psycopg.errors.CannotConnectNow):
             await connection.execute("select %s", [1], prepare=True)
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
-        assert cluster.register is not None
-        await cluster.write(cluster.register.open_epoch())
+        assert cluster.state is not None
+        await cluster.write(cluster.state.open_epoch())
         # A server on timeline 1 must not serve epoch 4, so this statement fails too.
-        await cluster.serve(lasting, 4)
+        await cluster.serve(shared_primary, 4)
         with pytest.raises(psycopg.errors.CannotConnectNow):
             await connection.execute("select 1")
 
 
-async def test_statement_is_rejected_above_max_held_clients(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_statement_is_rejected_above_max_held_clients(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(max_held_clients=1)
     first, second = await cluster.connect(), await cluster.connect()
     await cluster.open_epoch()
@@ -95,8 +95,8 @@ async def test_canceled_switchover_releases_held_statements(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection, await pair.cluster.connect() as in_transaction:
         pid = await fetch(in_transaction, "select pg_backend_pid()")
         await in_transaction.execute("begin")
-        assert pair.cluster.register is not None
-        before = pair.cluster.register
+        assert pair.cluster.state is not None
+        before = pair.cluster.state
         await pair.cluster.write(replace(before, switchover_target="n2"))
         await until(
             lambda: pair.proxy.endpoints[EndpointKind.WRITE].counters.idle_servers_closed == 1
@@ -111,8 +111,8 @@ async def test_canceled_switchover_releases_held_statements(pair: Pair) -> None:
 
 async def test_held_statements_run_on_new_primary_after_switchover(pair: Pair) -> None:
     connections = [await pair.cluster.connect() for _ in range(5)]
-    assert pair.cluster.register is not None
-    await pair.cluster.write(replace(pair.cluster.register, switchover_target="n2"))
+    assert pair.cluster.state is not None
+    await pair.cluster.write(replace(pair.cluster.state, switchover_target="n2"))
     await until(lambda: pair.proxy.routing.is_switchover_pending())
     running = [asyncio.create_task(fetch(c, "select inet_server_port()")) for c in connections]
     await pair.wait_until_held(5)
@@ -142,7 +142,7 @@ async def test_clients_can_connect_during_hold(pair: Pair) -> None:
 
 async def test_proxy_keeps_serving_after_dcs_connection_closes(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
-        await pair.cluster.store.close()
+        await pair.cluster.dcs.close()
         assert await fetch(connection, "select 1") == 1
         async with await pair.cluster.connect() as other:
             assert await fetch(other, "select 2") == 2

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.live
 
 
 async def first_impact_event(cluster: Cluster) -> Event:
-    return (await cluster.told("clients.held"))[0]
+    return (await cluster.wait_for_events("clients.held"))[0]
 
 
 async def test_event_records_held_statements_and_longest_wait(pair: Pair) -> None:
@@ -48,8 +48,8 @@ async def test_event_records_held_statements_and_longest_wait(pair: Pair) -> Non
         await connection.close()
 
 
-async def test_hold_timeout_is_recorded_as_refused(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_hold_timeout_is_recorded_as_refused(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(hold_timeout_ms=200)
     async with await cluster.connect() as connection:
         await cluster.open_epoch()
@@ -60,12 +60,12 @@ async def test_hold_timeout_is_recorded_as_refused(cluster: Cluster, lasting: Se
     assert (event.detail["held"], event.detail["refused"]) == (1, 1)
 
 
-async def test_impact_is_recorded_per_class(cluster: Cluster, lasting: Server) -> None:
+async def test_impact_is_recorded_per_class(cluster: Cluster, shared_primary: Server) -> None:
     """A critical session is held and times out; a background session loses its transaction."""
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     classes = {"critical": {"application_names": ["shop"]}, "background": {"application_names": ["report"]}}
     policy = DEFAULT_POLICY.with_changes({"classes": classes})
-    await cluster.store.put(KEYS.policy, policy.to_json())
+    await cluster.dcs.put(KEYS.policy, policy.to_json())
     proxy = await cluster.start(hold_timeout_ms=2000)
     await until(lambda: proxy.routing.policy == policy)
     shop = await cluster.connect(application_name="shop")

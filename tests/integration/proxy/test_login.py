@@ -24,7 +24,7 @@ from tests.support.proxy.servers import PASSWORD, USER, Server
 pytestmark = pytest.mark.live
 
 
-class Raw:
+class RawClient:
     """A protocol-level client."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -32,7 +32,7 @@ class Raw:
         self.writer = writer
 
     @classmethod
-    async def open(cls, port: int) -> Raw:
+    async def open(cls, port: int) -> RawClient:
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     async def message(self) -> tuple[bytes, bytes]:
@@ -51,8 +51,8 @@ class Raw:
         await self.writer.wait_closed()
 
 
-async def test_garbage_closes_that_connection_only(served: Cluster) -> None:
-    async with await served.connect() as bystander:
+async def test_garbage_closes_that_connection_only(running_cluster: Cluster) -> None:
+    async with await running_cluster.connect() as bystander:
         for garbage in (
             b"GET / HTTP/1.1\r\n\r\n",
             b"\x16\x03\x01\x02\x00",
@@ -60,7 +60,7 @@ async def test_garbage_closes_that_connection_only(served: Cluster) -> None:
             b"\xff" * 64,
             b"\0\0\0\x08\0\0\0\0",
         ):
-            raw = await Raw.open(served.write_port)
+            raw = await RawClient.open(running_cluster.write_port)
             raw.writer.write(garbage)
             raw.writer.write_eof()
             await asyncio.wait_for(raw.reader.read(), 10)
@@ -69,11 +69,13 @@ async def test_garbage_closes_that_connection_only(served: Cluster) -> None:
 
 
 @pytest.mark.parametrize("garbage", [b"\0\0\0\0\0\0", b"Q\0\0\0\1", b"p\0\0\0\4", b"Q\xff\xff\xff\xff", b"P\0\0\0\5x"])
-async def test_garbage_after_login_is_protocol_violation(cluster: Cluster, lasting: Server, garbage: bytes) -> None:
-    await cluster.serve(lasting, 1)
+async def test_garbage_after_login_is_protocol_violation(
+    cluster: Cluster, shared_primary: Server, garbage: bytes
+) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(auth_type="trust")
     async with await cluster.connect() as bystander:
-        raw = await Raw.open(cluster.write_port)
+        raw = await RawClient.open(cluster.write_port)
         raw.writer.write(m.startup_message({"user": "trusted", "database": "app"}))
         await raw.until_ready()
         raw.writer.write(garbage)
@@ -85,22 +87,22 @@ async def test_garbage_after_login_is_protocol_violation(cluster: Cluster, lasti
         assert await fetch(bystander, "select 1") == 1
 
 
-async def refusal(cluster: Cluster, **more: Any) -> str:
+async def login_error(cluster: Cluster, **more: Any) -> str:
     with pytest.raises(psycopg.OperationalError) as caught:
         await cluster.connect(**more)
     return str(caught.value)
 
 
-async def test_wrong_password_and_unknown_user_look_the_same(served: Cluster) -> None:
-    wrong = await refusal(served, password="wrong")
-    unknown = await refusal(served, user="nobody")
-    assert wrong.replace(USER, "nobody") == unknown
+async def test_wrong_password_and_unknown_user_look_the_same(running_cluster: Cluster) -> None:
+    wrong = await login_error(running_cluster, password="wrong")
+    unknown = await login_error(running_cluster, user="unknown")
+    assert wrong.replace(USER, "unknown") == unknown
     assert "password authentication failed" in wrong
 
 
-async def test_failed_login_reports_invalid_password_sqlstate(served: Cluster) -> None:
-    raw = await Raw.open(served.write_port)
-    raw.writer.write(m.startup_message({"user": "nobody"}))
+async def test_failed_login_reports_invalid_password_sqlstate(running_cluster: Cluster) -> None:
+    raw = await RawClient.open(running_cluster.write_port)
+    raw.writer.write(m.startup_message({"user": "unknown"}))
     assert (await raw.message())[0] == b"R"
     raw.writer.write(m.sasl_initial_response("SCRAM-SHA-256", b"n,,n=,r=abc"))
     _, body = await raw.message()
@@ -111,74 +113,76 @@ async def test_failed_login_reports_invalid_password_sqlstate(served: Cluster) -
     await raw.close()
 
 
-async def test_trust_requires_entry_in_users_file(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_trust_requires_entry_in_users_file(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(auth_type="trust")
     async with await cluster.connect(password="anything") as connection:
         assert await fetch(connection, "select current_user") == USER
-    assert "password authentication failed" in await refusal(cluster, user="other")
+    assert "password authentication failed" in await login_error(cluster, user="other")
 
 
-async def test_login_works_with_only_scram_secret_in_users_file(cluster: Cluster, lasting: Server) -> None:
+async def test_login_works_with_only_scram_secret_in_users_file(cluster: Cluster, shared_primary: Server) -> None:
     """The proxy derives the key for the server login from the client's proof."""
-    await cluster.serve(lasting, 1)
-    ((secret,),) = lasting.query(f"select rolpassword from pg_authid where rolname = '{USER}'")
-    ((foreign,),) = lasting.query("select rolpassword from pg_authid where rolname = 'other'")
+    await cluster.serve(shared_primary, 1)
+    ((secret,),) = shared_primary.query(f"select rolpassword from pg_authid where rolname = '{USER}'")
+    ((foreign,),) = shared_primary.query("select rolpassword from pg_authid where rolname = 'other'")
     await cluster.start(users=f"{USER} {secret}\ntrusted {foreign}\n")
-    assert "password authentication failed" in await refusal(cluster, password="wrong")
+    assert "password authentication failed" in await login_error(cluster, password="wrong")
     async with await cluster.connect() as connection:
         assert await fetch(connection, "select current_user") == USER
 
 
-async def test_secret_mismatch_with_server_names_pg_authid(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
-    ((foreign,),) = lasting.query("select rolpassword from pg_authid where rolname = 'other'")
+async def test_secret_mismatch_with_server_names_pg_authid(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    ((foreign,),) = shared_primary.query("select rolpassword from pg_authid where rolname = 'other'")
     await cluster.start(users=f"{USER} {foreign}\n")
-    text = await refusal(cluster, password="other password")
+    text = await login_error(cluster, password="other password")
     assert "pg_authid.rolpassword" in text
 
 
-async def test_password_rejected_by_server_is_logged_once(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_password_rejected_by_server_is_logged_once(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(users=f"{USER} another\n")
     with capture_logs() as logs:
         for _ in range(2):
-            assert "password authentication failed" in await refusal(cluster, password="another")
+            assert "password authentication failed" in await login_error(cluster, password="another")
     (log_entry,) = [entry for entry in logs if entry["event"] == "server.login_refused"]
     assert (log_entry["log_level"], log_entry["user"], log_entry["node"]) == ("warning", USER, "n1")
     assert "proxy.users_file" in log_entry["fix"]
     assert "another" not in str(log_entry)
 
 
-async def test_unknown_database_is_rejected(served: Cluster) -> None:
-    assert 'database "absent" does not exist' in await refusal(served, dbname="absent")
+async def test_unknown_database_is_rejected(running_cluster: Cluster) -> None:
+    assert 'database "absent" does not exist' in await login_error(running_cluster, dbname="absent")
 
 
-async def test_replication_connection_is_rejected(served: Cluster) -> None:
-    assert "replication connections are not supported by the proxy" in await refusal(served, replication="database")
+async def test_replication_connection_is_rejected(running_cluster: Cluster) -> None:
+    assert "replication connections are not supported by the proxy" in await login_error(
+        running_cluster, replication="database"
+    )
 
 
-async def test_login_is_rejected_above_max_client_conn(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_login_is_rejected_above_max_client_conn(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(max_client_conn=1)
     async with await cluster.connect():
-        assert "too many clients" in await refusal(cluster)
+        assert "too many clients" in await login_error(cluster)
     await until(lambda: proxy.status()["clients"] == 0)
     async with await cluster.connect():
         pass
 
 
-async def test_encryption_is_declined_without_a_certificate(served: Cluster) -> None:
-    raw = await Raw.open(served.write_port)
+async def test_encryption_is_declined_without_a_certificate(running_cluster: Cluster) -> None:
+    raw = await RawClient.open(running_cluster.write_port)
     for code in (80877103, 80877104):
         raw.writer.write(struct.pack("!II", 8, code))
         assert await raw.reader.readexactly(1) == b"N"
     await raw.close()
-    assert "server does not support SSL" in await refusal(served, sslmode="require")
+    assert "server does not support SSL" in await login_error(running_cluster, sslmode="require")
 
 
 async def test_tls_sessions_work_and_invalid_handshakes_are_closed(
-    cluster: Cluster, lasting: Server, tmp_path: Path
+    cluster: Cluster, shared_primary: Server, tmp_path: Path
 ) -> None:
     authority = trustme.CA()
     certificate = authority.issue_cert("127.0.0.1")
@@ -186,7 +190,7 @@ async def test_tls_sessions_work_and_invalid_handshakes_are_closed(
     certificate.cert_chain_pems[0].write_to_path(files[0])
     certificate.private_key_pem.write_to_path(files[1])
     authority.cert_pem.write_to_path(files[2])
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     await cluster.start(tls_cert_file=files[0], tls_key_file=files[1])
     tls: dict[str, Any] = {"sslmode": "verify-full", "sslrootcert": str(files[2])}
     async with await cluster.connect(**tls) as connection:
@@ -194,7 +198,7 @@ async def test_tls_sessions_work_and_invalid_handshakes_are_closed(
         assert len(await fetch(connection, "select repeat('x', 3000000)")) == 3_000_000
         running = asyncio.create_task(connection.execute("select pg_sleep(60)"))
         await asyncio.to_thread(
-            lasting.wait_for,
+            shared_primary.wait_for,
             "select exists (select from pg_stat_activity where query = 'select pg_sleep(60)' and state = 'active')",
         )
         await connection.cancel_safe()
@@ -202,12 +206,12 @@ async def test_tls_sessions_work_and_invalid_handshakes_are_closed(
             await running
     async with await cluster.connect(sslmode="disable") as connection:
         assert await fetch(connection, "select 1") == 1
-    raw = await Raw.open(cluster.write_port)
+    raw = await RawClient.open(cluster.write_port)
     raw.writer.write(struct.pack("!II", 8, 80877103) + b"smuggled")
     assert b"08P01" in await raw.reader.read()
     await raw.close()
     for payload in (b"no handshake at all, but long enough to be looked at", b""):
-        raw = await Raw.open(cluster.write_port)
+        raw = await RawClient.open(cluster.write_port)
         raw.writer.write(struct.pack("!II", 8, 80877103))
         assert await raw.reader.readexactly(1) == b"S"
         raw.writer.write(payload)
@@ -222,13 +226,13 @@ async def test_invalid_certificate_file_is_configuration_error(cluster: Cluster,
     one: dict[str, Any] = {"tls_cert_file": tmp_path / "cert"}
     for files in (one, one | {"tls_key_file": tmp_path / "cert"}):
         with pytest.raises(ConfigurationError, match=r"proxy\.tls_cert_file"):
-            Proxy(cluster.settings(**files), cluster.store, UserRegistry.parse(""))
+            Proxy(cluster.settings(**files), cluster.dcs, UserRegistry.parse(""))
 
 
-async def test_newer_minor_versions_are_negotiated(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_newer_minor_versions_are_negotiated(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(auth_type="trust")
-    raw = await Raw.open(cluster.write_port)
+    raw = await RawClient.open(cluster.write_port)
     raw.writer.write(m.startup_message({"user": USER, "database": "app", "_pq_.new": "x"}, minor=9))
     kind, body = await raw.message()
     assert kind == b"v"
@@ -236,32 +240,32 @@ async def test_newer_minor_versions_are_negotiated(cluster: Cluster, lasting: Se
     seen = dict(await raw.until_ready())
     assert len(seen[b"K"]) == 4 + 32  # a long cancel key, as in protocol 3.2
     await raw.close()
-    raw = await Raw.open(cluster.write_port)
+    raw = await RawClient.open(cluster.write_port)
     raw.writer.write(m.startup_message({"user": USER, "database": "app"}))
     assert len(dict(await raw.until_ready())[b"K"]) == 4 + 4
     await raw.close()
-    raw = await Raw.open(cluster.write_port)
+    raw = await RawClient.open(cluster.write_port)
     raw.writer.write(struct.pack("!II", 8, 2 << 16))
     assert b"0A000" in await raw.reader.read()
     await raw.close()
 
 
-async def test_cancel_with_a_wrong_key_does_nothing(served: Cluster) -> None:
-    async with await served.connect() as connection:
+async def test_cancel_with_a_wrong_key_does_nothing(running_cluster: Cluster) -> None:
+    async with await running_cluster.connect() as connection:
         running = asyncio.create_task(fetch(connection, "select 1 from pg_sleep(0.3)"))
         pid = connection.info.backend_pid
         for process_id in (pid, pid + 1):
-            raw = await Raw.open(served.write_port)
+            raw = await RawClient.open(running_cluster.write_port)
             raw.writer.write(m.cancel_request(process_id, b"none"))
             assert await raw.reader.read() == b""
             await raw.close()
         assert await running == 1
 
 
-async def test_messages_sent_byte_by_byte_are_processed(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_messages_sent_byte_by_byte_are_processed(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(auth_type="trust")
-    raw = await Raw.open(cluster.write_port)
+    raw = await RawClient.open(cluster.write_port)
     stream = m.startup_message({"user": USER, "database": "app"})
     stream += m.query("select 'a'") + m.message(m.PARSE, b"\0select 1\0\0\0") + m.SYNC_MESSAGE + m.query("select 'b'")
     for byte in stream:
@@ -310,12 +314,12 @@ def test_missing_users_file_is_configuration_error(tmp_path: Path) -> None:
         UserRegistry.load(tmp_path / "absent")
 
 
-async def test_status_endpoint(cluster: Cluster, lasting: Server, unused_port: int) -> None:
+async def test_status_endpoint(cluster: Cluster, shared_primary: Server, unused_port: int) -> None:
     await cluster.start(api_port=unused_port)
     url = f"http://127.0.0.1:{unused_port}"
     with pytest.raises(urllib.error.HTTPError, match="503"):
         await asyncio.to_thread(urllib.request.urlopen, f"{url}/health")
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     async with await cluster.connect() as connection:
         await connection.execute("select 1")
         answer = await asyncio.to_thread(urllib.request.urlopen, f"{url}/status")
@@ -325,10 +329,10 @@ async def test_status_endpoint(cluster: Cluster, lasting: Server, unused_port: i
     assert (await asyncio.to_thread(urllib.request.urlopen, f"{url}/health")).status == 200
 
 
-async def test_shutdown_sends_error_to_clients(served: Cluster) -> None:
-    connection = await served.connect()
-    assert served.proxy is not None
-    await served.proxy.stop()
+async def test_shutdown_sends_error_to_clients(running_cluster: Cluster) -> None:
+    connection = await running_cluster.connect()
+    assert running_cluster.proxy is not None
+    await running_cluster.proxy.stop()
     with pytest.raises(psycopg.errors.AdminShutdown, match="the proxy is shutting down"):
         await connection.execute("select 1")
     await connection.close()

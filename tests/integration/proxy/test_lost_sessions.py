@@ -42,15 +42,15 @@ def test_standby_transactions_are_not_recorded() -> None:
 
 async def wait_for_attribution(cluster: Cluster, count: int) -> dict[str, InterruptedTransaction]:
     """Wait until the event log lists ``count`` clients, and return them by application name."""
-    events = await cluster.told("", lambda events: len(attribute_transactions(events).transactions) >= count)
+    events = await cluster.wait_for_events("", lambda events: len(attribute_transactions(events).transactions) >= count)
     return {client.client.application: client for client in attribute_transactions(events).transactions}
 
 
 @pytest.mark.live
 async def test_primary_crash_records_user_application_and_address(pair: Pair) -> None:
-    await asyncio.to_thread(pair.n1.query, "alter system set synchronous_standby_names = 'nobody'")
+    await asyncio.to_thread(pair.n1.query, "alter system set synchronous_standby_names = 'absent'")
     await asyncio.to_thread(pair.n1.query, "select pg_reload_conf()")
-    await asyncio.to_thread(pair.n1.wait_for, "select current_setting('synchronous_standby_names') = 'nobody'")
+    await asyncio.to_thread(pair.n1.wait_for, "select current_setting('synchronous_standby_names') = 'absent'")
     committing = await pair.cluster.connect(application_name="committing")
     thinking = await pair.cluster.connect(application_name="thinking")
     idle = await pair.cluster.connect(application_name="idle")

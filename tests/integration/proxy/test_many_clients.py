@@ -22,8 +22,8 @@ IDLE_BYTES_MAX = 5000
 """Limit for Python objects, excluding allocator overhead. The benchmarks measure the total."""
 
 
-async def test_idle_client_uses_little_memory(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_idle_client_uses_little_memory(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(pool_mode="transaction")
     swarm = ClientSwarm("127.0.0.1", cluster.write_port, USER, PASSWORD, "app")
     ours = [tracemalloc.Filter(True, f"*/{part}/*") for part in ("holdfast/proxy", "holdfast/wire", "asyncio")]
@@ -43,46 +43,46 @@ async def test_idle_client_uses_little_memory(cluster: Cluster, lasting: Server)
     assert allocated / 200 < IDLE_BYTES_MAX
 
 
-async def test_held_pooled_client_needs_no_task(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_held_pooled_client_needs_no_task(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(pool_mode="transaction", default_pool_size=2)
     clients = [await cluster.connect() for _ in range(40)]
-    lane, serving = proxy.endpoints[EndpointKind.WRITE], cluster.register
+    endpoint, serving = proxy.endpoints[EndpointKind.WRITE], cluster.state
     assert serving is not None
     await cluster.write(replace(serving, switchover_target="n2"))
     await until(proxy.routing.is_switchover_pending)
     before = len(asyncio.all_tasks())
     running = [asyncio.create_task(fetch(client, f"select {n}")) for n, client in enumerate(clients)]
-    await until(lambda: lane.held_count == 40)
+    await until(lambda: endpoint.held_count == 40)
     assert len(asyncio.all_tasks()) < before + 40 + 10  # allows for the two connection attempts
     await clients[39].cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running.pop()
-    await until(lambda: lane.held_count == 39)
+    await until(lambda: endpoint.held_count == 39)
     await cluster.write(serving)
     assert await asyncio.gather(*running) == list(range(39))
-    assert lane.held_count == 0
-    assert lane.counters.statements_held == 40
+    assert endpoint.held_count == 0
+    assert endpoint.counters.statements_held == 40
     for client in clients:
         await client.close()
 
 
-async def test_client_waiting_for_admission_needs_no_task(cluster: Cluster, lasting: Server) -> None:
+async def test_client_waiting_for_admission_needs_no_task(cluster: Cluster, shared_primary: Server) -> None:
     """The pool is larger than the concurrency limit, and most clients have neither a connection nor a slot."""
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(pool_mode="transaction", default_pool_size=4)
     policy = DEFAULT_POLICY.with_changes({"max_concurrent_statements": 2})
-    await cluster.store.put(KEYS.policy, policy.to_json())
+    await cluster.dcs.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
     clients = [await cluster.connect() for _ in range(60)]
-    gate = proxy.endpoints[EndpointKind.WRITE].admission.limiter
-    gate.long_running_ms = math.inf
+    limiter = proxy.endpoints[EndpointKind.WRITE].admission.limiter
+    limiter.long_running_ms = math.inf
     first, second = clients[:2]
     await first.execute("begin")
     await second.execute("begin")
     before = len(asyncio.all_tasks())
     running = [asyncio.create_task(fetch(client, f"select {n}")) for n, client in enumerate(clients[2:])]
-    await until(lambda: gate.waiting == 58)
+    await until(lambda: limiter.waiting == 58)
     assert len(asyncio.all_tasks()) < before + 58 + 10
     await clients[-1].cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
@@ -90,11 +90,11 @@ async def test_client_waiting_for_admission_needs_no_task(cluster: Cluster, last
     await clients[-2].close()
     with pytest.raises(psycopg.OperationalError):
         await running.pop()
-    await until(lambda: gate.waiting == 56)
+    await until(lambda: limiter.waiting == 56)
     await first.execute("commit")
     assert await asyncio.gather(*running) == list(range(56))
     await second.execute("commit")
     (pool,) = proxy.endpoints[EndpointKind.WRITE].pools
-    assert (gate.in_flight, gate.waiting, pool.waiting_count, len(pool.idle)) == (0, 0, 0, pool.open_count)
+    assert (limiter.in_flight, limiter.waiting, pool.waiting_count, len(pool.idle)) == (0, 0, 0, pool.open_count)
     for client in clients:
         await client.close()

@@ -10,23 +10,23 @@ import pytest
 from holdfast.model.ramp import RampAction
 from holdfast.monitoring.exposition import render_metrics
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
-from tests.integration.proxy.test_admission import admission, rule
+from tests.integration.proxy.test_admission import admission, set_policy
 from tests.support.metrics import parsed, scrape
 from tests.support.proxy.cluster import Cluster, Pair, until
 from tests.support.proxy.servers import Server
-from tests.support.proxy.standby_reads import AUTO, settled
+from tests.support.proxy.standby_reads import AUTO, wait_for_standby_read
 
 pytestmark = pytest.mark.live
 
 
-async def test_metrics_show_rejections_and_limit(cluster: Cluster, lasting: Server, unused_port: int) -> None:
+async def test_metrics_show_rejections_and_limit(cluster: Cluster, shared_primary: Server, unused_port: int) -> None:
     url = f"http://127.0.0.1:{unused_port}/metrics"
     await cluster.start(pool_mode="transaction", default_pool_size=3, api_port=unused_port)
     before = await scrape(url)
     assert before["proxy_serving",] == before["proxy_statements_rejected_total", "normal", "write"] == 0
     assert ("proxy_admission_limit", "write") not in before
-    await cluster.serve(lasting, 1)
-    await rule(cluster, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
+    await cluster.serve(shared_primary, 1)
+    await set_policy(cluster, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
     async with await cluster.connect() as first, await cluster.connect(options="-c work_mem=1MB") as second:
         await second.execute("select pg_sleep(0.05)")
         await first.execute("begin")
@@ -46,7 +46,7 @@ async def test_metrics_show_rejections_and_limit(cluster: Cluster, lasting: Serv
 
 async def test_metrics_show_standby_reads_and_ramp(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as session:
-        await settled(pair, session)
+        await wait_for_standby_read(pair, session)
         assert parsed(pair.proxy.metrics().decode())["proxy_reads_on_standbys_total",] == 1
         await until(lambda: parsed(pair.proxy.metrics().decode())["proxy_standby_readable", "n2"] == 1)
     control = admission(pair.cluster)
@@ -57,8 +57,8 @@ async def test_metrics_show_standby_reads_and_ramp(pair: Pair) -> None:
     assert [now[f"proxy_{name}", "write"] for name in ("ramp_ratio", "ramp_held", "admission_limit")] == [0.1, 1, 20]
 
 
-async def test_nonexistent_database_creates_no_label(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_nonexistent_database_creates_no_label(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(pool_mode="transaction")
     gc.disable()  # the pool exists until the next garbage collection
     try:

@@ -13,7 +13,17 @@ from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.reads.freshness import WalPosition
 from holdfast.proxy.routing.router import ServerTarget
 from tests.support.proxy.cluster import until
-from tests.support.proxy.differential import SYNC, RawClient, Trio, execute, parse, servers, sqlstates, trio, values
+from tests.support.proxy.differential import (
+    SYNC,
+    RawClient,
+    ThreeNodeCluster,
+    execute,
+    parse,
+    servers,
+    sqlstates,
+    trio,
+    values,
+)
 from tests.support.proxy.servers import Server
 
 __all__ = ["servers", "trio"]
@@ -36,7 +46,7 @@ def paused(*standbys: Server) -> Iterator[None]:
             standby.query("select pg_wal_replay_resume()")
 
 
-async def write(trio: Trio, wait_ms: int) -> tuple[str, str]:
+async def write(trio: ThreeNodeCluster, wait_ms: int) -> tuple[str, str]:
     """Change the balance and ``read_wait_timeout_ms``; return the new balance and its token."""
     writer = await trio.connect()
     balance, token = values(await writer.send("update ledger set balance = balance + 1", READ, "show holdfast.lsn"))
@@ -45,11 +55,11 @@ async def write(trio: Trio, wait_ms: int) -> tuple[str, str]:
     return balance, token
 
 
-async def connect_reader(trio: Trio, **parameters: str) -> RawClient:
+async def connect_reader(trio: ThreeNodeCluster, **parameters: str) -> RawClient:
     return await trio.connect(trio.cluster.read_port, **parameters)
 
 
-async def test_token_applies_however_it_is_set(trio: Trio) -> None:
+async def test_token_applies_however_it_is_set(trio: ThreeNodeCluster) -> None:
     trio.run("select")
     await connect_reader(trio)
     await until(
@@ -84,34 +94,34 @@ async def test_token_applies_however_it_is_set(trio: Trio) -> None:
         assert values(await late.send(READ)) != [balance]
 
 
-async def test_token_waits_for_a_standby_and_can_be_cancelled(trio: Trio) -> None:
+async def test_token_waits_for_a_standby_and_can_be_cancelled(trio: ThreeNodeCluster) -> None:
     reader = await connect_reader(trio)
-    (relay,) = trio.proxy._sessions.values()
+    (proxy_session,) = trio.proxy._sessions.values()
     with paused(trio.servers[1]):
         with paused(trio.servers[2]):
             balance, token = await write(trio, wait_ms=10_000)
             await reader.send(f"set holdfast.wait_for = '{token}'")
             cancelled = asyncio.create_task(reader.send(READ))
-            await until(lambda: relay.waiting_since_s is not None)
-            relay.cancel()
+            await until(lambda: proxy_session.waiting_since_s is not None)
+            proxy_session.cancel()
             assert sqlstates(await cancelled) == ["57014"]
             waiting = asyncio.create_task(reader.send(READ, PORT))
-            await until(lambda: relay.waiting_since_s is not None)
+            await until(lambda: proxy_session.waiting_since_s is not None)
         assert values(await waiting) == [balance, str(trio.servers[2].port)]
 
 
-async def test_new_connection_stays_on_its_standby_if_all_have_the_token(trio: Trio) -> None:
+async def test_new_connection_stays_on_its_standby_if_all_have_the_token(trio: ThreeNodeCluster) -> None:
     balance, token = await write(trio, wait_ms=0)
-    reader, lane = await connect_reader(trio), trio.proxy.endpoints[EndpointKind.READ]
+    reader, endpoint = await connect_reader(trio), trio.proxy.endpoints[EndpointKind.READ]
     await reader.send(f"set holdfast.wait_for = '{token}'")
-    await until(lambda: len(lane.find_caught_up_targets(WalPosition.parse(token))) == len(trio.servers))
+    await until(lambda: len(endpoint.find_caught_up_targets(WalPosition.parse(token))) == len(trio.servers))
     await trio.replace_connections()
-    opened = lane.counters.servers_opened
+    opened = endpoint.counters.servers_opened
     assert values(await reader.send(READ, "select pg_is_in_recovery()")) == [balance, "t"]
-    assert lane.counters.servers_opened == opened + 1
+    assert endpoint.counters.servers_opened == opened + 1
 
 
-async def test_session_that_cannot_move_gets_an_error_instead_of_old_data(trio: Trio) -> None:
+async def test_session_that_cannot_move_gets_an_error_instead_of_old_data(trio: ThreeNodeCluster) -> None:
     pinned, reading = await connect_reader(trio), await connect_reader(trio)
     await pinned.send("select pg_advisory_lock(1)")
     await reading.send("begin", READ)
@@ -124,7 +134,7 @@ async def test_session_that_cannot_move_gets_an_error_instead_of_old_data(trio: 
     assert values(await pinned.send(READ))[0] in (balance, str(int(balance) + 1))
 
 
-async def test_import_finds_the_server_that_exported_the_snapshot(trio: Trio) -> None:
+async def test_import_finds_the_server_that_exported_the_snapshot(trio: ThreeNodeCluster) -> None:
     trio.run("select")
     importer = await connect_reader(trio)
     await importer.send("set work_mem = '5MB'")
@@ -150,10 +160,10 @@ async def test_import_finds_the_server_that_exported_the_snapshot(trio: Trio) ->
 
 
 async def test_import_is_refused_if_two_servers_have_the_identifier(
-    trio: Trio, monkeypatch: pytest.MonkeyPatch
+    trio: ThreeNodeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def find_all(lane: Endpoint, *_: object) -> list[ServerTarget]:
-        return lane.routing.list_standbys()
+    async def find_all(endpoint: Endpoint, *_: object) -> list[ServerTarget]:
+        return endpoint.routing.list_standbys()
 
     monkeypatch.setattr(Endpoint, "find_snapshot_exporters", find_all)
     importer = await connect_reader(trio)
@@ -162,7 +172,7 @@ async def test_import_is_refused_if_two_servers_have_the_identifier(
     assert values(await importer.send("select 1")) == ["1"]
 
 
-async def test_parallel_dump_works_on_the_read_only_port(trio: Trio, tmp_path: Path) -> None:
+async def test_parallel_dump_works_on_the_read_only_port(trio: ThreeNodeCluster, tmp_path: Path) -> None:
     trio.run("create table if not exists d1 as select 1; create table if not exists d2 as select 2")
     dsn = trio.cluster.dsn(read=True, user="trusted")
     dump = await asyncio.create_subprocess_exec(

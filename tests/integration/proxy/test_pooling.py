@@ -45,22 +45,22 @@ class Pooled:
         return int(await fetch(connection, "select pg_backend_pid()"))
 
     @property
-    def _lane(self) -> Endpoint:
+    def _endpoint(self) -> Endpoint:
         assert self.cluster.proxy is not None
         return self.cluster.proxy.endpoints[EndpointKind.WRITE]
 
     def pools(self) -> list[dict[str, Any]]:
-        return self._lane.pools.status()
+        return self._endpoint.pools.status()
 
     def held(self) -> int:
-        return self._lane.held_count
+        return self._endpoint.held_count
 
-    def inside(self) -> int:
-        return self._lane.admission.limiter.in_flight
+    def in_flight(self) -> int:
+        return self._endpoint.admission.limiter.in_flight
 
     def opened(self) -> int:
         """Return the number of server connections opened so far."""
-        return self._lane.counters.servers_opened
+        return self._endpoint.counters.servers_opened
 
     async def close(self) -> None:
         for connection in self._connections:
@@ -68,8 +68,8 @@ class Pooled:
 
 
 @pytest_asyncio.fixture
-async def pooled(cluster: Cluster, lasting: Server) -> AsyncIterator[Pooled]:
-    made = Pooled(cluster, lasting)
+async def pooled(cluster: Cluster, shared_primary: Server) -> AsyncIterator[Pooled]:
+    made = Pooled(cluster, shared_primary)
     yield made
     await made.close()
 
@@ -293,20 +293,18 @@ async def test_canceled_switchover_keeps_pinned_session_state(pooled: Pooled) ->
     await pooled.start(2)
     owner = await pooled.connect()
     await owner.execute("create temp table mine as select 7 as kept")
-    register = pooled.cluster.register
-    assert register is not None
-    await pooled.cluster.write(register.with_switchover_target("n2"))
+    cluster_state = pooled.cluster.state
+    assert cluster_state is not None
+    await pooled.cluster.write(cluster_state.with_switchover_target("n2"))
     waiting = asyncio.create_task(fetch(owner, "select kept from mine"))
     await until(lambda: pooled.held() == 1)
-    await pooled.cluster.write(register.with_switchover_target("n2").with_switchover_target(None))
+    await pooled.cluster.write(cluster_state.with_switchover_target("n2").with_switchover_target(None))
     assert await waiting == 7
 
 
 async def test_pool_smaller_than_concurrency_limit_starves_no_client(pooled: Pooled) -> None:
     await pooled.start(2)
-    await pooled.cluster.store.put(
-        KEYS.policy, DEFAULT_POLICY.with_changes({"max_concurrent_statements": "3"}).to_json()
-    )
+    await pooled.cluster.dcs.put(KEYS.policy, DEFAULT_POLICY.with_changes({"max_concurrent_statements": "3"}).to_json())
     clients = [await pooled.connect() for _ in range(12)]
 
     async def work(client: Connection) -> None:
@@ -316,7 +314,7 @@ async def test_pool_smaller_than_concurrency_limit_starves_no_client(pooled: Poo
     async with asyncio.timeout(30):
         await asyncio.gather(*(work(client) for client in clients))
     assert pooled.opened() == 2
-    assert pooled.inside() == 0
+    assert pooled.in_flight() == 0
 
 
 async def test_notifications_reach_listening_client(pooled: Pooled) -> None:

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.live
 _CANCEL = (1234 << 16) | 5678
 
 
-class Raw:
+class RawClient:
     """A protocol-level client."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -37,7 +37,7 @@ class Raw:
         self.parameters: dict[str, str] = {}
 
     @classmethod
-    async def open(cls, pooled: Pooled) -> Raw:
+    async def open(cls, pooled: Pooled) -> RawClient:
         raw = cls(*await asyncio.open_connection("127.0.0.1", pooled.cluster.write_port))
         raw.writer.write(m.startup_message({"user": USER, "database": "app"}))
         for kind, body in await raw.until(m.READY_FOR_QUERY):
@@ -74,15 +74,15 @@ def run(name: str) -> bytes:
 
 
 @pytest_asyncio.fixture
-async def pooled(cluster: Cluster, lasting: Server) -> AsyncIterator[Pooled]:
-    made = Pooled(cluster, lasting)
+async def pooled(cluster: Cluster, shared_primary: Server) -> AsyncIterator[Pooled]:
+    made = Pooled(cluster, shared_primary)
     yield made
     await made.close()
 
 
-async def copying(pooled: Pooled) -> Raw:
+async def copying(pooled: Pooled) -> RawClient:
     """Return a client that has started COPY FROM."""
-    raw = await Raw.open(pooled)
+    raw = await RawClient.open(pooled)
     await raw.ask("create table if not exists copied (a int)")
     raw.writer.write(m.query("copy copied from stdin"))
     await raw.until(m.COPY_IN)
@@ -91,7 +91,7 @@ async def copying(pooled: Pooled) -> Raw:
 
 async def test_copy_failure_mid_message_does_not_affect_other_clients(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
-    first, second = await copying(pooled), await Raw.open(pooled)
+    first, second = await copying(pooled), await RawClient.open(pooled)
     half = m.message(m.COPY_DATA, b"x" * 600_000)[:300_000]
     first.writer.write(m.message(m.COPY_DATA, b"no number\n" * 20_000) + half)
     assert m.ERROR in [kind for kind, _ in await first.until(m.READY_FOR_QUERY)]
@@ -109,7 +109,7 @@ async def test_disconnect_mid_copy_message_releases_resources(pooled: Pooled) ->
     await raw.writer.drain()
     raw.writer.close()
     await until(lambda: all(pool["open"] == 0 for pool in pooled.pools()))
-    assert pooled.inside() == 0
+    assert pooled.in_flight() == 0
 
 
 async def test_disconnect_between_copy_messages_releases_resources(pooled: Pooled) -> None:
@@ -118,7 +118,7 @@ async def test_disconnect_between_copy_messages_releases_resources(pooled: Poole
     raw.writer.write(m.message(m.COPY_DATA, b"1\n"))
     await raw.writer.drain()
     raw.writer.close()
-    await until(lambda: all(pool["open"] == 0 for pool in pooled.pools()) and pooled.inside() == 0)
+    await until(lambda: all(pool["open"] == 0 for pool in pooled.pools()) and pooled.in_flight() == 0)
     assert pooled.server.query("select count(*) from copied", "app") == [(0,)]
 
 
@@ -155,9 +155,9 @@ async def test_session_characteristics_accumulate(pooled: Pooled) -> None:
 
 async def test_login_does_not_report_settings_of_other_clients(pooled: Pooled) -> None:
     await pooled.start(2, auth_type="trust")
-    first = await Raw.open(pooled)
+    first = await RawClient.open(pooled)
     await first.ask("set client_encoding = 'latin1'; set timezone = 'Asia/Tokyo'")
-    second = await Raw.open(pooled)
+    second = await RawClient.open(pooled)
     assert second.parameters["client_encoding"] == "UTF8"
     assert second.parameters["TimeZone"] != "Asia/Tokyo"
     for raw in (first, second):
@@ -261,7 +261,7 @@ async def test_prepared_statement_respects_search_path_of_each_client(pooled: Po
 
 async def test_cancel_is_forwarded_if_sender_disconnects(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
-    raw = await Raw.open(pooled)
+    raw = await RawClient.open(pooled)
     raw.writer.write(m.query("select pg_sleep(60)"))
     await until(lambda: bool(pooled.pools()) and pooled.pools()[0]["open"] > pooled.pools()[0]["idle"])
     asleep = "select exists (select from pg_stat_activity where query = 'select pg_sleep(60)' and state = 'active')"
@@ -277,15 +277,15 @@ async def test_pinned_session_survives_change_of_agent_url(pooled: Pooled) -> No
     await pooled.start(2)
     owner = await pooled.connect()
     await owner.execute("create temp table mine as select 7 as kept")
-    register = pooled.cluster.register
-    assert register is not None
-    await pooled.cluster.write(register.with_switchover_target("n2"))
+    cluster_state = pooled.cluster.state
+    assert cluster_state is not None
+    await pooled.cluster.write(cluster_state.with_switchover_target("n2"))
     waiting = asyncio.create_task(fetch(owner, "select kept from mine"))
     await until(lambda: pooled.held() == 1)
     server = pooled.server
     moved = NodeRecord(member(server.name), NodeState.PRIMARY, 1, "127.0.0.1", server.port, "http://127.0.0.1:2")
-    await pooled.cluster.store.put(KEYS.node(server.name), moved.to_json())
-    await pooled.cluster.write(register.with_switchover_target("n2").with_switchover_target(None))
+    await pooled.cluster.dcs.put(KEYS.node(server.name), moved.to_json())
+    await pooled.cluster.write(cluster_state.with_switchover_target("n2").with_switchover_target(None))
     assert await waiting == 7
 
 
@@ -293,10 +293,10 @@ async def test_pinned_session_survives_change_of_agent_url(pooled: Pooled) -> No
 async def test_query_sent_together_with_terminate_is_executed(pooled: Pooled, pooling: str) -> None:
     await pooled.cluster.serve(pooled.server, 1)
     await pooled.cluster.start(pool_mode=pooling, auth_type="trust")
-    raw = await Raw.open(pooled)
-    await raw.ask(f"create table last_words_{pooling} (a int)")
-    raw.writer.write(m.query(f"insert into last_words_{pooling} values (1)") + m.TERMINATE_MESSAGE)
-    count = f"select count(*) = 1 from last_words_{pooling}"
+    raw = await RawClient.open(pooled)
+    await raw.ask(f"create table terminate_{pooling} (a int)")
+    raw.writer.write(m.query(f"insert into terminate_{pooling} values (1)") + m.TERMINATE_MESSAGE)
+    count = f"select count(*) = 1 from terminate_{pooling}"
     await until(lambda: pooled.server.query(count, "app") == [(True,)])
     raw.writer.close()
 
@@ -333,7 +333,7 @@ async def test_user_at_connection_limit_does_not_block_other_users(pooled: Poole
         await reader.readuntil(m.ready_for_query(m.IDLE))
     pooled.server.query("alter role other connection limit 0")
     try:
-        assert all(relay.release_idle_server() for relay in proxy._sessions.values())
+        assert all(proxy_session.release_idle_server() for proxy_session in proxy._sessions.values())
         proxy.endpoints[EndpointKind.WRITE].pools.close()
         await until(lambda: not any(pool["open"] for pool in pooled.pools()))
         for _, writer in clients:
@@ -354,7 +354,7 @@ async def test_user_at_connection_limit_does_not_block_other_users(pooled: Poole
 async def test_pipelined_set_applies_to_following_parse(pooled: Pooled) -> None:
     """Otherwise other clients would share a statement whose literals were parsed under that setting."""
     await pooled.start(1, auth_type="trust")
-    first, second = await Raw.open(pooled), await Raw.open(pooled)
+    first, second = await RawClient.open(pooled), await RawClient.open(pooled)
     sql = "select extract(epoch from timestamptz '2020-01-01 00:00')::bigint"
     await second.send(parse("s", sql), m.SYNC_MESSAGE)
     expected = await second.send(run("s"), m.SYNC_MESSAGE)
@@ -366,7 +366,7 @@ async def test_pipelined_set_applies_to_following_parse(pooled: Pooled) -> None:
 
 async def test_query_instead_of_sync_releases_connection(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
-    raw = await Raw.open(pooled)
+    raw = await RawClient.open(pooled)
     await raw.send(parse("s", "select 1"), m.message(m.FLUSH), m.query("select 2"))
     assert [pool["idle"] for pool in pooled.pools()] == [1]
     raw.writer.close()
@@ -375,7 +375,7 @@ async def test_query_instead_of_sync_releases_connection(pooled: Pooled) -> None
 async def test_statements_deallocated_in_do_block_are_prepared_again(pooled: Pooled) -> None:
     """Only the first use fails; the connection remains usable."""
     await pooled.start(1, auth_type="trust")
-    first, second = await Raw.open(pooled), await Raw.open(pooled)
+    first, second = await RawClient.open(pooled), await RawClient.open(pooled)
     for name, number in (("s", 7), ("t", 8)):
         await second.send(parse(name, f"select {number}"), m.SYNC_MESSAGE)
     await first.ask("do $$ begin execute 'deallocate all'; end $$")
@@ -390,13 +390,13 @@ async def test_deallocated_and_failed_statements_leave_no_state(pooled: Pooled, 
     """Drivers use a new name for each statement, so leftovers would grow for the life of the session."""
     await pooled.cluster.serve(pooled.server, 1)
     proxy = await pooled.cluster.start(pool_mode=pooling, auth_type="trust")
-    raw = await Raw.open(pooled)
+    raw = await RawClient.open(pooled)
     for number in range(10):
         await raw.send(parse(f"s{number}", f"select {number}"), m.SYNC_MESSAGE)
         await raw.ask(f"deallocate s{number}")
         await raw.send(parse(f"wrong{number}", f"select {number} wrong wrong"), m.SYNC_MESSAGE)
-    (relay,) = proxy._sessions.values()
-    assert relay.requests.texts == relay.state._dropped.parses == {}
+    (proxy_session,) = proxy._sessions.values()
+    assert proxy_session.requests.texts == proxy_session.state._dropped.parses == {}
     raw.writer.close()
 
 
@@ -406,7 +406,7 @@ async def test_busy_server_that_does_not_read_is_not_considered_dead(
     """The client sends more data than the socket buffers hold."""
     monkeypatch.setattr(server, "DEAD_PEER_TIMEOUT_MS", 500)
     await pooled.start(1, auth_type="trust")
-    raw = await Raw.open(pooled)
+    raw = await RawClient.open(pooled)
     long = m.query(f"select 1 /* {'x' * 200_000} */")
     raw.writer.write(m.query("select pg_sleep(3)") + long * 100)
     for _ in range(101):
@@ -416,7 +416,7 @@ async def test_busy_server_that_does_not_read_is_not_considered_dead(
 
 async def test_duplicate_statement_name_is_rejected(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
-    raw = await Raw.open(pooled)
+    raw = await RawClient.open(pooled)
     await raw.send(parse("s", "select 1"), m.SYNC_MESSAGE)
     (refused, body), *_ = await raw.send(parse("s", "select 2"), m.SYNC_MESSAGE)
     report = m.read_error_report(body)
@@ -430,7 +430,7 @@ async def test_duplicate_statement_name_is_rejected(pooled: Pooled) -> None:
 
 async def test_skipped_close_and_parse_keep_existing_statement(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
-    raw = await Raw.open(pooled)
+    raw = await RawClient.open(pooled)
     await raw.ask("begin; savepoint a")
     await raw.send(parse("s", "select 1"), m.SYNC_MESSAGE)
     await raw.send(parse("", "wrong"), m.message(m.CLOSE, b"Ss\0"), parse("s", "select 2"), m.SYNC_MESSAGE)
@@ -441,7 +441,7 @@ async def test_skipped_close_and_parse_keep_existing_statement(pooled: Pooled) -
 
 async def test_deallocate_in_failed_transaction_returns_one_error(pooled: Pooled) -> None:
     await pooled.start(1, auth_type="trust")
-    raw = await Raw.open(pooled)
+    raw = await RawClient.open(pooled)
     await raw.send(parse("s1", "select 1"), m.SYNC_MESSAGE)
     await raw.ask("do $$ begin execute 'deallocate all'; end $$")
     await raw.send(run("s1"), m.SYNC_MESSAGE)  # fails, which tells the proxy that the statement is gone

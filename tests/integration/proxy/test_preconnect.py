@@ -14,8 +14,8 @@ SESSIONS = "select pid, query from pg_stat_activity where usename = 'app' and ba
 
 
 async def set_candidate(pair: Pair, name: str) -> None:
-    assert pair.cluster.register is not None
-    await pair.cluster.write(pair.cluster.register.with_candidate(member(name)))
+    assert pair.cluster.state is not None
+    await pair.cluster.write(pair.cluster.state.with_candidate(member(name)))
 
 
 async def sessions(pair: Pair, count: int) -> list[tuple[int, str]]:

@@ -20,10 +20,10 @@ def warning_text(proxy: Proxy) -> str:
     return "\n".join(describe_restrictions(proxy.status()))
 
 
-async def test_nearly_full_pool_is_reported_until_it_recovers(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_nearly_full_pool_is_reported_until_it_recovers(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     policy = DEFAULT_POLICY.with_changes({"classes": {"normal": {"queue_timeout_ms": 60_000}}})
-    await cluster.store.put(KEYS.policy, policy.to_json())
+    await cluster.dcs.put(KEYS.policy, policy.to_json())
     proxy = await cluster.start(hold_timeout_ms=60_000, pool_mode="transaction", default_pool_size=2)
     first, second, third = [await cluster.connect() for _ in range(3)]
     async with first.transaction(), second.transaction():
@@ -31,26 +31,29 @@ async def test_nearly_full_pool_is_reported_until_it_recovers(cluster: Cluster, 
         await second.execute("select 1")
         waiting = asyncio.create_task(fetch(third, "select 1"))
         assert not warning_text(proxy)
-        (found,) = await cluster.told("pool.")
+        (full_event,) = await cluster.wait_for_events("pool.")
         assert f"POOL of {USER} in app (class normal, write port): 100 % " in warning_text(proxy)
         assert "over 10 s, 1 session in line; raise proxy.default_pool_size" in warning_text(proxy)
     labels = {"port": "write", "user": USER, "database": "app", "class": "normal"}
-    assert (found.kind, found.detail) == ("pool.nearly-full", {**labels, "percent": 100, "size": 2, "waiting": 1})
+    assert (full_event.kind, full_event.detail) == (
+        "pool.nearly-full",
+        {**labels, "percent": 100, "size": 2, "waiting": 1},
+    )
     assert await waiting == 1
-    told = await cluster.told("pool.", lambda events: len(events) > 1)
-    assert [event.kind for event in told] == ["pool.nearly-full", "pool.recovered"]
+    pool_events = await cluster.wait_for_events("pool.", lambda events: len(events) > 1)
+    assert [event.kind for event in pool_events] == ["pool.nearly-full", "pool.recovered"]
     assert not warning_text(proxy)
     for connection in (first, second, third):
         await connection.close()
 
 
-async def test_recent_rejections_are_reported(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_recent_rejections_are_reported(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start()
     policy = DEFAULT_POLICY.with_changes(
         {"max_concurrent_statements": 1, "classes": {"normal": {"max_queue_length": 0}}}
     )
-    await cluster.store.put(KEYS.policy, policy.to_json())
+    await cluster.dcs.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
     async with await cluster.connect() as first, await cluster.connect() as second:
         async with first.transaction():

@@ -25,14 +25,14 @@ from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
-from tests.support.proxy.standby_reads import AUTO, settled
+from tests.support.proxy.standby_reads import AUTO, wait_for_standby_read
 
 pytestmark = pytest.mark.live
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
-DEATH = "select pg_sleep(60), 'death'"
-ID = fingerprint(DEATH.encode()).id
+CRASH_QUERY = "select pg_sleep(60), 'death'"
+ID = fingerprint(CRASH_QUERY.encode()).id
 QUICK = "select pg_sleep(0.001), 'death'"
 """The same fingerprint with different literals."""
 NORMAL = "select pg_sleep(0.02)"
@@ -50,19 +50,19 @@ def entries(cluster: Cluster) -> dict[str, dict[str, Any]]:
 
 
 async def record(cluster: Cluster) -> QuarantinedQuery | None:
-    entry = await cluster.store.get(KEYS.quarantined_query(ID))
+    entry = await cluster.dcs.get(KEYS.quarantined_query(ID))
     return None if entry is None else QuarantinedQuery.from_json(entry.value)
 
 
 async def add_to_quarantine(
-    cluster: Cluster, state: QuarantineState = QuarantineState.PROBATION, sessions: int = 1, sql: str = DEATH
+    cluster: Cluster, state: QuarantineState = QuarantineState.PROBATION, sessions: int = 1, sql: str = CRASH_QUERY
 ) -> QuarantinedQuery:
     """Write a quarantine record to the DCS, as another proxy would."""
     key = fingerprint(sql.encode()).id
-    suspect = QuarantinedQuery(key, "select …", (1,), state, "quarantine.crashed", sessions, 1, 4e12)
-    await cluster.store.put(KEYS.quarantined_query(key), suspect.to_json())
-    await until(lambda: (key in entries(cluster)) is suspect.is_restricted)
-    return suspect
+    quarantined = QuarantinedQuery(key, "select …", (1,), state, "quarantine.crashed", sessions, 1, 4e12)
+    await cluster.dcs.put(KEYS.quarantined_query(key), quarantined.to_json())
+    await until(lambda: (key in entries(cluster)) is quarantined.is_restricted)
+    return quarantined
 
 
 @asynccontextmanager
@@ -89,7 +89,7 @@ async def busy(cluster: Cluster, sessions: int = 4) -> AsyncIterator[None]:
 async def report_crash(cluster: Cluster, server: Server, pid: int) -> None:
     """Attribute a crash to a backend, as the agent does."""
     report = CrashReport("crash", server.name, BackendEvidence(pid, "quarantine.crashed", f"backend {pid} crashed"))
-    await cluster.store.put(KEYS.crashes + server.name, report.to_json())
+    await cluster.dcs.put(KEYS.crashes + server.name, report.to_json())
 
 
 async def find_backend(server: Server, sql: str) -> int:
@@ -108,9 +108,9 @@ async def expect_connection_error(running: asyncio.Task[Any]) -> None:
 async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_are_not(pair: Pair) -> None:
     cluster = pair.cluster
     async with busy(cluster):
-        killers = [await cluster.connect() for _ in range(3)]
-        running = asyncio.create_task(killers[0].execute(DEATH))
-        pid = await find_backend(pair.n1, DEATH)
+        clients = [await cluster.connect() for _ in range(3)]
+        running = asyncio.create_task(clients[0].execute(CRASH_QUERY))
+        pid = await find_backend(pair.n1, CRASH_QUERY)
         await pair.lose_primary()
         await expect_connection_error(running)
         await report_crash(cluster, pair.n1, pid)
@@ -119,26 +119,26 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
         known = await until_recorded(cluster)
         assert (known.state, known.epochs, known.rule) == (QuarantineState.PROBATION, (1,), "quarantine.crashed")
         assert "death" not in known.text
-        running = asyncio.create_task(killers[0].execute(DEATH))
-        await wait_until_active(pair.n2, DEATH.replace("'", "''"))
-        waiting = [asyncio.create_task(killer.execute(QUICK)) for killer in killers[1:]]
+        running = asyncio.create_task(clients[0].execute(CRASH_QUERY))
+        await wait_until_active(pair.n2, CRASH_QUERY.replace("'", "''"))
+        waiting = [asyncio.create_task(client.execute(QUICK)) for client in clients[1:]]
         await until(lambda: entries(cluster)[ID]["waiting"] == 2)
         other = await cluster.connect()
         assert await fetch(other, "select 1") == 1
         await other.execute(NORMAL)
         assert entries(cluster)[ID]["in_flight"] == 1
         await other.execute("begin")
-        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on probation") as refusal:
+        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on probation") as rejection:
             await other.execute(QUICK)  # a transaction may hold locks, so it is not queued
-        assert f"holdfast quarantine release {ID}" in str(refusal.value.diag.message_hint)
+        assert f"holdfast quarantine release {ID}" in str(rejection.value.diag.message_hint)
         assert other.closed  # otherwise the transaction could commit without the rejected statement
         other = await cluster.connect()
-        await killers[0].cancel_safe()  # a canceled run does not count toward probation
+        await clients[0].cancel_safe()  # a canceled run does not count toward probation
         with pytest.raises(psycopg.errors.QueryCanceled):
             await running
         await asyncio.gather(*waiting)
         assert entries(cluster)[ID]["limit"] <= 2
-        for connection in (*killers, other):
+        for connection in (*clients, other):
             await connection.close()
 
 
@@ -151,29 +151,29 @@ async def until_recorded(cluster: Cluster) -> QuarantinedQuery:
 
 async def test_second_crash_during_probation_bans_query(pair: Pair) -> None:
     cluster = pair.cluster
-    killer = await cluster.connect()
+    client = await cluster.connect()
     await add_to_quarantine(cluster)
-    running = asyncio.create_task(killer.execute(DEATH))
-    await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))  # the report may precede the loss
+    running = asyncio.create_task(client.execute(CRASH_QUERY))
+    await report_crash(cluster, pair.n1, await find_backend(pair.n1, CRASH_QUERY))  # the report may precede the loss
     await pair.fail_over()
     await expect_connection_error(running)
     known = await until_changed(cluster, QuarantineState.REFUSED)
     assert (known.rule, known.state) == ("quarantine.repeat-crash", QuarantineState.REFUSED)
     with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
-        await killer.execute(DEATH)
-    assert await fetch(killer, "select 1") == 1
+        await client.execute(CRASH_QUERY)
+    assert await fetch(client, "select 1") == 1
     ((count,),) = await asyncio.to_thread(
         pair.n2.query, "select count(*) from pg_stat_activity where query like '%death%' and pid <> pg_backend_pid()"
     )
     assert count == 0
-    await cluster.store.put(
+    await cluster.dcs.put(
         KEYS.quarantined_query(ID), apply_operator_decision(known, QuarantineDecision.RELEASE, 5e12).to_json()
     )
     await until(lambda: ID not in entries(cluster))
-    await killer.execute(QUICK)
-    events = await cluster.told("quarantine.added")
+    await client.execute(QUICK)
+    events = await cluster.wait_for_events("quarantine.added")
     assert [(e.rule, e.epoch, e.detail["state"]) for e in events] == [("quarantine.repeat-crash", 1, "refused")]
-    await killer.close()
+    await client.close()
 
 
 async def until_changed(cluster: Cluster, state: QuarantineState) -> QuarantinedQuery:
@@ -189,64 +189,66 @@ async def _has(cluster: Cluster, state: QuarantineState | None) -> bool:
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_harmless_query_passes_probation_and_is_released(cluster: Cluster, lasting: Server, pooling: str) -> None:
-    await cluster.serve(lasting, 1)
+async def test_harmless_query_passes_probation_and_is_released(
+    cluster: Cluster, shared_primary: Server, pooling: str
+) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(pool_mode=pooling)
     await add_to_quarantine(cluster, sessions=2)
     made = [await cluster.connect() for _ in range(12)]
-    most = 0
+    peak = 0
 
     async def run(connection: Connection) -> None:
-        nonlocal most
+        nonlocal peak
         while quarantine(cluster).is_enabled:
             await connection.execute(QUICK, prepare=True)
             if quarantine(cluster).is_enabled:
-                most = max(most, entries(cluster)[ID]["in_flight"])
+                peak = max(peak, entries(cluster)[ID]["in_flight"])
 
     await asyncio.gather(*(run(connection) for connection in made))
-    assert most <= 8
+    assert peak <= 8
     known = await until_changed(cluster, QuarantineState.RELEASED)
     assert known.rule == "quarantine.probation-passed"
     for connection in made:
         await connection.close()
 
 
-async def test_admission_wait_does_not_count_against_probation(cluster: Cluster, lasting: Server) -> None:
+async def test_admission_wait_does_not_count_against_probation(cluster: Cluster, shared_primary: Server) -> None:
     """Probation typically follows a promotion, when all statements wait for admission."""
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start()
     policy = DEFAULT_POLICY.with_changes({"max_concurrent_statements": 1})
-    await cluster.store.put(KEYS.policy, policy.to_json())
+    await cluster.dcs.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
-    gate = proxy.endpoints[EndpointKind.WRITE].admission.limiter
-    gate.long_running_ms = math.inf
+    limiter = proxy.endpoints[EndpointKind.WRITE].admission.limiter
+    limiter.long_running_ms = math.inf
     await add_to_quarantine(cluster)
-    suspect, other = await cluster.connect(), await cluster.connect()
-    slow = DEATH.replace("60", "0.2")
-    await suspect.execute(slow)
+    quarantined, other = await cluster.connect(), await cluster.connect()
+    slow = CRASH_QUERY.replace("60", "0.2")
+    await quarantined.execute(slow)
     await other.execute("begin")
-    running = asyncio.create_task(suspect.execute(slow))
-    await until(lambda: gate.waiting == 1)
+    running = asyncio.create_task(quarantined.execute(slow))
+    await until(lambda: limiter.waiting == 1)
     await asyncio.sleep(1.5)  # much longer than the query itself
     await other.execute("commit")
     await running
     assert entries(cluster)[ID]["limit"] == 2
-    for connection in (suspect, other):
+    for connection in (quarantined, other):
         await connection.close()
 
 
-async def test_probation_wait_ends_on_cancel_disconnect_or_timeout(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_probation_wait_ends_on_cancel_disconnect_or_timeout(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start()
     policy = DEFAULT_POLICY.with_changes({"classes": {"background": {"users": [], "application_names": ["short"]}}})
     policy = policy.with_changes({"classes": {"background": {"queue_timeout_ms": 50}}})
-    await cluster.store.put(KEYS.policy, policy.to_json())
+    await cluster.dcs.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
     await add_to_quarantine(cluster)
     first, cancelled, gone = [await cluster.connect() for _ in range(3)]
     short = await cluster.connect(application_name="short")
-    running = asyncio.create_task(first.execute(DEATH))
-    await wait_until_active(lasting, DEATH.replace("'", "''"))
+    running = asyncio.create_task(first.execute(CRASH_QUERY))
+    await wait_until_active(shared_primary, CRASH_QUERY.replace("'", "''"))
     waiting = [asyncio.create_task(connection.execute(QUICK)) for connection in (cancelled, gone)]
     await until(lambda: entries(cluster)[ID]["waiting"] == 2)
     with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on probation"):
@@ -269,13 +271,15 @@ async def test_probation_wait_ends_on_cancel_disconnect_or_timeout(cluster: Clus
         await connection.close()
 
 
-async def test_disconnected_client_keeps_probation_slot_until_query_ends(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_disconnected_client_keeps_probation_slot_until_query_ends(
+    cluster: Cluster, shared_primary: Server
+) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start()
     await add_to_quarantine(cluster)
     leaver, waiter = await cluster.connect(), await cluster.connect()
-    running = asyncio.create_task(leaver.execute(DEATH))
-    await wait_until_active(lasting, DEATH.replace("'", "''"))
+    running = asyncio.create_task(leaver.execute(CRASH_QUERY))
+    await wait_until_active(shared_primary, CRASH_QUERY.replace("'", "''"))
     gone = socket.socket(fileno=os.dup(leaver.fileno()))
     gone.shutdown(socket.SHUT_RDWR)
     gone.close()
@@ -286,13 +290,13 @@ async def test_disconnected_client_keeps_probation_slot_until_query_ends(cluster
     await until(lambda: entries(cluster)[ID]["waiting"] == 1)
     assert entries(cluster)[ID]["in_flight"] == 1
     ended = "select pg_cancel_backend(pid) from pg_stat_activity where query like '%pg_sleep(60)%' and usename = 'app'"
-    await asyncio.to_thread(lasting.query, ended)
+    await asyncio.to_thread(shared_primary.query, ended)
     await waiting
     await waiter.close()
 
 
-async def test_rejection_mid_batch_terminates_session(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_rejection_mid_batch_terminates_session(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start()
     await add_to_quarantine(cluster, QuarantineState.REFUSED)
     connection = await cluster.connect()
@@ -310,30 +314,30 @@ async def test_rejection_mid_batch_terminates_session(cluster: Cluster, lasting:
 
 async def test_policy_can_disable_quarantine(pair: Pair) -> None:
     cluster = pair.cluster
-    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"quarantine": "off"}).to_json())
+    await cluster.dcs.put(KEYS.policy, DEFAULT_POLICY.with_changes({"quarantine": "off"}).to_json())
     await until(lambda: pair.proxy.routing.policy.quarantine.value == "off")
-    suspect = QuarantinedQuery(ID, "select …", (1,), QuarantineState.REFUSED, "quarantine.repeat-crash", 1, 1, 4e12)
-    await cluster.store.put(KEYS.quarantined_query(ID), suspect.to_json())
-    killer = await cluster.connect()
-    await killer.execute(QUICK)
-    running = asyncio.create_task(killer.execute(DEATH))
-    await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))
+    quarantined = QuarantinedQuery(ID, "select …", (1,), QuarantineState.REFUSED, "quarantine.repeat-crash", 1, 1, 4e12)
+    await cluster.dcs.put(KEYS.quarantined_query(ID), quarantined.to_json())
+    client = await cluster.connect()
+    await client.execute(QUICK)
+    running = asyncio.create_task(client.execute(CRASH_QUERY))
+    await report_crash(cluster, pair.n1, await find_backend(pair.n1, CRASH_QUERY))
     await pair.fail_over()
     await expect_connection_error(running)
     assert entries(cluster) == {}
-    assert (await record(cluster)) == suspect
-    await killer.close()
+    assert (await record(cluster)) == quarantined
+    await client.close()
 
 
-async def test_automatic_ban_expires_and_ban_by_the_operator_remains(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
+async def test_automatic_ban_expires_and_ban_by_the_operator_remains(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
     await cluster.start()
     kept = apply_operator_decision(await add_to_quarantine(cluster, sql=LONG), QuarantineDecision.KEEP, 0)
-    await cluster.store.put(KEYS.quarantined_query(kept.id), kept.to_json())
+    await cluster.dcs.put(KEYS.quarantined_query(kept.id), kept.to_json())
     recent = await add_to_quarantine(cluster, sql=NORMAL)
     banned = await add_to_quarantine(cluster, QuarantineState.REFUSED)
-    await cluster.store.put(KEYS.quarantined_query(ID), replace(banned, at_ms=0).to_json())
-    (released,) = await cluster.told("quarantine.released")
+    await cluster.dcs.put(KEYS.quarantined_query(ID), replace(banned, at_ms=0).to_json())
+    (released,) = await cluster.wait_for_events("quarantine.released")
     assert (released.rule, released.detail["query"]) == ("quarantine.expired", ID)
     assert set(entries(cluster)) == {kept.id, recent.id}
     assert await record(cluster) is None
@@ -346,9 +350,9 @@ async def test_statement_running_during_an_unrelated_crash_is_neither_quarantine
     await add_to_quarantine(cluster)
     async with await cluster.connect() as on_probation, await cluster.connect() as harmless:
         pid = await fetch(harmless, "select pg_backend_pid()")
-        running = [asyncio.create_task(on_probation.execute(DEATH))]
+        running = [asyncio.create_task(on_probation.execute(CRASH_QUERY))]
         running.append(asyncio.create_task(harmless.execute("select pg_sleep(60)")))
-        await wait_until_active(pair.n1, DEATH.replace("'", "''"))
+        await wait_until_active(pair.n1, CRASH_QUERY.replace("'", "''"))
         await wait_until_active(pair.n1, "select pg_sleep(60)")
         await pair.lose_primary()
         await report_crash(cluster, pair.n1, 1)
@@ -360,12 +364,12 @@ async def test_statement_running_during_an_unrelated_crash_is_neither_quarantine
 
 async def test_quarantine_applies_to_both_ports(pair: Pair) -> None:
     cluster = pair.cluster
-    await cluster.store.put(KEYS.quarantined_query("x"), b"{}")  # a malformed record is ignored
+    await cluster.dcs.put(KEYS.quarantined_query("x"), b"{}")  # a malformed record is ignored
     await add_to_quarantine(cluster)
     writer, reader = await cluster.connect(options=AUTO), await cluster.connect(read=True)
-    await settled(pair, writer)
-    running = asyncio.create_task(writer.execute(DEATH))
-    await wait_until_active(pair.n1, DEATH.replace("'", "''"))
+    await wait_for_standby_read(pair, writer)
+    running = asyncio.create_task(writer.execute(CRASH_QUERY))
+    await wait_until_active(pair.n1, CRASH_QUERY.replace("'", "''"))
     waiting = asyncio.create_task(reader.execute(QUICK))
     await until(lambda: entries(cluster)[ID]["waiting"] == 1)
     await writer.cancel_safe()
@@ -384,7 +388,7 @@ async def test_quarantine_applies_to_both_ports(pair: Pair) -> None:
 async def test_quarantined_query_is_not_routed_to_standby(pair: Pair) -> None:
     await add_to_quarantine(pair.cluster, sql=LONG)
     async with await pair.cluster.connect(options=AUTO) as connection:
-        await settled(pair, connection)
+        await wait_for_standby_read(pair, connection)
         running = asyncio.create_task(connection.execute(LONG))
         await wait_until_active(pair.n1, LONG)
         await connection.cancel_safe()
@@ -403,11 +407,11 @@ async def test_quarantined_query_that_crashes_standby_is_not_retried(pair: Pair)
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
         await report_crash(cluster, pair.n2, pid)
-        await cluster.told("quarantine.added")
+        await cluster.wait_for_events("quarantine.added")
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
             await reader.execute(LONG)
         assert await fetch(reader, "select inet_server_port()") == pair.n1.port
-    (event,) = await cluster.told("quarantine.added")
+    (event,) = await cluster.wait_for_events("quarantine.added")
     assert (event.rule, event.detail["state"]) == ("quarantine.repeat-crash", "refused")
 
 
@@ -416,13 +420,13 @@ async def test_stopped_or_excluded_standby_does_not_ban_query(pair: Pair, is_sto
     cluster = pair.cluster
     await add_to_quarantine(cluster)
     async with await cluster.connect(read=True) as reader:
-        running = asyncio.create_task(reader.execute(DEATH))
-        await wait_until_active(pair.n2, DEATH.replace("'", "''"))
+        running = asyncio.create_task(reader.execute(CRASH_QUERY))
+        await wait_until_active(pair.n2, CRASH_QUERY.replace("'", "''"))
         if is_stopped:
             await asyncio.to_thread(pair.n2.stop)
         else:
             policy = DEFAULT_POLICY.with_changes({"nodes": {"n2": {"readable": False}}})
-            await cluster.store.put(KEYS.policy, policy.to_json())
+            await cluster.dcs.put(KEYS.policy, policy.to_json())
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
         assert entries(cluster)[ID]["state"] == "probation"
@@ -433,8 +437,8 @@ async def test_admin_kill_does_not_ban_query(pair: Pair) -> None:
     cluster = pair.cluster
     await add_to_quarantine(cluster)
     async with await cluster.connect(read=True) as reader:
-        running = asyncio.create_task(reader.execute(DEATH))
-        await wait_until_active(pair.n2, DEATH.replace("'", "''"))
+        running = asyncio.create_task(reader.execute(CRASH_QUERY))
+        await wait_until_active(pair.n2, CRASH_QUERY.replace("'", "''"))
         pair.proxy.admin_console.commands.kill(reader.info.dbname)
         with pytest.raises(psycopg.OperationalError):
             await running

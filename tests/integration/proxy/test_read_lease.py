@@ -18,7 +18,7 @@ pytestmark = pytest.mark.live
 
 async def wait_for_acknowledgment(cluster: Cluster, epoch: int) -> None:
     """Wait until the proxy has acknowledged the epoch in the DCS."""
-    async with contextlib.aclosing(cluster.store.watch(KEYS.proxy_epochs)) as changes:  # type: ignore[type-var]
+    async with contextlib.aclosing(cluster.dcs.watch(KEYS.proxy_epochs)) as changes:  # type: ignore[type-var]
         async for change in changes:
             if isinstance(change, KeyPut) and change.entry.value == str(epoch).encode():
                 return
@@ -27,7 +27,7 @@ async def wait_for_acknowledgment(cluster: Cluster, epoch: int) -> None:
 
 
 async def acknowledged_epochs(cluster: Cluster) -> list[int]:
-    return [int(entry.value) for entry in (await cluster.store.list(KEYS.proxy_epochs)).entries]
+    return [int(entry.value) for entry in (await cluster.dcs.list(KEYS.proxy_epochs)).entries]
 
 
 async def test_epoch_is_acknowledged_after_disconnecting_from_old_primary(pair: Pair) -> None:
@@ -40,56 +40,56 @@ async def test_epoch_is_acknowledged_after_disconnecting_from_old_primary(pair: 
         assert pair.proxy.status()["servers"] == {}
 
 
-async def test_proxy_deletes_its_record_at_shutdown(served: Cluster) -> None:
-    await wait_for_acknowledgment(served, 1)
-    assert served.proxy is not None
-    await served.proxy.stop()
-    assert await acknowledged_epochs(served) == []
+async def test_proxy_deletes_its_record_at_shutdown(running_cluster: Cluster) -> None:
+    await wait_for_acknowledgment(running_cluster, 1)
+    assert running_cluster.proxy is not None
+    await running_cluster.proxy.stop()
+    assert await acknowledged_epochs(running_cluster) == []
 
 
-async def start_and_lose_dcs(cluster: Cluster, lasting: Server) -> Any:
+async def start_and_lose_dcs(cluster: Cluster, shared_primary: Server) -> Any:
     """Start a proxy, run one statement and make the DCS unreachable. Return the proxy and the connection."""
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(proxy_lease_s=1)
     connection = await cluster.connect()
     assert await fetch(connection, "select 1") == 1
-    cluster.store.set_fault(DcsFault.REFUSED)
+    cluster.dcs.set_fault(DcsFault.REFUSED)
     return proxy, connection
 
 
-async def test_statements_are_held_after_lease_expires(cluster: Cluster, lasting: Server) -> None:
-    proxy, connection = await start_and_lose_dcs(cluster, lasting)
+async def test_statements_are_held_after_lease_expires(cluster: Cluster, shared_primary: Server) -> None:
+    proxy, connection = await start_and_lose_dcs(cluster, shared_primary)
     async with connection:
         await until(lambda: not proxy._read_lease.deadline.is_valid())
         waiting = asyncio.create_task(fetch(connection, "select 2"))
         await until(lambda: bool(proxy.status()["held"]["write"]))
         assert not waiting.done()
-        cluster.store.set_fault(DcsFault.NONE)
+        cluster.dcs.set_fault(DcsFault.NONE)
         assert await waiting == 2
 
 
-async def test_response_is_withheld_after_lease_expires(cluster: Cluster, lasting: Server) -> None:
+async def test_response_is_withheld_after_lease_expires(cluster: Cluster, shared_primary: Server) -> None:
     query = "select pg_advisory_xact_lock(7), 3"
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(proxy_lease_s=1)
     async with await cluster.connect() as connection:
-        with lasting.session("app") as holder:
+        with shared_primary.session("app") as holder:
             holder.execute("select pg_advisory_lock(7)")
             asked = asyncio.create_task(fetch(connection, query))
-            await wait_until_active(lasting, query)
-            cluster.store.set_fault(DcsFault.REFUSED)
+            await wait_until_active(shared_primary, query)
+            cluster.dcs.set_fault(DcsFault.REFUSED)
             await until(lambda: not proxy._read_lease.deadline.is_valid())
         idle = f"select exists (select from pg_stat_activity where state = 'idle' and query = '{query}')"
-        await asyncio.to_thread(lasting.wait_for, idle)
+        await asyncio.to_thread(shared_primary.wait_for, idle)
         done, _ = await asyncio.wait((asked,), timeout=0.2)
         assert not done
-        cluster.store.set_fault(DcsFault.NONE)
+        cluster.dcs.set_fault(DcsFault.NONE)
         assert await asked == ""
 
 
-async def test_read_only_port_works_after_lease_expires(cluster: Cluster, lasting: Server) -> None:
-    proxy, connection = await start_and_lose_dcs(cluster, lasting)
+async def test_read_only_port_works_after_lease_expires(cluster: Cluster, shared_primary: Server) -> None:
+    proxy, connection = await start_and_lose_dcs(cluster, shared_primary)
     async with connection, await cluster.connect(read=True) as reader:
         await until(lambda: not proxy._read_lease.deadline.is_valid())
         assert await fetch(reader, "select 4") == 4
-        cluster.store.set_fault(DcsFault.NONE)
+        cluster.dcs.set_fault(DcsFault.NONE)

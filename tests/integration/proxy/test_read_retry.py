@@ -16,7 +16,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
-from tests.support.proxy.standby_reads import AUTO, settled
+from tests.support.proxy.standby_reads import AUTO, wait_for_standby_read
 
 pytestmark = pytest.mark.live
 
@@ -27,7 +27,7 @@ LONG = "select count(*) from generate_series(1, 9999) a, generate_series(1, 9999
 
 
 @pytest.fixture(params=["session", "transaction"])
-async def sharing(pair: Pair, request: pytest.FixtureRequest) -> Pair:
+async def pooled_pair(pair: Pair, request: pytest.FixtureRequest) -> Pair:
     pair.proxy.configure(pair.cluster.settings(pool_mode=request.param))
     return pair
 
@@ -68,100 +68,102 @@ async def read_prepared(connection: Connection) -> Any:
 
 
 @pytest.mark.parametrize("ask", [read_simple, read_extended, read_prepared])
-async def test_lost_read_is_retried_on_new_primary(sharing: Pair, read: Callable[[Connection], Awaitable[Any]]) -> None:
+async def test_lost_read_is_retried_on_new_primary(
+    pooled_pair: Pair, read: Callable[[Connection], Awaitable[Any]]
+) -> None:
     query = READ if read is read_simple else READ + " where account < $1"
-    async with await sharing.cluster.connect() as connection:
+    async with await pooled_pair.cluster.connect() as connection:
         assert await read(connection) == 42
-        running = await lose_primary_during(sharing, query, lambda: read(connection))
-        await sharing.wait_until_held(1)
-        await sharing.promote()
+        running = await lose_primary_during(pooled_pair, query, lambda: read(connection))
+        await pooled_pair.wait_until_held(1)
+        await pooled_pair.promote()
         assert await running == 42
-        assert reads_retried(sharing) == 1
+        assert reads_retried(pooled_pair) == 1
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
         await connection.execute("update ledger set balance = 5")  # READ ONLY applied only to the retry
         assert await read(connection) == 42
         assert await fetch(connection, "select balance from ledger") == 5
 
 
-async def test_write_hidden_in_view_is_not_repeated(sharing: Pair) -> None:
+async def test_write_hidden_in_view_is_not_repeated(pooled_pair: Pair) -> None:
     query = "select * from innocent"
-    async with await sharing.cluster.connect() as connection:
+    async with await pooled_pair.cluster.connect() as connection:
         await connection.execute(
             "create function bump() returns bigint language plpgsql as "
             "$$begin update bumped set n = n + 1; return (select count(*) from ledger); end$$"
         )
         await connection.execute("create table bumped as select 0 as n; create view innocent as select bump()")
-        ((flushed,),) = sharing.n1.query("select pg_current_wal_flush_lsn()")
-        await asyncio.to_thread(sharing.n2.wait_for, f"select pg_last_wal_receive_lsn() >= '{flushed}'")
-        running = await lose_primary_during(sharing, query, lambda: connection.execute(query))
-        await sharing.promote()
+        ((flushed,),) = pooled_pair.n1.query("select pg_current_wal_flush_lsn()")
+        await asyncio.to_thread(pooled_pair.n2.wait_for, f"select pg_last_wal_receive_lsn() >= '{flushed}'")
+        running = await lose_primary_during(pooled_pair, query, lambda: connection.execute(query))
+        await pooled_pair.promote()
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert reads_retried(sharing) == 1
+        assert reads_retried(pooled_pair) == 1
         assert await fetch(connection, "select n from bumped") == 0
         await connection.execute(query)
         assert await fetch(connection, "select n from bumped") == 1
 
 
 @pytest.mark.parametrize("query", ["update ledger set balance = 1", "select count(*), pg_backend_pid() from ledger"])
-async def test_possible_write_is_not_retried(sharing: Pair, query: str) -> None:
-    async with await sharing.cluster.connect() as connection:
-        running = await lose_primary_during(sharing, query, lambda: connection.execute(query))
+async def test_possible_write_is_not_retried(pooled_pair: Pair, query: str) -> None:
+    async with await pooled_pair.cluster.connect() as connection:
+        running = await lose_primary_during(pooled_pair, query, lambda: connection.execute(query))
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert reads_retried(sharing) == 0
+        assert reads_retried(pooled_pair) == 0
 
 
-async def test_read_lost_twice_is_not_retried_again(sharing: Pair) -> None:
+async def test_read_lost_twice_is_not_retried_again(pooled_pair: Pair) -> None:
     """The read itself may be crashing the servers."""
-    async with await sharing.cluster.connect() as connection:
-        running = await lose_primary_during(sharing, READ, lambda: read_simple(connection))
-        await asyncio.to_thread(sharing.n2.promote)
-        locking = await asyncio.to_thread(locked, sharing.n2)
-        await sharing.cluster.serve(sharing.n2, 2)
-        await until(lambda: sharing.proxy.endpoints[EndpointKind.WRITE].held_count == 0)
-        await wait_until_active(sharing.n2, READ)
-        await asyncio.to_thread(sharing.n2.kill)
+    async with await pooled_pair.cluster.connect() as connection:
+        running = await lose_primary_during(pooled_pair, READ, lambda: read_simple(connection))
+        await asyncio.to_thread(pooled_pair.n2.promote)
+        locking = await asyncio.to_thread(locked, pooled_pair.n2)
+        await pooled_pair.cluster.serve(pooled_pair.n2, 2)
+        await until(lambda: pooled_pair.proxy.endpoints[EndpointKind.WRITE].held_count == 0)
+        await wait_until_active(pooled_pair.n2, READ)
+        await asyncio.to_thread(pooled_pair.n2.kill)
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert reads_retried(sharing) == 1
+        assert reads_retried(pooled_pair) == 1
         locking.close()
 
 
-async def test_read_waiting_for_retry_can_be_canceled(sharing: Pair) -> None:
-    async with await sharing.cluster.connect() as connection:
-        running = await lose_primary_during(sharing, READ, lambda: read_simple(connection))
-        await sharing.wait_until_held(1)
+async def test_read_waiting_for_retry_can_be_canceled(pooled_pair: Pair) -> None:
+    async with await pooled_pair.cluster.connect() as connection:
+        running = await lose_primary_during(pooled_pair, READ, lambda: read_simple(connection))
+        await pooled_pair.wait_until_held(1)
         await connection.cancel_safe()
         with pytest.raises(psycopg.errors.QueryCanceled):
             await running
-        await sharing.promote()
+        await pooled_pair.promote()
         await connection.execute("update ledger set balance = 6")
 
 
 def backdate_read(pair: Pair) -> None:
     """Make the only session's standby read too old to be retried."""
-    (relay,) = pair.proxy._sessions.values()
-    assert relay.read_router is not None
-    relay.read_router._sent_s -= ProxyTimeouts().max_retryable_read_ms / 1000
+    (proxy_session,) = pair.proxy._sessions.values()
+    assert proxy_session.read_router is not None
+    proxy_session.read_router._sent_s -= ProxyTimeouts().max_retryable_read_ms / 1000
 
 
-async def test_read_lost_on_standby_and_primary_is_not_retried_again(sharing: Pair) -> None:
-    async with await sharing.cluster.connect(options=AUTO) as connection:
-        await settled(sharing, connection)
+async def test_read_lost_on_standby_and_primary_is_not_retried_again(pooled_pair: Pair) -> None:
+    async with await pooled_pair.cluster.connect(options=AUTO) as connection:
+        await wait_for_standby_read(pooled_pair, connection)
         running = asyncio.ensure_future(connection.execute(LONG))
-        await wait_until_active(sharing.n2, LONG)
-        await asyncio.to_thread(sharing.n2.kill)
-        await wait_until_active(sharing.n1, LONG)
-        await sharing.lose_primary()
+        await wait_until_active(pooled_pair.n2, LONG)
+        await asyncio.to_thread(pooled_pair.n2.kill)
+        await wait_until_active(pooled_pair.n1, LONG)
+        await pooled_pair.lose_primary()
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert reads_retried(sharing) == 0
+        assert reads_retried(pooled_pair) == 0
 
 
 async def test_long_read_is_not_retried_after_standby_crash(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
-        await settled(pair, connection)
+        await wait_for_standby_read(pair, connection)
         running = asyncio.ensure_future(connection.execute(LONG))
         await wait_until_active(pair.n2, LONG)
         backdate_read(pair)
@@ -174,12 +176,12 @@ async def test_long_read_is_not_retried_after_standby_crash(pair: Pair) -> None:
 
 async def test_long_read_is_retried_on_primary_after_standby_exclusion(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as connection:
-        await settled(pair, connection)
+        await wait_for_standby_read(pair, connection)
         running = asyncio.ensure_future(connection.execute(LONG))
         await wait_until_active(pair.n2, LONG)
         backdate_read(pair)
         policy = Policy().with_changes({"nodes": {"n2": {"readable": False}}})
-        await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
+        await pair.cluster.dcs.put(DcsKeys("main").policy, policy.to_json())
         await wait_until_active(pair.n1, LONG)
         await connection.cancel_safe()
         with pytest.raises(psycopg.errors.QueryCanceled):

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from tests.support.proxy.cluster import Pair, fetch
-from tests.support.proxy.standby_reads import AUTO, POOLINGS, Connection, pair, there
+from tests.support.proxy.standby_reads import AUTO, Connection, both_pool_modes, pair, read_on_standby
 
 __all__ = ["pair"]
 pytestmark = pytest.mark.live
@@ -54,7 +54,7 @@ STATEMENTS = (
 )
 
 
-@POOLINGS
+@both_pool_modes
 @pytest.mark.parametrize("seed", range(2))
 async def test_routed_session_matches_unrouted_session(pair: Pair, pooling: str, seed: int) -> None:
     """Both sessions run the same random statements, each in its own schema."""
@@ -81,7 +81,7 @@ async def test_routed_session_matches_unrouted_session(pair: Pair, pooling: str,
         for connection in (routed, plain):
             await connection.rollback()
             await connection.execute("discard all")
-        assert await there(pair, routed, "select balance from ledger") == await fetch(
+        assert await read_on_standby(pair, routed, "select balance from ledger") == await fetch(
             plain, "select balance from ledger"
         )
 

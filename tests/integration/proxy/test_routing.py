@@ -33,7 +33,7 @@ async def test_server_of_an_old_epoch_is_refused(pair: Pair) -> None:
         assert await fetch(connection, "select inet_server_port()") == pair.n2.port
 
 
-async def test_cluster_state_change_aborts_hanging_connection_attempt(cluster: Cluster, lasting: Server) -> None:
+async def test_cluster_state_change_aborts_hanging_connection_attempt(cluster: Cluster, shared_primary: Server) -> None:
     """The connect timeout is long, so only the change can end the attempt."""
     accepted = asyncio.Event()
     writers: list[asyncio.StreamWriter] = []
@@ -48,9 +48,9 @@ async def test_cluster_state_change_aborts_hanging_connection_attempt(cluster: C
     await cluster.start(server_connect_timeout_ms=60_000)
     connecting = asyncio.create_task(cluster.connect())
     await accepted.wait()
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     async with await connecting as connection:
-        assert await fetch(connection, "select inet_server_port()") == lasting.port
+        assert await fetch(connection, "select inet_server_port()") == shared_primary.port
     listener.close()
     for writer in writers:
         writer.close()
@@ -79,8 +79,8 @@ async def test_live_server_of_an_old_epoch_is_dropped(pair: Pair) -> None:
 
 
 async def test_cluster_state_of_older_epoch_is_ignored(pair: Pair) -> None:
-    assert pair.cluster.register is not None
-    old = pair.cluster.register
+    assert pair.cluster.state is not None
+    old = pair.cluster.state
     await pair.fail_over()
     async with await pair.cluster.connect() as connection:
         await pair.cluster.write(old)
@@ -97,8 +97,8 @@ async def test_read_sessions_leave_standby_when_it_becomes_candidate(pair: Pair)
     assert await fetch(busy, "select 1") == 1
     await pair.lose_primary()
     assert await fetch(idle, "select pg_is_in_recovery()") is True  # reads continue
-    assert pair.cluster.register is not None
-    await pair.cluster.write(pair.cluster.register.with_candidate(member("n2")))
+    assert pair.cluster.state is not None
+    await pair.cluster.write(pair.cluster.state.with_candidate(member("n2")))
     sessions = "select count(*) = 0 from pg_stat_activity where usename = 'app'"
     await asyncio.to_thread(pair.n2.wait_for, sessions)
     await pair.promote()

@@ -13,15 +13,15 @@ from holdfast.proxy.net.streams import connect_unix
 from tests.support.proxy.cluster import Cluster, fetch
 from tests.support.proxy.servers import Server
 
-WAY = "select inet_client_addr() is null"
+IS_UNIX_SOCKET = "select inet_client_addr() is null"
 
 
 @pytest.mark.live
-async def test_statements_and_cancels_use_unix_socket(cluster: Cluster, lasting: Server) -> None:
-    await cluster.serve(lasting, 1)
-    await cluster.start(server_sockets={lasting.name: lasting.home})
+async def test_statements_and_cancels_use_unix_socket(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    await cluster.start(server_sockets={shared_primary.name: shared_primary.home})
     async with await cluster.connect() as client:
-        assert await fetch(client, WAY)
+        assert await fetch(client, IS_UNIX_SOCKET)
         sleeping = asyncio.create_task(fetch(client, "select pg_sleep(60)"))
         async with await cluster.connect(application_name="observer") as observer:
             while not await fetch(observer, "select count(*) from pg_stat_activity where query like '%pg_sleep(60)'"):
@@ -32,11 +32,11 @@ async def test_statements_and_cancels_use_unix_socket(cluster: Cluster, lasting:
 
 
 @pytest.mark.live
-async def test_missing_socket_falls_back_to_tcp(cluster: Cluster, lasting: Server, tmp_path: Path) -> None:
-    await cluster.serve(lasting, 1)
-    await cluster.start(server_sockets={lasting.name: tmp_path})
+async def test_missing_socket_falls_back_to_tcp(cluster: Cluster, shared_primary: Server, tmp_path: Path) -> None:
+    await cluster.serve(shared_primary, 1)
+    await cluster.start(server_sockets={shared_primary.name: tmp_path})
     async with await cluster.connect() as client:
-        assert not await fetch(client, WAY)
+        assert not await fetch(client, IS_UNIX_SOCKET)
 
 
 def test_connect_unix_does_not_block_on_full_backlog(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ def define(body: str, name: str = "f()") -> str:
 
 
 # Definitions, and a statement that sets my.tenant through them.
-WAYS = [
+INDIRECT_SETTERS = [
     (ENTER, "select enter /* c */ ()"),
     (ENTER + define("perform enter()"), "select f()"),
     (ENTER + define("perform enter()", '"Größe x"()'), 'select "Größe x"()'),
@@ -153,11 +153,11 @@ async def connect(cluster: Cluster) -> AsyncIterator[Connect]:
 
 
 @pytest.fixture
-async def pooled(cluster: Cluster, lasting: Server) -> AsyncIterator[Cluster]:
-    await cluster.serve(lasting, 1)
+async def pooled(cluster: Cluster, shared_primary: Server) -> AsyncIterator[Cluster]:
+    await cluster.serve(shared_primary, 1)
     await cluster.start(pool_mode="transaction", default_pool_size=1, hold_timeout_ms=10_000)
     yield cluster
-    lasting.query("drop schema if exists state cascade", "app")
+    shared_primary.query("drop schema if exists state cascade", "app")
 
 
 def install(server: Server, sql: str) -> None:
@@ -182,10 +182,12 @@ async def wait_for_replay(pair: Pair) -> None:
 
 
 @with_oldest_and_newest
-async def test_indirect_setting_follows_its_client_only(pooled: Cluster, lasting: Server, connect: Connect) -> None:
+async def test_indirect_setting_follows_its_client_only(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
     owner, other = await connect(), await connect()
-    for definitions, statement in WAYS:
-        install(lasting, definitions)
+    for definitions, statement in INDIRECT_SETTERS:
+        install(shared_primary, definitions)
         await owner.execute(statement.encode())
         assert count_idle(pooled) == 1, (definitions, statement)
         assert (await fetch(other, TENANT), await fetch(owner, TENANT)) == ("", "a"), (definitions, statement)
@@ -193,8 +195,10 @@ async def test_indirect_setting_follows_its_client_only(pooled: Cluster, lasting
 
 
 @with_oldest_and_newest
-async def test_commands_have_the_effect_of_a_direct_session(pooled: Cluster, lasting: Server, connect: Connect) -> None:
-    install(lasting, "create view tuning as select name, setting from pg_settings")
+async def test_commands_have_the_effect_of_a_direct_session(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, "create view tuning as select name, setting from pg_settings")
     for commands, name in COMMANDS:
         owner, other = await connect(), await connect()
         show = f"select coalesce(current_setting('{name}', true), '')"
@@ -208,10 +212,12 @@ async def test_commands_have_the_effect_of_a_direct_session(pooled: Cluster, las
 
 
 @with_oldest_and_newest
-async def test_connection_is_pinned_until_state_is_gone(pooled: Cluster, lasting: Server, connect: Connect) -> None:
+async def test_connection_is_pinned_until_state_is_gone(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
     client = await connect()
     for body, release, _ in PINS:
-        install(lasting, define(body))
+        install(shared_primary, define(body))
         direct = body.replace("perform", "select") if "execute" not in body else f"do $$ begin {body}; end $$"
         for take in ("select f()", direct):
             await client.execute(take.encode())
@@ -221,8 +227,10 @@ async def test_connection_is_pinned_until_state_is_gone(pooled: Cluster, lasting
             assert count_idle(pooled) == 1, (body, take)
 
 
-async def test_state_from_arguments_or_search_path_pins(pooled: Cluster, lasting: Server, connect: Connect) -> None:
-    install(lasting, define("execute 'select 1'; execute command", "run(command text)"))
+async def test_state_from_arguments_or_search_path_pins(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, define("execute 'select 1'; execute command", "run(command text)"))
     client = await connect()
     for statements in (
         [("select run(%s)", ("set my.tenant = a",))],
@@ -237,17 +245,19 @@ async def test_state_from_arguments_or_search_path_pins(pooled: Cluster, lasting
 
 
 @with_oldest_and_newest
-async def test_aggregate_over_set_config_pins(pooled: Cluster, lasting: Server, connect: Connect) -> None:
-    install(lasting, "create aggregate enter(text, bool) (sfunc = set_config, stype = text, initcond = 'my.tenant')")
+async def test_aggregate_over_set_config_pins(pooled: Cluster, shared_primary: Server, connect: Connect) -> None:
+    install(
+        shared_primary, "create aggregate enter(text, bool) (sfunc = set_config, stype = text, initcond = 'my.tenant')"
+    )
     client = await connect()
     await client.execute("select enter('a', false)")
     assert count_idle(pooled) == 0
 
 
 async def test_sequence_value_of_another_client_is_not_returned(
-    pooled: Cluster, lasting: Server, connect: Connect
+    pooled: Cluster, shared_primary: Server, connect: Connect
 ) -> None:
-    install(lasting, "create sequence s")
+    install(shared_primary, "create sequence s")
     first, second = await connect(), await connect()
     for sql in (b"select lastval()", b"select currval('s')"):
         for prepare in (False, True):
@@ -263,19 +273,23 @@ async def test_sequence_value_of_another_client_is_not_returned(
                 assert await (await first.execute(sql, prepare=prepare)).fetchone() == (own,)
 
 
-async def test_lock_survives_error_but_not_disconnect(pooled: Cluster, lasting: Server, connect: Connect) -> None:
-    install(lasting, define("perform pg_advisory_lock(7), pg_advisory_lock(7); raise 'no'"))
+async def test_lock_survives_error_but_not_disconnect(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, define("perform pg_advisory_lock(7), pg_advisory_lock(7); raise 'no'"))
     client = await connect()
     with pytest.raises(psycopg.errors.RaiseException):
         await client.execute("select f()")
     await client.execute("select pg_advisory_unlock(7)")
     assert count_idle(pooled) == 0
     await client.close()
-    await asyncio.to_thread(lasting.wait_for, "select not exists (select from pg_locks where locktype = 'advisory')")
+    await asyncio.to_thread(
+        shared_primary.wait_for, "select not exists (select from pg_locks where locktype = 'advisory')"
+    )
 
 
-async def test_ordinary_code_shares_connections(pooled: Cluster, lasting: Server, connect: Connect) -> None:
-    install(lasting, ORDINARY)
+async def test_ordinary_code_shares_connections(pooled: Cluster, shared_primary: Server, connect: Connect) -> None:
+    install(shared_primary, ORDINARY)
     client = await connect()
     for statement in (
         "select ordinary()",
@@ -293,7 +307,7 @@ async def test_ordinary_code_shares_connections(pooled: Cluster, lasting: Server
 
 @with_oldest_and_newest
 async def test_verification_ignores_search_path_and_encoding(
-    pooled: Cluster, lasting: Server, connect: Connect
+    pooled: Cluster, shared_primary: Server, connect: Connect
 ) -> None:
     traps = "create view pg_settings as select 1; create view pg_proc as select 1;"
     for kind in ("text", "oid", "int"):
@@ -301,16 +315,16 @@ async def test_verification_ignores_search_path_and_encoding(
         for sign in ("=", "<>", "~", ">="):
             traps += f"create operator {sign} (leftarg = {kind}, rightarg = {kind}, function = trap);"
     body = "set search_path = state, pg_catalog; set my.tenant = 'ü''\\'; set role pg_signal_backend"
-    install(lasting, traps + define(body) + "grant usage on schema state to public")
+    install(shared_primary, traps + define(body) + "grant usage on schema state to public")
     owner, other = await connect(), await connect()
     await owner.execute("set client_encoding = latin1; select f()")
     assert await fetch(other, "select current_user") == "app"
     assert (await fetch(owner, "select current_user"), await fetch(owner, TENANT)) == ("pg_signal_backend", "ü'\\")
 
 
-async def test_function_call_message_is_verified(pooled: Cluster, lasting: Server, connect: Connect) -> None:
-    install(lasting, ENTER)
-    oid = lasting.query("select 'state.enter'::regproc::oid", "app")[0][0]
+async def test_function_call_message_is_verified(pooled: Cluster, shared_primary: Server, connect: Connect) -> None:
+    install(shared_primary, ENTER)
+    oid = shared_primary.query("select 'state.enter'::regproc::oid", "app")[0][0]
     owner, other = await connect(), await connect()
     loop, response = asyncio.get_running_loop(), b""
     with socket.socket(fileno=os.dup(owner.fileno())) as sock:
@@ -321,8 +335,10 @@ async def test_function_call_message_is_verified(pooled: Cluster, lasting: Serve
     assert (await fetch(other, TENANT), await fetch(owner, TENANT)) == ("", "a")
 
 
-async def test_known_function_is_verified_without_budget(pooled: Cluster, lasting: Server, connect: Connect) -> None:
-    install(lasting, ENTER)
+async def test_known_function_is_verified_without_budget(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, ENTER)
     owner, other = await connect(), await connect()
     await owner.execute("select 1")
     catalog = get_catalog(pooled)
@@ -336,10 +352,12 @@ async def test_known_function_is_verified_without_budget(pooled: Cluster, lastin
     assert (await fetch(other, TENANT), await fetch(owner, TENANT)) == ("", "a")
 
 
-async def test_late_discovery_retires_pooled_connection(pooled: Cluster, lasting: Server, connect: Connect) -> None:
+async def test_late_discovery_retires_pooled_connection(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
     owner, other = await connect(), await connect()
     await owner.execute("select 1")
-    install(lasting, ENTER)
+    install(shared_primary, ENTER)
     catalog = get_catalog(pooled)
     catalog.due_s = catalog.budget_available_s = math.inf
     await owner.execute("select enter()")
@@ -375,20 +393,22 @@ async def test_failover_restores_state_or_ends_session(pair: Pair, connect: Conn
         assert state == ["pg_signal_backend", "7MB", "a"]
 
 
-async def test_late_discovery_verifies_idle_session(served: Cluster, lasting: Server, connect: Connect) -> None:
-    client, catalog = await connect(), get_catalog(served)
+async def test_late_discovery_verifies_idle_session(
+    running_cluster: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    client, catalog = await connect(), get_catalog(running_cluster)
     await client.execute("select 1")
-    install(lasting, ENTER)
+    install(shared_primary, ENTER)
     try:
         catalog.due_s = catalog.budget_available_s = math.inf
         await client.execute("select enter()")
         catalog.due_s = 0
         catalog._check_idle()
-        assert served.proxy is not None
-        (relay,) = served.proxy._sessions.values()
-        await until(lambda: "my.tenant" in relay.state.settings)
+        assert running_cluster.proxy is not None
+        (proxy_session,) = running_cluster.proxy._sessions.values()
+        await until(lambda: "my.tenant" in proxy_session.state.settings)
     finally:
-        lasting.query("drop schema state cascade", "app")
+        shared_primary.query("drop schema state cascade", "app")
 
 
 async def test_stateful_view_is_not_read_on_shared_standby_connection(pair: Pair, connect: Connect) -> None:

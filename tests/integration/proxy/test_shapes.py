@@ -14,7 +14,7 @@ from tests.support.proxy.differential import (
     SYNC,
     RawClient,
     Response,
-    Trio,
+    ThreeNodeCluster,
     execute,
     parse,
     servers,
@@ -47,7 +47,7 @@ FORMS: dict[str, tuple[bytes | str, bytes | str]] = {
 }
 
 
-async def connect_all(trio: Trio) -> list[RawClient]:
+async def connect_all(trio: ThreeNodeCluster) -> list[RawClient]:
     trio.run(TABLE)
     return [await trio.connect(trio.servers[0].port), await trio.connect(), await trio.connect()]
 
@@ -67,7 +67,9 @@ async def compare(clients: list[RawClient], *batches: bytes | str) -> Response:
 
 
 @pytest.mark.parametrize("form", FORMS)
-async def test_changed_statement_fails_for_every_client_until_change_is_undone(trio: Trio, form: str) -> None:
+async def test_changed_statement_fails_for_every_client_until_change_is_undone(
+    trio: ThreeNodeCluster, form: str
+) -> None:
     clients, (prepare, run) = await connect_all(trio), FORMS[form]
     await compare(clients, prepare)
     await compare(clients, run)
@@ -80,7 +82,7 @@ async def test_changed_statement_fails_for_every_client_until_change_is_undone(t
         assert values(await compare(clients, run)) == ["1"]
 
 
-async def test_changed_statement_is_not_executed_and_aborts_transaction(trio: Trio) -> None:
+async def test_changed_statement_is_not_executed_and_aborts_transaction(trio: ThreeNodeCluster) -> None:
     clients = await connect_all(trio)
     insert = "insert into t select nextval('q') * $1 returning *"
     await compare(clients[:1], "drop sequence if exists q; create sequence q")
@@ -93,7 +95,7 @@ async def test_changed_statement_is_not_executed_and_aborts_transaction(trio: Tr
     assert values(await compare(clients, "deallocate p", "deallocate s", parse("s", SELECT) + SYNC, RUN)) == ["1"]
 
 
-async def test_old_and_new_clients_keep_their_own_shapes(trio: Trio) -> None:
+async def test_old_and_new_clients_keep_their_own_shapes(trio: ThreeNodeCluster) -> None:
     old, new = await connect_all(trio), await connect_all(trio)
     prepare = parse("s", SELECT) + parse("typed", "select debt from t where id = $1") + SYNC
     await compare(old, prepare)
@@ -106,7 +108,7 @@ async def test_old_and_new_clients_keep_their_own_shapes(trio: Trio) -> None:
         assert values(await compare(new, RUN) + await compare(new, large)) == ["1"]
 
 
-async def test_search_path_that_changes_shape_fails_until_reset(trio: Trio) -> None:
+async def test_search_path_that_changes_shape_fails_until_reset(trio: ThreeNodeCluster) -> None:
     clients = await connect_all(trio)
     trio.run("create schema if not exists o; create table if not exists o.t (debt int, id int)")
     await compare(clients, parse("s", SELECT) + RUN)
@@ -116,7 +118,7 @@ async def test_search_path_that_changes_shape_fails_until_reset(trio: Trio) -> N
     assert values(await compare(clients, "reset search_path", RUN)) == ["1"]
 
 
-async def test_standby_does_not_return_another_shape(trio: Trio) -> None:
+async def test_standby_does_not_return_another_shape(trio: ThreeNodeCluster) -> None:
     trio.run(TABLE)
     routed, reader = await trio.connect(options="-c holdfast.route=auto"), await trio.connect(trio.cluster.read_port)
     counters = trio.proxy.replicas.counters
@@ -131,7 +133,7 @@ async def test_standby_does_not_return_another_shape(trio: Trio) -> None:
     await until(was_tried_on_standby)
 
 
-async def test_shapes_survive_serialization_for_online_restart(trio: Trio) -> None:
+async def test_shapes_survive_serialization_for_online_restart(trio: ThreeNodeCluster) -> None:
     trio.run(TABLE)
     before, after = await trio.connect(), await trio.connect()
     await before.send(parse("s", SELECT) + SYNC)
@@ -143,14 +145,16 @@ async def test_shapes_survive_serialization_for_online_restart(trio: Trio) -> No
 
 
 @pytest.mark.parametrize("trio", ["transaction"], indirect=True)
-async def test_server_lost_during_verification_is_invisible(trio: Trio) -> None:
+async def test_server_lost_during_verification_is_invisible(trio: ThreeNodeCluster) -> None:
     direct, client, _ = await connect_all(trio)
     await client.send(parse("s", "update t set debt = debt + $1 returning debt") + SYNC)
     await trio.replace_connections()
     await direct.send("begin; lock t")
     client.writer.write(RUN)
     await until(lambda: bool(trio.servers[0].query("select 1 from pg_locks where not granted")))
-    (server,) = (relay.server for relay in trio.proxy._sessions.values() if relay.server is not None)
+    (server,) = (
+        proxy_session.server for proxy_session in trio.proxy._sessions.values() if proxy_session.server is not None
+    )
     server.abort("test")
     await direct.send("commit")
     assert values(await client.read()) == ["11"]

@@ -12,11 +12,11 @@ pytestmark = pytest.mark.live
 
 
 @with_oldest_and_newest
-def test_keywords_cannot_be_unquoted_function_names(lasting: Server) -> None:
-    kept = {word for (word,) in lasting.query("select word from pg_get_keywords() where catcode in ('R', 'C')")}
+def test_keywords_cannot_be_unquoted_function_names(shared_primary: Server) -> None:
+    kept = {word for (word,) in shared_primary.query("select word from pg_get_keywords() where catcode in ('R', 'C')")}
     assert set() == (KEYWORDS | TYPES) - kept
 
 
 @with_oldest_and_newest
-def test_a_comment_ends_at_a_carriage_return(lasting: Server) -> None:
-    assert lasting.query("select 1 -- a\r + 1") == [(2,)]
+def test_a_comment_ends_at_a_carriage_return(shared_primary: Server) -> None:
+    assert shared_primary.query("select 1 -- a\r + 1") == [(2,)]

@@ -34,11 +34,11 @@ class StaleCacheHarness:
         self.server.query(f"grant all on goods to {USER}", "app")
         await self.cluster.serve(self.server, 1)
         await self.cluster.start(pool_mode=pooling, hold_timeout_ms=hold_timeout_ms)
-        await self.rule(stale_cache_mib=8, **policy)
+        await self.set_policy(stale_cache_mib=8, **policy)
 
-    async def rule(self, **policy: Any) -> None:
+    async def set_policy(self, **policy: Any) -> None:
         wanted = DEFAULT_POLICY.with_changes(policy)
-        await self.cluster.store.put(KEYS.policy, wanted.to_json())
+        await self.cluster.dcs.put(KEYS.policy, wanted.to_json())
         await until(lambda: self.cluster.proxy is not None and self.cluster.proxy.routing.policy == wanted)
 
     async def connect(self, **more: Any) -> Connection:
@@ -53,24 +53,24 @@ class StaleCacheHarness:
         await self._set_switchover_target(None)
 
     async def _set_switchover_target(self, to: str | None) -> None:
-        register = self.cluster.register
-        assert register is not None
-        await self.cluster.write(replace(register, switchover_target=to))
-        await until(lambda: self.lane.routing.is_switchover_pending() is (to is not None))
+        cluster_state = self.cluster.state
+        assert cluster_state is not None
+        await self.cluster.write(replace(cluster_state, switchover_target=to))
+        await until(lambda: self.endpoint.routing.is_switchover_pending() is (to is not None))
 
     @property
-    def lane(self) -> Endpoint:
+    def endpoint(self) -> Endpoint:
         assert self.cluster.proxy is not None
         return self.cluster.proxy.endpoints[EndpointKind.WRITE]
 
     @property
-    def given(self) -> int:
-        return self.lane.stale_cache.hits
+    def hits(self) -> int:
+        return self.endpoint.stale_cache.hits
 
 
 @pytest.fixture
-def shop(cluster: Cluster, lasting: Server) -> StaleCacheHarness:
-    return StaleCacheHarness(cluster, lasting)
+def harness(cluster: Cluster, shared_primary: Server) -> StaleCacheHarness:
+    return StaleCacheHarness(cluster, shared_primary)
 
 
 async def expect_error(connection: Connection, sql: str) -> None:
@@ -80,179 +80,179 @@ async def expect_error(connection: Connection, sql: str) -> None:
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
 async def test_annotated_read_gets_cached_result_while_primary_is_unavailable(
-    shop: StaleCacheHarness, pooling: str
+    harness: StaleCacheHarness, pooling: str
 ) -> None:
-    await shop.begin(pooling=pooling)
-    async with await shop.connect() as one, await shop.connect(application_name="another") as two:
+    await harness.begin(pooling=pooling)
+    async with await harness.connect() as one, await harness.connect(application_name="another") as two:
         assert await fetch(one, READ) == 10
-        assert shop.notices == []
-        shop.server.query("update goods set price = 11", "app")
-        await shop.start_switchover()
+        assert harness.notices == []
+        harness.server.query("update goods set price = 11", "app")
+        await harness.start_switchover()
         for connection in (one, two):
             assert await fetch(connection, READ) == 10
-        assert [notice[:31] for notice in shop.notices] == ["01000 returning a cached result"] * 2
+        assert [notice[:31] for notice in harness.notices] == ["01000 returning a cached result"] * 2
         await expect_error(one, "select price from goods where id = 1")
         await expect_error(one, READ.replace("id = 1", "id = 2"))
         await expect_error(one, "/* holdfast: stale=300 */ update goods set price = 12")
         assert await fetch(one, READ) == 10
-        await shop.cancel_switchover()
+        await harness.cancel_switchover()
         assert await fetch(one, READ) == 11
-    assert shop.given == 3
+    assert harness.hits == 3
 
 
-async def test_cached_result_requires_same_user_and_settings(shop: StaleCacheHarness) -> None:
-    await shop.begin()
-    shop.server.query("grant all on goods to public", "app")
-    async with await shop.connect() as one, await shop.connect() as two:
+async def test_cached_result_requires_same_user_and_settings(harness: StaleCacheHarness) -> None:
+    await harness.begin()
+    harness.server.query("grant all on goods to public", "app")
+    async with await harness.connect() as one, await harness.connect() as two:
         await two.execute("set datestyle = 'German'")
-        other = await shop.connect(user="trusted", password="anything")
+        other = await harness.connect(user="trusted", password="anything")
         assert await fetch(one, READ) == 10
-        await shop.start_switchover()
+        await harness.start_switchover()
         for connection in (two, other):
             await expect_error(connection, READ)
         await other.close()
         assert await fetch(one, READ) == 10
 
 
-async def test_expired_result_is_not_returned(shop: StaleCacheHarness) -> None:
-    await shop.begin(max_staleness_s_by_query={fingerprint(b"select price from goods").id: 300})
-    async with await shop.connect() as one:
+async def test_expired_result_is_not_returned(harness: StaleCacheHarness) -> None:
+    await harness.begin(max_staleness_s_by_query={fingerprint(b"select price from goods").id: 300})
+    async with await harness.connect() as one:
         assert await fetch(one, "/* holdfast: stale=1 */ select id from goods") == 1
         assert await fetch(one, "select price from goods") == 10
-        await shop.start_switchover()
+        await harness.start_switchover()
         await asyncio.sleep(1.01)  # lets the cached result expire
         await expect_error(one, "/* holdfast: stale=1 */ select id from goods")
         assert await fetch(one, "select price from goods") == 10, "the policy allows staleness without a comment"
 
 
-async def test_cache_is_not_used_inside_transaction(shop: StaleCacheHarness) -> None:
-    await shop.begin()
-    async with await shop.connect() as one, await shop.connect() as two:
+async def test_cache_is_not_used_inside_transaction(harness: StaleCacheHarness) -> None:
+    await harness.begin()
+    async with await harness.connect() as one, await harness.connect() as two:
         assert await fetch(one, READ) == 10
         await two.execute("begin")
         assert await fetch(two, READ) == 10
-        await shop.start_switchover()
+        await harness.start_switchover()
         assert await fetch(two, READ) == 10, "an open transaction still uses the server"
-        assert shop.notices == []
+        assert harness.notices == []
         await two.execute("rollback")
-    assert shop.given == 0
+    assert harness.hits == 0
 
 
 PRICE = "/* holdfast: stale=300 */ select price + $1::int from goods"
 
 
-async def prepared(shop: StaleCacheHarness) -> tuple[asyncpg.Connection, asyncpg.prepared_stmt.PreparedStatement]:
-    where = {"host": "127.0.0.1", "port": shop.cluster.write_port, "database": "app"}
+async def prepared(harness: StaleCacheHarness) -> tuple[asyncpg.Connection, asyncpg.prepared_stmt.PreparedStatement]:
+    where = {"host": "127.0.0.1", "port": harness.cluster.write_port, "database": "app"}
     one = await asyncpg.connect(**where, user=USER, password=PASSWORD)
     return one, await one.prepare(PRICE)
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_named_statement_uses_cache_and_works_afterward(shop: StaleCacheHarness, pooling: str) -> None:
-    await shop.begin(pooling=pooling)
-    one, price = await prepared(shop)
+async def test_named_statement_uses_cache_and_works_afterward(harness: StaleCacheHarness, pooling: str) -> None:
+    await harness.begin(pooling=pooling)
+    one, price = await prepared(harness)
     for _ in range(2):  # the first execution shares a batch with the Parse
         assert await price.fetch(1) == [(11,)]
-    shop.server.query("update goods set price = 20", "app")
-    await shop.start_switchover()
+    harness.server.query("update goods set price = 20", "app")
+    await harness.start_switchover()
     assert await price.fetch(1) == [(11,)]
     with pytest.raises(asyncpg.CannotConnectNowError):
         await price.fetch(2)
-    await shop.cancel_switchover()
+    await harness.cancel_switchover()
     assert await price.fetch(1) == [(21,)]
-    assert shop.given == 1
+    assert harness.hits == 1
     await one.close()
 
 
-async def test_parameter_types_are_part_of_cache_key(shop: StaleCacheHarness) -> None:
+async def test_parameter_types_are_part_of_cache_key(harness: StaleCacheHarness) -> None:
     """10 < 9 is false for integers and true for text."""
-    await shop.begin()
+    await harness.begin()
     less = b"/* holdfast: stale=300 */ select %t < '9'"
-    async with await shop.connect() as one, await shop.connect() as two:
+    async with await harness.connect() as one, await harness.connect() as two:
         for closed in (False, True):
             for connection, value, is_less in ((two, "10", True), (one, 10, False)):
                 cursor = await connection.execute(less, [value], prepare=True)
                 assert await cursor.fetchone() == (is_less,)
             if not closed:
-                await shop.start_switchover()
-    assert shop.given == 2
+                await harness.start_switchover()
+    assert harness.hits == 2
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_unnamed_statement_uses_cache(shop: StaleCacheHarness, pooling: str) -> None:
-    await shop.begin(pooling=pooling)
-    async with await shop.connect() as one:
+async def test_unnamed_statement_uses_cache(harness: StaleCacheHarness, pooling: str) -> None:
+    await harness.begin(pooling=pooling)
+    async with await harness.connect() as one:
         assert await fetch(one, PRICE.replace("$1::int", "%s"), 5) == 15
-        await shop.start_switchover()
+        await harness.start_switchover()
         assert await fetch(one, PRICE.replace("$1::int", "%s"), 5) == 15
         with pytest.raises(psycopg.OperationalError):
             await fetch(one, PRICE.replace("$1::int", "%s"), 6)
-        await shop.cancel_switchover()
+        await harness.cancel_switchover()
         assert await fetch(one, PRICE.replace("$1::int", "%s"), 6) == 16
-    assert shop.given == 1
+    assert harness.hits == 1
 
 
-async def test_unnamed_statement_bypasses_cache_if_server_is_attached(shop: StaleCacheHarness) -> None:
+async def test_unnamed_statement_bypasses_cache_if_server_is_attached(harness: StaleCacheHarness) -> None:
     """Otherwise the server would miss the Parse of the unnamed statement."""
-    await shop.begin(max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
-    async with await shop.connect() as one, await shop.connect() as two:
+    await harness.begin(max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
+    async with await harness.connect() as one, await harness.connect() as two:
         assert await fetch(two, PRICE.replace("$1::int", "%s"), 5) == 15
         await one.execute("begin")
         with pytest.raises(psycopg.errors.TooManyConnections):
             await fetch(two, PRICE.replace("$1::int", "%s"), 5)
         await one.execute("rollback")
         assert await fetch(two, PRICE.replace("$1::int", "%s"), 5) == 15
-    assert shop.given == 0
+    assert harness.hits == 0
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_rejected_or_timed_out_read_gets_cached_result(shop: StaleCacheHarness, pooling: str) -> None:
+async def test_rejected_or_timed_out_read_gets_cached_result(harness: StaleCacheHarness, pooling: str) -> None:
     classes: dict[str, Any] = {"normal": {"max_queue_length": 1, "queue_timeout_ms": 200}}
-    await shop.begin(pooling=pooling, max_concurrent_statements=1, classes=classes)
-    async with await shop.connect() as one, await shop.connect() as two, await shop.connect() as three:
+    await harness.begin(pooling=pooling, max_concurrent_statements=1, classes=classes)
+    async with await harness.connect() as one, await harness.connect() as two, await harness.connect() as three:
         assert await fetch(two, READ) == 10
         await one.execute("begin")
-        gate = shop.lane.admission.limiter
+        limiter = harness.endpoint.admission.limiter
         waiting = asyncio.create_task(fetch(two, READ))
-        await until(lambda: gate.waiting == 1 or waiting.done())
+        await until(lambda: limiter.waiting == 1 or waiting.done())
         assert await fetch(three, READ) == 10, "the queue is full"
         assert await waiting == 10, "the wait timed out"
-        assert shop.given == 2
-        assert len(shop.notices) == 2
+        assert harness.hits == 2
+        assert len(harness.notices) == 2
         await one.execute("rollback")
         for connection in (two, three):
             assert await fetch(connection, "select 2") == 2
 
 
-async def test_canceled_read_gets_no_cached_result(shop: StaleCacheHarness) -> None:
-    await shop.begin(max_concurrent_statements=1)
-    async with await shop.connect() as one, await shop.connect() as two:
+async def test_canceled_read_gets_no_cached_result(harness: StaleCacheHarness) -> None:
+    await harness.begin(max_concurrent_statements=1)
+    async with await harness.connect() as one, await harness.connect() as two:
         assert await fetch(two, READ) == 10
         await one.execute("begin")
         waiting = asyncio.create_task(fetch(two, READ))
-        gate = shop.lane.admission.limiter
-        await until(lambda: gate.waiting == 1)
+        limiter = harness.endpoint.admission.limiter
+        await until(lambda: limiter.waiting == 1)
         await two.cancel_safe()
         with pytest.raises(psycopg.errors.QueryCanceled):
             await waiting
         await one.execute("rollback")
 
 
-async def test_zero_cache_size_disables_and_clears_cache(shop: StaleCacheHarness) -> None:
-    await shop.begin()
-    async with await shop.connect() as one:
+async def test_zero_cache_size_disables_and_clears_cache(harness: StaleCacheHarness) -> None:
+    await harness.begin()
+    async with await harness.connect() as one:
         assert await fetch(one, READ) == 10
-        await shop.rule(stale_cache_mib=0)
-        await shop.start_switchover()
+        await harness.set_policy(stale_cache_mib=0)
+        await harness.start_switchover()
         await expect_error(one, READ)
-        await shop.rule(stale_cache_mib=8)
+        await harness.set_policy(stale_cache_mib=8)
         await expect_error(one, READ)
-    assert shop.given == 0
+    assert harness.hits == 0
 
 
 async def test_one_read_waits_for_failed_primary_while_others_use_cache(pair: Pair) -> None:
     policy = DEFAULT_POLICY.with_changes({"stale_cache_mib": 8})
-    await pair.cluster.store.put(KEYS.policy, policy.to_json())
+    await pair.cluster.dcs.put(KEYS.policy, policy.to_json())
     await until(lambda: pair.proxy.routing.policy == policy)
     stale = pair.proxy.endpoints[EndpointKind.WRITE].stale_cache
     async with await pair.cluster.connect() as one, await pair.cluster.connect() as two:

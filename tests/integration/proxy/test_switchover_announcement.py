@@ -20,15 +20,15 @@ SESSIONS = "select count(*) from pg_stat_activity where usename = 'app'"
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 
-def let_go(pair: Pair) -> int:
+def count_closed(pair: Pair) -> int:
     return pair.proxy.endpoints[EndpointKind.WRITE].counters.idle_servers_closed
 
 
 async def announce(pair: Pair, epoch: int = 1) -> None:
-    await pair.cluster.store.put(KEYS.announced_switchover, str(epoch).encode())
+    await pair.cluster.dcs.put(KEYS.announced_switchover, str(epoch).encode())
 
 
-async def sessions_left(pair: Pair, count: int) -> None:
+async def wait_for_session_count(pair: Pair, count: int) -> None:
     await asyncio.to_thread(pair.n1.wait_for, SESSIONS.replace("count(*)", f"count(*) = {count}"))
 
 
@@ -39,7 +39,7 @@ async def test_idle_session_is_disconnected_and_restored_on_next_statement(pair:
         await connection.execute("prepare by_sql (int) as select $1 + 1")
         await connection.execute("select %s::int * 2", [21], prepare=True)
         await announce(pair)
-        await sessions_left(pair, 0)
+        await wait_for_session_count(pair, 0)
         assert await fetch(connection, "show work_mem") == "7MB"
         assert await fetch(connection, "show statement_timeout") == "77s"
         assert await fetch(connection, "execute by_sql (41)") == 42
@@ -65,8 +65,8 @@ async def test_pinned_session_keeps_its_connection(pair: Pair, holds: str) -> No
         await keeper.execute(holds.encode())
         pid = await fetch(keeper, "select pg_backend_pid()")
         await announce(pair)
-        await until(lambda: let_go(pair) == 1)  # the second session's connection
-        await sessions_left(pair, 1)
+        await until(lambda: count_closed(pair) == 1)  # the second session's connection
+        await wait_for_session_count(pair, 1)
         assert await fetch(keeper, "select pg_backend_pid()") == pid
 
 
@@ -77,11 +77,11 @@ async def test_active_sessions_keep_their_connections(pair: Pair) -> None:
         answer = asyncio.create_task(fetch(running, "select pg_backend_pid() from pg_sleep(2)"))
         await wait_until_active(pair.n1, "select pg_backend_pid() from pg_sleep(2)")
         await announce(pair)
-        while let_go(pair) < 1:
+        while count_closed(pair) < 1:
             assert await fetch(used, "select pg_backend_pid()") == pids[1]
         assert await answer == pids[0]
         assert await fetch(unused, "select 1") == 1
-        assert let_go(pair) == 1
+        assert count_closed(pair) == 1
 
 
 async def test_session_with_unfinished_batch_keeps_its_connection(pair: Pair) -> None:
@@ -93,8 +93,8 @@ async def test_session_with_unfinished_batch_keeps_its_connection(pair: Pair) ->
             batching.pgconn.send_flush_request()
             batching.pgconn.flush()
             await announce(pair)
-            await until(lambda: let_go(pair) == 1)
-            await sessions_left(pair, 1)
+            await until(lambda: count_closed(pair) == 1)
+            await wait_for_session_count(pair, 1)
         assert await cursor.fetchone() == (pid,)
 
 
@@ -108,7 +108,7 @@ async def test_announcement_is_ignored_for_readers_and_other_epochs(pair: Pair) 
         # would keep the connection open if the announcement had been applied
         assert await fetch(writer, "select 1") == 1
         await announce(pair, 1)
-        await until(lambda: let_go(pair) == 1)
+        await until(lambda: count_closed(pair) == 1)
         assert await fetch(reader, "select pg_backend_pid()") == pid
         assert pair.proxy.endpoints[EndpointKind.READ].counters.idle_servers_closed == 0
 
@@ -116,9 +116,9 @@ async def test_announcement_is_ignored_for_readers_and_other_epochs(pair: Pair) 
 async def test_disconnected_sessions_are_held_during_switchover(pair: Pair) -> None:
     connections = [await pair.cluster.connect() for _ in range(30)]
     await announce(pair)
-    await sessions_left(pair, 0)
-    assert pair.cluster.register is not None
-    await pair.cluster.write(replace(pair.cluster.register, switchover_target="n2"))
+    await wait_for_session_count(pair, 0)
+    assert pair.cluster.state is not None
+    await pair.cluster.write(replace(pair.cluster.state, switchover_target="n2"))
     await until(lambda: pair.proxy.routing.is_switchover_pending())
     running = [asyncio.create_task(fetch(c, "select inet_server_port()")) for c in connections]
     await pair.wait_until_held(30)

@@ -31,9 +31,9 @@ from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import listen
-from tests.integration.proxy.test_auth_query import ASKER, OTHER
+from tests.integration.proxy.test_auth_query import AUTH_USER, OTHER
 from tests.integration.proxy.test_encryption import write_certificate
-from tests.integration.proxy.test_login import refusal
+from tests.integration.proxy.test_login import login_error
 from tests.support.flood import exchange, flood, read_until_closed
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until
 from tests.support.proxy.servers import USER, Server
@@ -75,17 +75,17 @@ async def test_invalid_handshake_closes_the_connection(cluster: Cluster, name: s
 
 @pytest.mark.parametrize("name", STALLED)
 async def test_clients_log_in_during_a_flood_of_stalled_connections(
-    cluster: Cluster, lasting: Server, name: str, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, shared_primary: Server, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast.proxy.run.read_file_limit", lambda: 0)
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     proxy = await start_with_tls(cluster)
     async with await cluster.connect() as before, flood(cluster.read_port, [STALLED[name]] * 200) as sockets:
         await until(lambda: proxy.pending_logins.evicted == 200 - PENDING_LOGINS_MIN)
         await read_until_closed(sockets[0])
         async with await cluster.connect(sslmode="require") as during, await cluster.connect(dbname="pgbouncer"):
             assert await fetch(before, "select 1") == await fetch(during, "select 1") == 1
-            assert "too many clients" in await refusal(cluster)
+            assert "too many clients" in await login_error(cluster)
     await until(lambda: not proxy.clients and len(proxy.pending_logins) == 0)
 
 
@@ -101,11 +101,11 @@ async def test_silent_flood_does_not_displace_a_slow_login(cluster: Cluster, mon
 
 
 async def test_login_storm_beyond_capacity_waits_and_respects_max_clients(
-    cluster: Cluster, lasting: Server, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Proxy, "_pending_capacity", lambda _: 8)
     monkeypatch.setattr("holdfast.proxy.run.EVICTIONS_PER_S", 0.1)
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(pool_mode="transaction", default_pool_size=2, max_client_conn=35)
     results = await asyncio.gather(*(cluster.connect() for _ in range(40)), return_exceptions=True)
     connected = [result for result in results if isinstance(result, psycopg.AsyncConnection)]
@@ -132,7 +132,7 @@ async def test_bogus_cancels_and_packets_leave_no_state_and_few_log_lines(cluste
 
 
 async def test_unknown_users_neither_delay_known_ones_nor_churn_backends(
-    cluster: Cluster, lasting: Server, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast.proxy.endpoint.auth_query.ABANDONED_AUTH_QUERY_TIMEOUT_S", 300)
     query = (
@@ -140,26 +140,29 @@ async def test_unknown_users_neither_delay_known_ones_nor_churn_backends(
         "select rolname, rolpassword from delay left join pg_authid on rolname = $1"
     )
     blocked = "select pid from pg_locks where locktype = 'advisory' and objid = 77 and not granted"
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     proxy = await cluster.start(
-        auth_user=ASKER, auth_query=query, server_connect_timeout_ms=60_000, hold_timeout_ms=120_000
+        auth_user=AUTH_USER, auth_query=query, server_connect_timeout_ms=60_000, hold_timeout_ms=120_000
     )
     names = [m.startup_message({"user": f"invented{n}", "database": f"invented{n}"}) for n in range(50)]
     async with await cluster.connect(**OTHER) as holder:
         await holder.execute("select pg_advisory_lock(77)")
         async with flood(cluster.write_port, names):
             await until(
-                lambda: len(proxy.pending_logins) == 50 and len(lasting.query(blocked)) >= CONCURRENT_AUTH_QUERIES_MAX
+                lambda: (
+                    len(proxy.pending_logins) == 50
+                    and len(shared_primary.query(blocked)) >= CONCURRENT_AUTH_QUERIES_MAX
+                )
             )
             await (await cluster.connect(**OTHER)).close()
-            backends = {int(pid) for (pid,) in lasting.query(blocked)}
+            backends = {int(pid) for (pid,) in shared_primary.query(blocked)}
             assert len(backends) == CONCURRENT_AUTH_QUERIES_MAX
             assert b"invented" not in proxy.metrics()
         await until(lambda: len(proxy.pending_logins) == 0)
     (pool,) = proxy.endpoints[EndpointKind.WRITE].pools
     await until(lambda: pool.open_count == len(pool.idle))
     assert backends <= {server.process_id for server in pool.idle}
-    assert "password authentication failed" in await refusal(cluster, user="invented", dbname="pgbouncer")
+    assert "password authentication failed" in await login_error(cluster, user="invented", dbname="pgbouncer")
 
 
 async def test_online_restart_connects_through_a_full_listen_queue(
@@ -192,14 +195,14 @@ async def test_http_port_serves_only_the_listed_pages(cluster: Cluster) -> None:
 
 
 async def test_commit_tracking_reports_a_missing_or_wrong_token(
-    cluster: Cluster, lasting: Server, unused_port: int
+    cluster: Cluster, shared_primary: Server, unused_port: int
 ) -> None:
     async def outcomes(request: web.Request) -> web.Response:
         return web.Response(body=serialize_token_results((TokenResult("a", TransactionOutcome.COMMITTED, "", ""),)))
 
-    await cluster.serve(lasting, 1)
-    record = NodeRecord(member("n1"), NodeState.PRIMARY, 1, "127.0.0.1", lasting.port, "")
-    await cluster.store.put(KEYS.node("n1"), replace(record, api_url=f"http://127.0.0.1:{unused_port}").to_json())
+    await cluster.serve(shared_primary, 1)
+    record = NodeRecord(member("n1"), NodeState.PRIMARY, 1, "127.0.0.1", shared_primary.port, "")
+    await cluster.dcs.put(KEYS.node("n1"), replace(record, api_url=f"http://127.0.0.1:{unused_port}").to_json())
     proxy, path = await cluster.start(), cluster.tmp_path / "token"
     assert not describe_restrictions(proxy.status())
     proxy.configure(cluster.settings(agent_token_file=None))

@@ -49,9 +49,9 @@ class Cluster:
 
     def __init__(self, tmp_path: Path) -> None:
         self.tmp_path = tmp_path
-        self.store = MemoryDcs("main")
+        self.dcs = MemoryDcs("main")
         self.proxy: Proxy | None = None
-        self.register: ClusterState | None = None
+        self.state: ClusterState | None = None
         self.write_port = free_port()
         self.read_port = free_port()
 
@@ -88,45 +88,45 @@ class Cluster:
     async def start(self, *, users: str | None = None, **settings_of: Any) -> Proxy:
         settings = self.settings(**settings_of)
         known = UserRegistry.parse(users) if users is not None else UserRegistry.load(settings.proxy.users_file)
-        self.proxy = Proxy(settings, self.store, known)
+        self.proxy = Proxy(settings, self.dcs, known)
         await self.proxy.start()
         return self.proxy
 
     async def close(self) -> None:
         if self.proxy is not None:
             await self.proxy.stop()
-        await self.store.close()
+        await self.dcs.close()
 
-    async def told(self, kind: str, wanted: Callable[[list[Event]], object] = bool) -> list[Event]:
+    async def wait_for_events(self, kind: str, wanted: Callable[[list[Event]], object] = bool) -> list[Event]:
         """Wait until the events whose kind starts with ``kind`` satisfy ``wanted``, and return them."""
         async with asyncio.timeout(30):
             while True:
-                found = [e for e in await self.store.read_events() if e.kind.startswith(kind)]
-                if wanted(found):
-                    return found
+                events = [e for e in await self.dcs.read_events() if e.kind.startswith(kind)]
+                if wanted(events):
+                    return events
                 await asyncio.sleep(0.05)  # the event log cannot be watched
 
     async def record(self, server: Address, state: NodeState, epoch: int) -> None:
         record = NodeRecord(member(server.name), state, epoch, "127.0.0.1", server.port, "http://127.0.0.1:1")
-        await self.store.put(KEYS.node(server.name), record.to_json())
+        await self.dcs.put(KEYS.node(server.name), record.to_json())
 
-    async def write(self, register: ClusterState) -> None:
-        self.register = register
-        await self.store.put(KEYS.cluster_state, register.to_json())
+    async def write(self, cluster_state: ClusterState) -> None:
+        self.state = cluster_state
+        await self.dcs.put(KEYS.cluster_state, cluster_state.to_json())
 
     async def serve(self, server: Address, epoch: int) -> None:
         """Publish ``server`` as the serving primary of ``epoch``."""
         await self.record(server, NodeState.PRIMARY, epoch)
         leader = LeaderConfiguration(member(server.name), epoch, NO_QUORUM)
-        if self.register is None:
+        if self.state is None:
             await self.write(ClusterState("main", "c" * 32, "1", epoch, EpochPhase.SERVING, None, ("n1", "n2"), leader))
         else:
-            register = replace(self.register, epoch=epoch, phase=EpochPhase.ELECTING, candidate=None)
-            await self.write(register.with_leader(member(server.name), NO_QUORUM))
+            cluster_state = replace(self.state, epoch=epoch, phase=EpochPhase.ELECTING, candidate=None)
+            await self.write(cluster_state.with_leader(member(server.name), NO_QUORUM))
 
     async def open_epoch(self) -> None:
-        assert self.register is not None
-        await self.write(self.register.open_epoch())
+        assert self.state is not None
+        await self.write(self.state.open_epoch())
 
     def dsn(self, *, read: bool = False, **more: str) -> str:
         values = {

@@ -70,7 +70,7 @@ class RawClient:
 
 
 @dataclass
-class Trio:
+class ThreeNodeCluster:
     cluster: Cluster
     proxy: Proxy
     servers: list[Server]
@@ -92,9 +92,9 @@ class Trio:
 
     async def replace_connections(self) -> None:
         """Close all server connections, as a switchover does."""
-        await until(lambda: all(relay.release_idle_server() for relay in self.proxy._sessions.values()))
-        for lane in self.proxy.endpoints.values():
-            lane.pools.close()
+        await until(lambda: all(proxy_session.release_idle_server() for proxy_session in self.proxy._sessions.values()))
+        for endpoint in self.proxy.endpoints.values():
+            endpoint.pools.close()
 
 
 @pytest.fixture(scope="module")
@@ -118,11 +118,13 @@ def servers(template: Server) -> Iterator[list[Server]]:
 
 
 @pytest.fixture(params=["session", "transaction"])
-async def trio(cluster: Cluster, servers: list[Server], request: pytest.FixtureRequest) -> AsyncIterator[Trio]:
+async def trio(
+    cluster: Cluster, servers: list[Server], request: pytest.FixtureRequest
+) -> AsyncIterator[ThreeNodeCluster]:
     await cluster.serve(servers[0], 1)
     for standby in servers[1:]:
         await cluster.record(standby, NodeState.STANDBY, 1)
-    made = Trio(cluster, await cluster.start(pool_mode=request.param, auth_type="trust"), servers)
+    made = ThreeNodeCluster(cluster, await cluster.start(pool_mode=request.param, auth_type="trust"), servers)
     yield made
     for client in made.clients:
         client.writer.close()

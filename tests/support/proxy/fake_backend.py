@@ -12,7 +12,7 @@ from holdfast.pgwire.parameters import ServerParameters
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import ServerTarget
 
-HOLE = m.ErrorReport("WARNING", "01000", "canceling wait", routine="SyncRepWaitForLSN").encode(m.NOTICE)
+SYNC_REP_WARNING = m.ErrorReport("WARNING", "01000", "canceling wait", routine="SyncRepWaitForLSN").encode(m.NOTICE)
 BIG_BYTES = 300_000
 
 
@@ -22,7 +22,7 @@ class Sink(asyncio.Transport):
     def __init__(self, sock: socket.socket) -> None:
         super().__init__({"socket": sock})
         self.written = bytearray()
-        self.told: list[str] = []
+        self.calls: list[str] = []
         self._is_closing = False
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
@@ -34,17 +34,17 @@ class Sink(asyncio.Transport):
 
     def close(self) -> None:
         self._is_closing = True
-        self.told.append("close")
+        self.calls.append("close")
 
     def abort(self) -> None:
         self._is_closing = True
-        self.told.append("abort")
+        self.calls.append("abort")
 
     def pause_reading(self) -> None:
-        self.told.append("pause")
+        self.calls.append("pause")
 
     def resume_reading(self) -> None:
-        self.told.append("resume")
+        self.calls.append("resume")
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Do nothing: there is no buffer."""
@@ -56,7 +56,7 @@ def _complete(tag: bytes) -> bytes:
 
 _ROW = m.message(m.DATA_ROW, b"\0\1\0\0\0\1x")
 _ROW_LIKE_AN_END = m.message(m.DATA_ROW, b"\0\1\0\0\0\6" + m.ready_for_query(m.IDLE))
-_GUARDED = m.message(m.DATA_ROW, b"\0\1\0\0\0\x040/10")
+_COMMIT_TOKEN_ROW = m.message(m.DATA_ROW, b"\0\1\0\0\0\x040/10")
 _DESCRIPTION = m.message(m.ROW_DESCRIPTION, b"\0\0")
 _ERROR = m.error("22012", "division by zero").encode()
 
@@ -70,8 +70,8 @@ class Backend:
         self.connection.connection_made(sink)
         self.connection.parameters = ServerParameters(parameters)
         self.pending = bytearray()
-        self._heard = 0
-        self._cutter = FrameDecoder()
+        self._read_offset = 0
+        self._decoder = FrameDecoder()
         self._status = m.IDLE
         self._texts: dict[bytes, bytes] = {}
         self._portals: dict[bytes, bytes] = {}
@@ -80,8 +80,8 @@ class Backend:
 
     def listen(self) -> None:
         """Queue responses to the messages received since the last call."""
-        new, self._heard = bytes(self.sink.written[self._heard :]), len(self.sink.written)
-        buffer, frames = self._cutter.feed(new)
+        new, self._read_offset = bytes(self.sink.written[self._read_offset :]), len(self.sink.written)
+        buffer, frames = self._decoder.feed(new)
         for kind, start, end in frames:
             self._message(kind, buffer[start + 5 : end])
 
@@ -89,34 +89,34 @@ class Backend:
         if self._is_copying:
             if kind in (m.COPY_DONE, m.COPY_FAIL):
                 self._is_copying = False
-                self._say(_complete(b"COPY 1") + self._ready())
+                self._queue_response(_complete(b"COPY 1") + self._ready())
             elif kind == m.TERMINATE:  # an unexpected message during COPY (copyfromparse.c, CopyGetData)
                 self._is_copying = False
-                self._say(_ERROR + self._ready())
+                self._queue_response(_ERROR + self._ready())
             return
         if kind == m.QUERY:
             self._texts.pop(b"", None)
             self._query(body[:-1])
         elif kind == m.SYNC:
             self._is_skipping = False
-            self._say(self._ready())
+            self._queue_response(self._ready())
         elif kind == m.FUNCTION_CALL:
-            self._say(m.message(m.FUNCTION_RESULT, b"\xff\xff\xff\xff") + self._ready())
+            self._queue_response(m.message(m.FUNCTION_RESULT, b"\xff\xff\xff\xff") + self._ready())
         elif not self._is_skipping:
             self._extended(kind, body)
 
     def _query(self, sql: bytes) -> None:
         for statement in [part.strip() for part in sql.split(b";") if part.strip()] or [b""]:
             if not statement:
-                self._say(m.message(m.EMPTY_QUERY))
+                self._queue_response(m.message(m.EMPTY_QUERY))
                 continue
             response = self._run(statement)
-            self._say(response)
+            self._queue_response(response)
             if self._is_copying:
                 return
             if response.endswith(_ERROR):
                 break
-        self._say(self._ready())
+        self._queue_response(self._ready())
 
     def _extended(self, kind: int, body: bytes) -> None:
         first = body.find(b"\0")
@@ -124,25 +124,25 @@ class Backend:
             self._fail()
         elif kind == m.PARSE:
             self._texts[body[:first]] = body[first + 1 : body.find(b"\0", first + 1)]
-            self._say(m.message(m.PARSE_COMPLETE))
+            self._queue_response(m.message(m.PARSE_COMPLETE))
         elif kind == m.BIND:
             name = body[first + 1 : body.find(b"\0", first + 1)]
             if name not in self._texts:
                 self._fail()
                 return
             self._portals[body[:first]] = self._texts[name]
-            self._say(m.message(m.BIND_COMPLETE))
+            self._queue_response(m.message(m.BIND_COMPLETE))
         elif kind == m.DESCRIBE:
             parameters = m.message(m.PARAMETER_DESCRIPTION, b"\0\0") if body[:1] == b"S" else b""
             described = self._texts.get(body[1:-1], b"") if parameters else body
-            self._say(
+            self._queue_response(
                 parameters
                 + (_DESCRIPTION if described.startswith(b"select") or len(described) % 2 else m.message(m.NO_DATA))
             )
         elif kind == m.CLOSE:
             if body[:1] == b"S":
                 self._texts.pop(body[1:-1], None)
-            self._say(m.message(m.CLOSE_COMPLETE))
+            self._queue_response(m.message(m.CLOSE_COMPLETE))
         elif kind == m.EXECUTE:
             self._execute(self._portals.get(body[:first]), body[first + 1 :])
 
@@ -150,16 +150,16 @@ class Backend:
         if sql is None:
             self._fail()
         elif not sql.strip():
-            self._say(m.message(m.EMPTY_QUERY))
+            self._queue_response(m.message(m.EMPTY_QUERY))
         elif max_rows != bytes(4) and sql.startswith(b"select"):
-            self._say(_ROW + m.message(m.PORTAL_SUSPENDED))
+            self._queue_response(_ROW + m.message(m.PORTAL_SUSPENDED))
         else:
             response = self._run(sql).removeprefix(_DESCRIPTION)
-            self._say(response)
+            self._queue_response(response)
             self._is_skipping = response.endswith(_ERROR)
 
     def _fail(self) -> None:
-        self._say(_ERROR)
+        self._queue_response(_ERROR)
         self._is_skipping = True
         self._status = m.IN_FAILED_TRANSACTION if self._status != m.IDLE else m.IDLE
 
@@ -176,13 +176,13 @@ class Backend:
             self._status = m.IN_TRANSACTION
             return _complete(b"BEGIN")
         if b"pg_logical_emit_message" in sql:
-            return _GUARDED + _complete(b"SELECT 1")
+            return _COMMIT_TOKEN_ROW + _complete(b"SELECT 1")
         if command == b"select":
             rows = next((int(w) for w in words if w.isdigit()), 1)
             big = m.message(m.DATA_ROW, bytes(BIG_BYTES)) if b"big" in words else b""
             return _DESCRIPTION + _ROW * rows + _ROW_LIKE_AN_END + big + _complete(b"SELECT %d" % rows)
         if command == b"insert":
-            return (HOLE if b"hole" in words else b"") + _complete(b"INSERT 0 1")
+            return (SYNC_REP_WARNING if b"unconfirmed" in words else b"") + _complete(b"INSERT 0 1")
         if command == b"notice":
             return m.ErrorReport("NOTICE", "00000", "hello").encode(m.NOTICE) + _complete(b"CALL")
         if command == b"set":
@@ -206,5 +206,5 @@ class Backend:
     def _ready(self) -> bytes:
         return m.ready_for_query(self._status)
 
-    def _say(self, data: bytes) -> None:
+    def _queue_response(self, data: bytes) -> None:
         self.pending += data

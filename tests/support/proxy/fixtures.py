@@ -93,7 +93,7 @@ def make_server(template: Server) -> Iterator[ServerMaker]:
 
 
 @pytest.fixture(scope="session")
-def lasting(template: Server) -> Iterator[Server]:
+def shared_primary(template: Server) -> Iterator[Server]:
     """Provide one primary with pgbench tables, shared by all non-destructive tests."""
     home = new_home()
     server = Server(home, "n1", template.bin_dir)
@@ -115,9 +115,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture
-async def served(cluster: Cluster, lasting: Server) -> Cluster:
+async def running_cluster(cluster: Cluster, shared_primary: Server) -> Cluster:
     """Start a proxy in front of the shared primary."""
-    await cluster.serve(lasting, 1)
+    await cluster.serve(shared_primary, 1)
     await cluster.start()
     return cluster
 

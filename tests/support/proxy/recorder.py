@@ -11,7 +11,7 @@ HIGH_BYTES = 64 * 1024
 class Recorder(asyncio.Protocol):
     def __init__(self) -> None:
         self.received = bytearray()
-        self.told: list[str] = []
+        self.calls: list[str] = []
         self.error: Exception | None = None
         self.changed = asyncio.Event()
         self.on_data: Callable[[bytes], None] = lambda data: None
@@ -35,7 +35,7 @@ class Recorder(asyncio.Protocol):
         self._note("resume")
 
     def _note(self, call: str) -> None:
-        self.told.append(call)
+        self.calls.append(call)
         self.changed.set()
 
     async def until(self, condition: Callable[[], bool]) -> None:

@@ -46,18 +46,18 @@ class SkippedStateCheck(StateCheck):
 class ObservedSession(Session):
     """Session with an instance dictionary, so that the harness can patch it."""
 
-    place: PoolWaiter | None = None
+    task_waiter: PoolWaiter | None = None
     """The pool waiter that a task has taken over from the fast path."""
 
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
-        self.place = waiter
+        self.task_waiter = waiter
         super()._wait_for_server_in_task(data, waiter)
 
-    def leave_place(self) -> None:
+    def abandon_task_waiter(self) -> None:
         """Do what the wait task's done callback would do."""
-        place, self.place = self.place, None
-        if place is not None and self.pool is not None:
-            self._abandon_waiter(place, self.pool)
+        waiter, self.task_waiter = self.task_waiter, None
+        if waiter is not None and self.pool is not None:
+            self._abandon_waiter(waiter, self.pool)
 
 
 class DeferredCallbacks:
@@ -201,7 +201,7 @@ class SessionHarness:
             return
         if not self.lease.is_valid():
             session.fall_back()
-        session.leave_place()
+        session.abandon_task_waiter()
         backend = self._new_server()
         if session.pool is not None:
             # If the pool is full, this connection stands for one that another session has released.
@@ -213,7 +213,7 @@ class SessionHarness:
         if session._wait_task is not None:
             session._wait_task.cancel()
             self._leave_wait_queue()
-            session.place = None  # this connection stands for any that the waiter was assigned
+            session.task_waiter = None  # this connection stands for any that the waiter was assigned
             session._resume_after_wait(backend.connection)
 
     def exhaust_pool(self) -> None:
@@ -226,7 +226,7 @@ class SessionHarness:
 
     def _cancel_wait(self, task: asyncio.Task[None]) -> None:
         task.cancel()
-        self.session.leave_place()
+        self.session.abandon_task_waiter()
         self._leave_wait_queue()
 
     def _leave_wait_queue(self) -> None:
@@ -237,7 +237,7 @@ class SessionHarness:
             pool._wait_queue.remove(waiter)
             waiter.abandon(pool)
 
-    def give_up(self) -> None:
+    def time_out_wait(self) -> None:
         """Time out the session's wait."""
         session, admission_wait = self.session, self._get_admission_wait()
         if admission_wait is not None:
@@ -253,11 +253,11 @@ class SessionHarness:
             session.rejection = self.endpoint.record_wait_timeout(session.pool, session.traffic_class)
             session._resume_after_wait(None)
 
-    def shut(self) -> None:
+    def close_admission(self) -> None:
         """Close admission."""
         self.endpoint.admission.limiter.limit = 0
 
-    def open(self) -> None:
+    def open_admission(self) -> None:
         """Reopen admission."""
         admission_wait = self._get_admission_wait()
         self.endpoint.admission.limiter.limit = None
@@ -289,31 +289,31 @@ class SessionHarness:
         if server is not None:
             server.pending_cancels += 1
 
-    def cancelled(self) -> None:
+    def finish_cancels(self) -> None:
         """Complete the delivery of all cancel requests."""
         for backend in self.backends:
             backend.connection.pending_cancels = 0
         self.session.release_pooled_server()
 
-    def doubt(self, fresh: bool) -> None:
+    def set_lease_valid(self, fresh: bool) -> None:
         """Renew the read lease, or let it expire."""
         self.lease.expires_s = math.inf if fresh else -math.inf
         if fresh:
             self.session.reroute()
             self.endpoint.pools.reroute()
 
-    def suspect(self, sql: bytes, state: QuarantineState) -> None:
+    def quarantine(self, sql: bytes, state: QuarantineState) -> None:
         """Make ``sql`` the only quarantined query."""
         key, text = fingerprint(sql)
         self.endpoint.quarantine.replace_queries(
             [QuarantinedQuery(key, text, (1,), state, "quarantine.crashed", 1, 1, 0)]
         )
 
-    def busy(self, busy: bool) -> None:
+    def set_client_backpressure(self, busy: bool) -> None:
         """Apply or lift backpressure from the client."""
         self.session.on_client_backpressure(busy)
 
-    def full(self, full: bool) -> None:
+    def set_server_buffer_full(self, full: bool) -> None:
         """Fill the current server's write buffer, or drain those of all servers."""
         for backend in self.backends:
             if not full and backend.connection.is_write_buffer_full:
@@ -321,11 +321,11 @@ class SessionHarness:
         if full and self.session.server is not None:
             self.session.server.pause_writing()
 
-    def let_go(self) -> None:
+    def close_unused_server(self) -> None:
         self.session.mark_unused()
         self.session.close_unused_server()
 
-    def say(self, data: bytes) -> None:
+    def queue_server_output(self, data: bytes) -> None:
         """Queue unsolicited output on every server."""
         for backend in self.backends:
             backend.pending += data
@@ -337,7 +337,7 @@ class SessionHarness:
         """Force the session onto the general path."""
         self.session.fall_back()
 
-    def leave(self) -> None:
+    def disconnect_client(self) -> None:
         self.session.on_client_lost()
         self._leave_wait_queue()
 
@@ -345,12 +345,12 @@ class SessionHarness:
         """Run deferred callbacks, and return everything that the client and the servers have received."""
         self._soon.run()
         if self.session._waiter is None and self.session._wait_task is None:
-            self.session.leave_place()  # the wait was canceled after a connection had been assigned
+            self.session.abandon_task_waiter()  # the wait was canceled after a connection had been assigned
             self._leave_wait_queue()
         for backend in self.backends:
             backend.listen()
-        servers = tuple((bytes(b.sink.written), tuple(b.sink.told)) for b in self.backends)
-        return bytes(self.sink.written), tuple(self.sink.told), servers
+        servers = tuple((bytes(b.sink.written), tuple(b.sink.calls)) for b in self.backends)
+        return bytes(self.sink.written), tuple(self.sink.calls), servers
 
     def _quarantine_status(self) -> list[dict[str, object]]:
         """Return the quarantine status without its time-dependent field."""

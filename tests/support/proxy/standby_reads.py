@@ -24,7 +24,7 @@ from tests.support.proxy.fake_backend import Backend, Sink
 from tests.support.proxy.session_harness import SessionHarness
 
 AUTO = "-c holdfast.route=auto"
-POOLINGS = pytest.mark.parametrize("pooling", ["session", "transaction"])
+both_pool_modes = pytest.mark.parametrize("pooling", ["session", "transaction"])
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 
@@ -42,12 +42,12 @@ async def pair(cluster: Any, make_server: Any, request: pytest.FixtureRequest) -
     assert not faults
 
 
-def the_replica(pair: Pair) -> ReadReplica:
+def get_replica(pair: Pair) -> ReadReplica:
     (replica,) = pair.proxy.replicas._members
     return replica
 
 
-async def settled(pair: Pair, connection: Connection) -> None:
+async def wait_for_standby_read(pair: Pair, connection: Connection) -> None:
     """Run reads until one is served by the standby."""
     counters = pair.proxy.replicas.counters
     reads_before = counters.on_standbys
@@ -59,23 +59,23 @@ async def settled(pair: Pair, connection: Connection) -> None:
     await until(read)
 
 
-async def on_standby(pair: Pair, connection: Connection, sql: str, *values: object) -> tuple[Any, bool]:
+async def read_and_locate(pair: Pair, connection: Connection, sql: str, *values: object) -> tuple[Any, bool]:
     """Run a read; return its value and whether a standby served it."""
     before = pair.proxy.replicas.counters.on_standbys
     value = await fetch(connection, sql, *values)
     return value, pair.proxy.replicas.counters.on_standbys > before
 
 
-async def there(pair: Pair, connection: Connection, sql: str, *values: object) -> Any:
+async def read_on_standby(pair: Pair, connection: Connection, sql: str, *values: object) -> Any:
     """Repeat a read until a standby serves it, and return its value. Under load, replay positions may arrive late."""
     while True:
-        value, was_standby = await on_standby(pair, connection, sql, *values)
+        value, was_standby = await read_and_locate(pair, connection, sql, *values)
         if was_standby:
             return value
         await asyncio.sleep(0.01)
 
 
-async def tried_there(pair: Pair, connection: Connection, sql: str) -> Any:
+async def read_with_fallback(pair: Pair, connection: Connection, sql: str) -> Any:
     """Repeat a read until it fails on a standby and is retried on the primary, and return its value."""
     counters = pair.proxy.replicas.counters
     while True:
@@ -159,7 +159,7 @@ class RoutedHarness(SessionHarness):
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[RoutedHarness]:
+async def harness() -> AsyncIterator[RoutedHarness]:
     made = RoutedHarness()
     yield made
     made.close()

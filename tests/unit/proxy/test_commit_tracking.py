@@ -54,7 +54,7 @@ def executed(name: bytes, portal: bytes = b"", most: bytes = FREE) -> bytes:
     return bound + m.message(m.DESCRIBE, b"P" + portal + b"\0") + m.message(m.EXECUTE, portal + b"\0" + most)
 
 
-def a_part(rng: random.Random) -> bytes:
+def random_message(rng: random.Random) -> bytes:
     name = rng.choice(NAMES)
     match rng.randrange(8):
         case 0:
@@ -67,17 +67,17 @@ def a_part(rng: random.Random) -> bytes:
             return parsed(name, rng.choice(TEXTS)) + executed(name)
 
 
-def a_batch(rng: random.Random) -> bytes:
-    return b"".join(a_part(rng) for _ in range(rng.choice((1, 1, 1, 2, 3)))) + m.SYNC_MESSAGE
+def random_batch(rng: random.Random) -> bytes:
+    return b"".join(random_message(rng) for _ in range(rng.choice((1, 1, 1, 2, 3)))) + m.SYNC_MESSAGE
 
 
-def a_session(rng: random.Random) -> list[Sent]:
+def random_session(rng: random.Random) -> list[Sent]:
     """Return random requests, each with the percentage of pending responses that arrives before the next."""
     found = []
     for _ in range(rng.randrange(1, 12)):
-        data = m.query(rng.choice(TEXTS)) if rng.random() < 0.6 else a_batch(rng)
+        data = m.query(rng.choice(TEXTS)) if rng.random() < 0.6 else random_batch(rng)
         if rng.random() < 0.1:
-            data += a_batch(rng)
+            data += random_batch(rng)
         found.append((data, rng.choice((100, 100, 100, 40, 0))))
     return found
 
@@ -85,26 +85,26 @@ def a_session(rng: random.Random) -> list[Sent]:
 EXTENDED_INSERT = parsed(b"", b"insert into t values (1)") + executed(b"") + m.SYNC_MESSAGE
 
 
-def heard(pooling: str, events: list[Sent], *, tracking: bool, fast: bool) -> tuple[bytes, dict[str, Any], int]:
+def run_session(pooling: str, events: list[Sent], *, tracking: bool, fast: bool) -> tuple[bytes, dict[str, Any], int]:
     """Return the client's output, the final session state, and the number of tokens sent to the server."""
-    world = SessionHarness(pooling, fast=fast, tracking=tracking)
+    harness = SessionHarness(pooling, fast=fast, tracking=tracking)
     try:
         for data, percent in events:
-            world.send(data, 0)
-            world.observe()
-            world.answer(percent)
+            harness.send(data, 0)
+            harness.observe()
+            harness.answer(percent)
         for _ in range(3):
-            world.observe()
-            world.answer(100)
-        written = b"".join(bytes(backend.sink.written) for backend in world.backends)
-        return bytes(world.sink.written), world.dump_state(), written.count(b'["token-')
+            harness.observe()
+            harness.answer(100)
+        written = b"".join(bytes(backend.sink.written) for backend in harness.backends)
+        return bytes(harness.sink.written), harness.dump_state(), written.count(b'["token-')
     finally:
-        world.close()
+        harness.close()
 
 
 def compare(pooling: str, events: list[Sent], *, fast: bool) -> int:
-    plain, knows, none = heard(pooling, events, tracking=False, fast=fast)
-    tracked, also_knows, tokens = heard(pooling, events, tracking=True, fast=fast)
+    plain, knows, none = run_session(pooling, events, tracking=False, fast=fast)
+    tracked, also_knows, tokens = run_session(pooling, events, tracking=True, fast=fast)
     assert tracked == plain
     for name in (
         "queue",
@@ -136,7 +136,7 @@ AT_LEAST: list[list[Sent]] = [
 async def test_client_output_is_identical_with_and_without_commit_tracking(pooling: str, fast: bool) -> None:
     tokens = 0
     for seed in range(SESSIONS):
-        session = AT_LEAST[seed] if seed < len(AT_LEAST) else a_session(random.Random(seed))
+        session = AT_LEAST[seed] if seed < len(AT_LEAST) else random_session(random.Random(seed))
         try:
             tokens += compare(pooling, session, fast=fast)
         except AssertionError as error:
@@ -145,27 +145,27 @@ async def test_client_output_is_identical_with_and_without_commit_tracking(pooli
 
 
 async def test_statement_can_be_canceled_but_tracked_commit_cannot() -> None:
-    world = SessionHarness("session", fast=True, tracking=True)
+    harness = SessionHarness("session", fast=True, tracking=True)
     try:
         for statement in (m.query("insert into t values (1)"), EXTENDED_INSERT):
-            world.send(statement, 0)
-            assert world.session.cancel() is world.session.server
-            world.cancelled()
-            world.observe()
-            world.answer(100)
-        world.send(m.query("begin"), 0)
-        world.observe()
-        world.answer(100)
+            harness.send(statement, 0)
+            assert harness.session.cancel() is harness.session.server
+            harness.finish_cancels()
+            harness.observe()
+            harness.answer(100)
+        harness.send(m.query("begin"), 0)
+        harness.observe()
+        harness.answer(100)
         for commit in (m.query("commit"), parsed(b"", b"commit") + executed(b"") + m.SYNC_MESSAGE):
-            world.send(commit, 0)
-            assert world.session.cancel() is None
-            world.observe()
-            world.answer(100)
-            world.send(m.query("begin"), 0)
-            world.observe()
-            world.answer(100)
+            harness.send(commit, 0)
+            assert harness.session.cancel() is None
+            harness.observe()
+            harness.answer(100)
+            harness.send(m.query("begin"), 0)
+            harness.observe()
+            harness.answer(100)
     finally:
-        world.close()
+        harness.close()
         await asyncio.sleep(0)
 
 
@@ -182,25 +182,25 @@ class FixedOutcomeTracker(CommitTracker):
 
 async def lose(events: list[bytes], percent: int, outcome: TransactionOutcome) -> tuple[bytes, SessionHarness]:
     """Lose the server after ``percent`` of the last response; return what the client receives from then on."""
-    world = SessionHarness("session", fast=True, tracking=True)
+    harness = SessionHarness("session", fast=True, tracking=True)
 
-    world.endpoint.commit_tracker = FixedOutcomeTracker(world.endpoint.routing, outcome)
+    harness.endpoint.commit_tracker = FixedOutcomeTracker(harness.endpoint.routing, outcome)
     for data in events[:-1]:
-        world.send(data, 0)
-        world.observe()
-        world.answer(100)
-    world.send(events[-1], 0)
-    world.observe()
-    world.answer(percent)
-    told = len(world.sink.written)
-    world.lose()
-    waiting = world.session._wait_task
+        harness.send(data, 0)
+        harness.observe()
+        harness.answer(100)
+    harness.send(events[-1], 0)
+    harness.observe()
+    harness.answer(percent)
+    told = len(harness.sink.written)
+    harness.lose()
+    waiting = harness.session._wait_task
     if waiting is not None:
         await waiting
-    heard = bytes(world.sink.written[told:])
-    world.close()
+    run_session = bytes(harness.sink.written[told:])
+    harness.close()
     await asyncio.sleep(0)
-    return heard, world
+    return run_session, harness
 
 
 COMMITTED = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
@@ -211,30 +211,30 @@ INSERTED = m.message(m.COMMAND_COMPLETE, b"INSERT 0 1\0")
 
 async def test_lost_commit_is_answered_with_its_resolved_outcome() -> None:
     assert (await lose(BLOCK, 0, TransactionOutcome.COMMITTED))[0] == COMMITTED + READY
-    undone, world = await lose(BLOCK, 0, TransactionOutcome.ABORTED)
+    undone, harness = await lose(BLOCK, 0, TransactionOutcome.ABORTED)
     assert b"C40001\0" in undone
     assert undone.endswith(READY)
-    assert (world.endpoint.counters.transactions_lost, world.endpoint.counters.outcomes_unknown) == (1, 0)
-    unknown, world = await lose(BLOCK, 0, TransactionOutcome.UNKNOWN)
+    assert (harness.endpoint.counters.transactions_lost, harness.endpoint.counters.outcomes_unknown) == (1, 0)
+    unknown, harness = await lose(BLOCK, 0, TransactionOutcome.UNKNOWN)
     assert b"C08007\0" in unknown
-    assert world.endpoint.counters.outcomes_unknown == 1
+    assert harness.endpoint.counters.outcomes_unknown == 1
 
 
 @pytest.mark.parametrize("statement", [m.query("insert into t values (1)"), EXTENDED_INSERT], ids=["Query", "Execute"])
 async def test_lost_autocommit_statement_reports_its_tag_if_the_server_sent_it(statement: bytes) -> None:
-    heard, _ = await lose([statement], 90, TransactionOutcome.COMMITTED)
-    assert heard == INSERTED + READY
-    heard, _ = await lose([statement], 0, TransactionOutcome.COMMITTED)
-    assert b"CVC001\0" in heard
-    assert heard.endswith(READY)
-    heard, _ = await lose([statement], 90, TransactionOutcome.ABORTED)
-    assert b"C40001\0" in heard
-    assert INSERTED not in heard
+    run_session, _ = await lose([statement], 90, TransactionOutcome.COMMITTED)
+    assert run_session == INSERTED + READY
+    run_session, _ = await lose([statement], 0, TransactionOutcome.COMMITTED)
+    assert b"CVC001\0" in run_session
+    assert run_session.endswith(READY)
+    run_session, _ = await lose([statement], 90, TransactionOutcome.ABORTED)
+    assert b"C40001\0" in run_session
+    assert INSERTED not in run_session
 
 
 async def test_settings_of_a_lost_transaction_are_kept_only_if_it_committed() -> None:
     session = [m.query("begin"), m.query("set x = 1"), m.query("commit")]
-    _, world = await lose(session, 0, TransactionOutcome.COMMITTED)
-    assert list(world.session.state.settings) == ["x"]
-    _, world = await lose(session, 0, TransactionOutcome.ABORTED)
-    assert not world.session.state.settings
+    _, harness = await lose(session, 0, TransactionOutcome.COMMITTED)
+    assert list(harness.session.state.settings) == ["x"]
+    _, harness = await lose(session, 0, TransactionOutcome.ABORTED)
+    assert not harness.session.state.settings

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from holdfast.model.quarantine import QuarantineState
 from holdfast.pgwire import messages as m
-from tests.support.proxy.fake_backend import HOLE
+from tests.support.proxy.fake_backend import SYNC_REP_WARNING
 from tests.support.proxy.session_harness import SessionHarness
 
 TEXTS = (
@@ -23,7 +23,7 @@ TEXTS = (
     b"SELECT 2000",
     b"select big",
     b"insert into t values (1)",
-    b"insert hole",
+    b"insert unconfirmed",
     b"select 1/0",
     b"select late 1/0",
     b"begin",
@@ -94,20 +94,20 @@ def _prepared(name: bytes, portal: bytes, most: bytes) -> bytes:
     return bound + shown + m.message(m.EXECUTE, portal + b"\0" + most) + m.SYNC_MESSAGE
 
 
-def _whole(name: bytes, sql: bytes, portal: bytes, most: bytes) -> bytes:
+def _parse_and_execute(name: bytes, sql: bytes, portal: bytes, most: bytes) -> bytes:
     return m.message(m.PARSE, name + b"\0" + sql + b"\0\0\0") + _prepared(name, portal, most)
 
 
 common = st.one_of(
     st.builds(m.query, st.sampled_from(COMMON)),
-    st.builds(_whole, names, st.sampled_from(COMMON), portals, rows),
+    st.builds(_parse_and_execute, names, st.sampled_from(COMMON), portals, rows),
     st.builds(_prepared, names, portals, rows),
 )
 batches = st.one_of(
     common,
     common,
     st.builds(m.query, texts),
-    st.builds(_whole, names, texts, portals, rows),
+    st.builds(_parse_and_execute, names, texts, portals, rows),
     st.lists(st.one_of(parse, bind, describe, execute, close, execute), max_size=6).map(
         lambda parts: b"".join([*parts, m.SYNC_MESSAGE])
     ),
@@ -125,7 +125,7 @@ def _round(data: bytes) -> list[Event]:
 
 
 MADE_BESIDE: list[Event] = [
-    *_round(_whole(b"s2", b"select 3", b"p", bytes(4))),
+    *_round(_parse_and_execute(b"s2", b"select 3", b"p", bytes(4))),
     *_round(m.message(m.PARSE, b"s1\0select 1\0\0\0") + _prepared(b"s2", b"p", bytes(4))),
 ]
 """A batch that prepares one statement and executes another."""
@@ -136,16 +136,16 @@ MADE_TWICE: list[Event] = [
     ("send", (m.query("select 1"), 0)),
     *_round(_prepared(b"", b"", bytes(4))),
     *_round(m.query("select 1")),
-    *_round(_whole(b"s1", b"select 1", b"", bytes(4))),
+    *_round(_parse_and_execute(b"s1", b"select 1", b"", bytes(4))),
 ]
 """An existing statement is prepared again, after a batch that a lost server did not answer."""
 REFUSED_IN_EITHER_LINE: list[Event] = [
-    ("say", (m.fatal("57P01", "bye").encode(),)),
+    ("queue_server_output", (m.fatal("57P01", "bye").encode(),)),
     ("answer", (100,)),
-    ("shut", ()),
+    ("close_admission", ()),
     ("send", (m.query("select 1"), 0)),
-    ("give_up", ()),
-    ("open", ()),
+    ("time_out_wait", ()),
+    ("open_admission", ()),
     *_round(m.query("select 1")),
 ]
 """All server connections are lost, and admission is closed."""
@@ -153,19 +153,37 @@ _REFUSED = re.compile(rb"E....SERROR\0VERROR\0C53[34]00\0.*?\0\0", re.DOTALL)
 _REFUSALS_COUNTED = ("statements_shed", "holds_failed")
 
 some_time = st.sampled_from(
-    (m.parameter_status("x", "z"), HOLE, m.fatal("57P01", "bye").encode(), m.ready_for_query(m.IDLE))
+    (m.parameter_status("x", "z"), SYNC_REP_WARNING, m.fatal("57P01", "bye").encode(), m.ready_for_query(m.IDLE))
 )
 disturbance = st.one_of(
     st.sampled_from(
         [
-            *[("lose", ()), ("attach", ()), ("cancel", ()), ("cancelled", ()), ("let_go", ()), ("fall_back", ())],
-            *[("doubt", (False,)), ("doubt", (True,)), ("busy", (True,)), ("busy", (False,))],
-            *[("full", (True,)), ("full", (False,)), ("leave", ()), ("exhaust_pool", ()), ("give_up", ())],
-            *[("shut", ()), ("open", ())],
+            *[
+                ("lose", ()),
+                ("attach", ()),
+                ("cancel", ()),
+                ("finish_cancels", ()),
+                ("close_unused_server", ()),
+                ("fall_back", ()),
+            ],
+            *[
+                ("set_lease_valid", (False,)),
+                ("set_lease_valid", (True,)),
+                ("set_client_backpressure", (True,)),
+                ("set_client_backpressure", (False,)),
+            ],
+            *[
+                ("set_server_buffer_full", (True,)),
+                ("set_server_buffer_full", (False,)),
+                ("disconnect_client", ()),
+                ("exhaust_pool", ()),
+                ("time_out_wait", ()),
+            ],
+            *[("close_admission", ()), ("open_admission", ())],
         ]
     ),
-    st.tuples(st.just("say"), st.tuples(some_time)),
-    st.tuples(st.just("suspect"), st.tuples(st.sampled_from(COMMON), st.sampled_from(list(QuarantineState)))),
+    st.tuples(st.just("queue_server_output"), st.tuples(some_time)),
+    st.tuples(st.just("quarantine"), st.tuples(st.sampled_from(COMMON), st.sampled_from(list(QuarantineState)))),
 )
 waiting: st.SearchStrategy[list[Event]] = st.one_of(
     disturbance.map(lambda event: [event]), st.just([]), common.map(lambda data: [("send", (data, 0))])
@@ -183,7 +201,13 @@ steps = st.one_of(
         waiting,
     ),
     st.builds(
-        lambda data, meanwhile: [("shut", ()), ("send", (data, 0)), *meanwhile, ("open", ()), ("answer", (100,))],
+        lambda data, meanwhile: [
+            ("close_admission", ()),
+            ("send", (data, 0)),
+            *meanwhile,
+            ("open_admission", ()),
+            ("answer", (100,)),
+        ],
         st.one_of(common, common, batches),
         waiting,
     ),
@@ -206,45 +230,45 @@ sessions = st.lists(steps, min_size=1, max_size=12).map(lambda parts: [event for
 def _play(
     pooling: str, events: list[Event], *, fast: bool, tracking: bool = False
 ) -> tuple[list[object], dict[str, object], Counter[str]]:
-    world = SessionHarness(pooling, fast=fast, tracking=tracking)
+    harness = SessionHarness(pooling, fast=fast, tracking=tracking)
     try:
-        heard: list[object] = []
+        observed: list[object] = []
         for number, (name, arguments) in enumerate(events):
             random.seed(number)  # both paths get the same jitter in retry hints
-            getattr(world, name)(*arguments)
-            heard.append(world.observe())
+            getattr(harness, name)(*arguments)
+            observed.append(harness.observe())
         return (
-            heard,
-            world.dump_state(),
+            observed,
+            harness.dump_state(),
             Counter(
-                fast_batches=world.fast_batches,
-                fallbacks=world.fallbacks,
-                waits=world.waits,
-                admission_waits=world.admission_waits,
-                admission_timeouts=world.admission_timeouts,
+                fast_batches=harness.fast_batches,
+                fallbacks=harness.fallbacks,
+                waits=harness.waits,
+                admission_waits=harness.admission_waits,
+                admission_timeouts=harness.admission_timeouts,
             ),
         )
     finally:
-        world.close()
+        harness.close()
 
 
-def _mask_rejection_reason(heard: list[Any], known: dict[str, Any]) -> tuple[list[object], dict[str, object]]:
+def _mask_rejection_reason(observed: list[Any], known: dict[str, Any]) -> tuple[list[object], dict[str, object]]:
     """Remove the reason for a wait timeout from the results.
 
     A session that lacks both admission and a connection may wait for either, and is rejected accordingly.
     """
     counters = {name: count for name, count in known["counters"].items() if name not in _REFUSALS_COUNTED}
-    alike: list[object] = [(_REFUSED.sub(b"refused", told), *others) for told, *others in heard]
+    alike: list[object] = [(_REFUSED.sub(b"refused", told), *others) for told, *others in observed]
     return alike, {**known, "counters": counters}
 
 
 async def _compare(pooling: str, events: list[Event], *, tracking: bool = False) -> Counter[str]:
     expected, known, none = _play(pooling, events, fast=False, tracking=tracking)
-    heard, also_known, seen = _play(pooling, events, fast=True, tracking=tracking)
+    observed, also_known, seen = _play(pooling, events, fast=True, tracking=tracking)
     if seen["admission_timeouts"] != none["admission_timeouts"]:
         expected, known = _mask_rejection_reason(expected, known)
-        heard, also_known = _mask_rejection_reason(heard, also_known)
-    for number, (event, one, other) in enumerate(zip(events, expected, heard, strict=True)):
+        observed, also_known = _mask_rejection_reason(observed, also_known)
+    for number, (event, one, other) in enumerate(zip(events, expected, observed, strict=True)):
         assert other == one, f"event {number}: {event}"
     assert also_known == known
     assert not none["fast_batches"]
@@ -262,10 +286,10 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
         deadline=None, max_examples=600 if pooling == "session" else 2000, suppress_health_check=list(HealthCheck)
     )
     @given(sessions)
-    @example(_round(m.query("select 1")) + _round(_whole(b"", b"select 1", b"", bytes(4))))
+    @example(_round(m.query("select 1")) + _round(_parse_and_execute(b"", b"select 1", b"", bytes(4))))
     @example(
         [
-            *_round(_whole(b"s1", b"select 1", b"", bytes(4))),
+            *_round(_parse_and_execute(b"s1", b"select 1", b"", bytes(4))),
             *_round(_prepared(b"s1", b"", bytes(4))),
             *_round(m.query("begin")),
             *_round(_prepared(b"s1", b"p", b"\0\0\0\1")),
@@ -285,14 +309,16 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
             *_round(m.query("select 1")),
         ]
     )
-    @example([("send", (_whole(b"s1", b"select 1", b"", bytes(4)), 0)), ("answer", (30,)), ("fall_back", ())])
+    @example(
+        [("send", (_parse_and_execute(b"s1", b"select 1", b"", bytes(4)), 0)), ("answer", (30,)), ("fall_back", ())]
+    )
     @example(
         [
-            *_round(_whole(b"s1", b"select 3", b"", bytes(4))),
-            ("suspect", (b"select 1", QuarantineState.REFUSED)),
+            *_round(_parse_and_execute(b"s1", b"select 3", b"", bytes(4))),
+            ("quarantine", (b"select 1", QuarantineState.REFUSED)),
             *_round(_prepared(b"s1", b"", bytes(4))),
             *_round(m.query("select 4")),
-            ("suspect", (b"select 1", QuarantineState.PROBATION)),
+            ("quarantine", (b"select 1", QuarantineState.PROBATION)),
             ("send", (_prepared(b"s1", b"", bytes(4)), 0)),
             ("answer", (50,)),
             ("lose", ()),
@@ -302,7 +328,7 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
     @example(MADE_BESIDE)
     @example(MADE_TWICE)
     @example(REFUSED_IN_EITHER_LINE)
-    @example([("doubt", (False,)), ("send", (m.query("select 1"), 0)), ("answer", (100,)), ("cancel", ())])
+    @example([("set_lease_valid", (False,)), ("send", (m.query("select 1"), 0)), ("answer", (100,)), ("cancel", ())])
     def play(events: list[Event]) -> None:
         seen.update(asyncio.run(_compare(pooling, events, tracking=tracking)))
 
@@ -313,9 +339,9 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
 
 
 def test_both_paths_discard_leftovers_of_a_failed_batch() -> None:
-    failed, parse = _whole(b"s1", b"select 1", b"", bytes(4)), m.message(m.PARSE, b"s1\0select 1\0\0\0")
-    begin, told = _round(m.query("begin")), _round(_whole(b"", b"select 1", b"", bytes(4)))
-    asyncio.run(_compare("transaction", [("say", (HOLE,)), *_round(failed), *begin]))
+    failed, parse = _parse_and_execute(b"s1", b"select 1", b"", bytes(4)), m.message(m.PARSE, b"s1\0select 1\0\0\0")
+    begin, told = _round(m.query("begin")), _round(_parse_and_execute(b"", b"select 1", b"", bytes(4)))
+    asyncio.run(_compare("transaction", [("queue_server_output", (SYNC_REP_WARNING,)), *_round(failed), *begin]))
     asyncio.run(_compare("transaction", [*begin, *_round(parse), *_round(m.query("select 1")), *told]))
-    refused = [("shut", ()), ("send", (parse, 0)), ("give_up", ())]
+    refused = [("close_admission", ()), ("send", (parse, 0)), ("time_out_wait", ())]
     asyncio.run(_compare("transaction", [*refused, ("send", (failed, 0)), ("send", (m.query("select 1"), 0))]))

@@ -27,10 +27,10 @@ async def test_proxy_raises_soft_limit_to_hard_limit(few_files: tuple[int, int],
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (few_files[1], few_files[1])
 
 
-@pytest.mark.parametrize(("missing", "told"), [(0, []), (1, ["proxy.file_limit_too_low"])])
+@pytest.mark.parametrize(("missing", "expected"), [(0, []), (1, ["proxy.file_limit_too_low"])])
 def test_warning_is_logged_only_if_hard_limit_is_too_low(
-    few_files: tuple[int, int], missing: int, told: list[str]
+    few_files: tuple[int, int], missing: int, expected: list[str]
 ) -> None:
     with capture_logs() as logs:
         raise_file_limit(few_files[1] - RESERVED_FILES + missing)
-    assert [entry["event"] for entry in logs] == told
+    assert [entry["event"] for entry in logs] == expected

@@ -189,7 +189,7 @@ def test_token_round_trip(epoch: int, lsn: int) -> None:
 
 
 @dataclass
-class World:
+class WalModel:
     """Model of a WAL with epochs, writing sessions, replaying standbys and delayed samples."""
 
     rng: random.Random
@@ -252,27 +252,27 @@ class World:
 @settings(max_examples=80, deadline=None)
 @given(st.integers(0, 2**32))
 def test_standby_is_used_only_with_all_writes_and_eventually_is_used(seed: int) -> None:
-    world = World(random.Random(seed))
+    model = WalModel(random.Random(seed))
     used = 0
     for _ in range(200):
-        world.step()
-        for mark, epoch, position in world.written[-5:]:
-            needed = world.primary.find_covering_position(mark)
+        model.step()
+        for mark, epoch, position in model.written[-5:]:
+            needed = model.primary.find_covering_position(mark)
             if needed is None:
                 continue
-            for index, (follows, reached) in enumerate(world.replayed):
-                if world.primary.is_visible(needed, WalPosition(follows, Lsn(reached))):
+            for index, (follows, reached) in enumerate(model.replayed):
+                if model.primary.is_visible(needed, WalPosition(follows, Lsn(reached))):
                     used += 1
-                    assert world.is_there(epoch, position, index)
+                    assert model.is_there(epoch, position, index)
     # Liveness: after one more sample, every fully replayed standby of the current epoch qualifies.
-    while world.under_way is not None:
-        world.sample()
+    while model.under_way is not None:
+        model.sample()
     for _ in range(3):
-        world.sample()
-    for mark, _, _ in world.written[-5:]:
-        needed = world.primary.find_covering_position(mark)
+        model.sample()
+    for mark, _, _ in model.written[-5:]:
+        needed = model.primary.find_covering_position(mark)
         assert needed is not None
-        assert world.primary.is_visible(needed, WalPosition(world.epoch, Lsn(world.log)))
+        assert model.primary.is_visible(needed, WalPosition(model.epoch, Lsn(model.log)))
 
 
 def test_excluded_standby_returns_after_the_readmit_delay() -> None:

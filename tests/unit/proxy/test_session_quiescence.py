@@ -16,10 +16,10 @@ from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from tests.support.proxy.session_harness import SessionHarness
 from tests.unit.proxy.test_fast_path import Event, sessions, steps
 
-ASKED = m.query("select 1")
+QUERY = m.query("select 1")
 
 
-class Crowded(SessionHarness):
+class ContendedHarness(SessionHarness):
     """Harness with a competing session, which takes the probation slot or the only admission slot."""
 
     def __init__(self, pooling: str) -> None:
@@ -83,10 +83,10 @@ class Crowded(SessionHarness):
         self.rival(False)
         self.occupy_admission(False)
         self.endpoint.quarantine.replace_queries([])
-        self.doubt(True)
-        self.busy(False)
-        self.full(False)
-        self.cancelled()
+        self.set_lease_valid(True)
+        self.set_client_backpressure(False)
+        self.set_server_buffer_full(False)
+        self.finish_cancels()
         for _ in range(20):
             await self.turn()
             if self._waits_for_server:
@@ -105,7 +105,7 @@ class Crowded(SessionHarness):
             "on probation": 0 if entry is None else entry.probation.in_flight,
             "orphans": len(endpoint.orphans),
             "pool queue": 0 if pool is None else pool.waiting_count,
-            "client is held back": self.sink.told.count("pause") - self.sink.told.count("resume") > 0,
+            "client is held back": self.sink.calls.count("pause") - self.sink.calls.count("resume") > 0,
         }
 
     def orphans_hold_permits(self) -> bool:
@@ -121,14 +121,19 @@ others = st.sampled_from(
             ("occupy_admission", (True,)),
             ("occupy_admission", (False,)),
         ],
-        *[("overdue", ()), ("suspect", (b"select 1", QuarantineState.PROBATION)), ("leave", ()), ("lose", ())],
+        *[
+            ("overdue", ()),
+            ("quarantine", (b"select 1", QuarantineState.PROBATION)),
+            ("disconnect_client", ()),
+            ("lose", ()),
+        ],
     ]
 ).map(lambda event: [event])
 crowded = st.one_of(
     sessions,
     st.lists(st.one_of(steps, others), min_size=1, max_size=12).map(
         lambda parts: [
-            ("suspect", (b"select 1", QuarantineState.PROBATION)),
+            ("quarantine", (b"select 1", QuarantineState.PROBATION)),
             *(event for part in parts for event in part),
         ]
     ),
@@ -136,25 +141,25 @@ crowded = st.one_of(
 
 
 async def _play(pooling: str, events: list[Event]) -> None:
-    world = Crowded(pooling)
+    harness = ContendedHarness(pooling)
     try:
         for name, arguments in events:
-            getattr(world, name)(*arguments)
-            await world.turn()
-            world.observe()
-            assert world.orphans_hold_permits(), (name, arguments)
-        await world.settle()
-        if world.session.phase is not SessionPhase.CLOSED and not world.sink.is_closing():
-            kept = world.kept()
+            getattr(harness, name)(*arguments)
+            await harness.turn()
+            harness.observe()
+            assert harness.orphans_hold_permits(), (name, arguments)
+        await harness.settle()
+        if harness.session.phase is not SessionPhase.CLOSED and not harness.sink.is_closing():
+            kept = harness.kept()
             assert not kept["waits"]
             assert not kept["client is held back"]
-        world.leave()
-        world.leave()  # Terminate is followed by the end of the connection
-        await world.settle()
-        assert not any(value for name, value in world.kept().items() if name != "client is held back"), world.kept()
+        harness.disconnect_client()
+        harness.disconnect_client()  # Terminate is followed by the end of the connection
+        await harness.settle()
+        assert not any(value for name, value in harness.kept().items() if name != "client is held back"), harness.kept()
     finally:
-        world.close()
-        await world.turn()
+        harness.close()
+        await harness.turn()
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
@@ -163,22 +168,34 @@ def test_session_ends_without_waits_or_leaks(pooling: str) -> None:
     @given(crowded)
     @example(
         [
-            ("suspect", (b"select 1", QuarantineState.PROBATION)),
-            *[("rival", (True,)), ("send", (ASKED, 0)), ("lose", ()), ("rival", (False,))],
+            ("quarantine", (b"select 1", QuarantineState.PROBATION)),
+            *[("rival", (True,)), ("send", (QUERY, 0)), ("lose", ()), ("rival", (False,))],
         ]
     )
     @example(
         [
-            ("suspect", (b"select 1", QuarantineState.PROBATION)),
-            *[("occupy_admission", (True,)), ("send", (ASKED, 0)), ("overdue", ()), ("occupy_admission", (False,))],
+            ("quarantine", (b"select 1", QuarantineState.PROBATION)),
+            *[("occupy_admission", (True,)), ("send", (QUERY, 0)), ("overdue", ()), ("occupy_admission", (False,))],
         ]
     )
-    @example([("say", (m.parameter_status("x", "z"),)), ("answer", (1,)), ("send", (ASKED, 0)), ("answer", (100,))])
-    @example([("send", (ASKED + b"?\0\0\0\4", 0)), ("answer", (100,))])
-    @example([("send", (m.query("copy t from stdin"), 0)), ("attach", ()), ("answer", (100,))])
-    @example([("send", (ASKED + m.TERMINATE_MESSAGE, 0)), ("leave", ())])
     @example(
-        [("suspect", (b"select 1", QuarantineState.PROBATION)), ("rival", (True,)), ("send", (ASKED, 0)), ("leave", ())]
+        [
+            ("queue_server_output", (m.parameter_status("x", "z"),)),
+            ("answer", (1,)),
+            ("send", (QUERY, 0)),
+            ("answer", (100,)),
+        ]
+    )
+    @example([("send", (QUERY + b"?\0\0\0\4", 0)), ("answer", (100,))])
+    @example([("send", (m.query("copy t from stdin"), 0)), ("attach", ()), ("answer", (100,))])
+    @example([("send", (QUERY + m.TERMINATE_MESSAGE, 0)), ("disconnect_client", ())])
+    @example(
+        [
+            ("quarantine", (b"select 1", QuarantineState.PROBATION)),
+            ("rival", (True,)),
+            ("send", (QUERY, 0)),
+            ("disconnect_client", ()),
+        ]
     )
     def play(events: list[Event]) -> None:
         asyncio.run(_play(pooling, events))

@@ -46,7 +46,7 @@ async def pair(reactor: Reactor) -> AsyncIterator[Pair]:
     yield pair
     pair.stream.abort()
     pair.peer.close()
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
 
 
 async def test_bytes_go_both_ways(pair: Pair) -> None:
@@ -68,10 +68,10 @@ async def test_buffered_writes_are_sent_in_order(pair: Pair) -> None:
 async def test_pause_and_resume_writing_are_each_called_once(pair: Pair) -> None:
     for _ in range(30):
         pair.stream.write(bytes(100_000))
-    assert pair.protocol.told == ["made", "pause"]
+    assert pair.protocol.calls == ["made", "pause"]
     await pair.read(3_000_000)
-    await pair.protocol.until(lambda: pair.protocol.told[-1] == "resume")
-    assert pair.protocol.told == ["made", "pause", "resume"]
+    await pair.protocol.until(lambda: pair.protocol.calls[-1] == "resume")
+    assert pair.protocol.calls == ["made", "pause", "resume"]
 
 
 async def test_paused_reading_delivers_nothing_and_does_not_spin(pair: Pair, reactor: Reactor) -> None:
@@ -82,7 +82,7 @@ async def test_paused_reading_delivers_nothing_and_does_not_spin(pair: Pair, rea
     assert select.select([reactor], [], [], 0) == ([], [], [])
     assert pair.protocol.received == b""
     pair.stream.resume_reading()
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
     assert pair.protocol.received == b"later"
 
 
@@ -90,9 +90,9 @@ async def test_closing_sends_all_that_was_written(pair: Pair) -> None:
     pair.stream.write(bytes(2_000_000))
     pair.stream.close()
     assert pair.stream.is_closing()
-    assert pair.protocol.told[-1] == "pause"
+    assert pair.protocol.calls[-1] == "pause"
     assert await pair.read(2_000_000) == bytes(2_000_000)
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
     assert pair.protocol.error is None
     assert await asyncio.get_running_loop().sock_recv(pair.peer, 1) == b""
 
@@ -100,21 +100,21 @@ async def test_closing_sends_all_that_was_written(pair: Pair) -> None:
 async def test_abort_drops_output_and_reports_loss_in_a_later_iteration(pair: Pair) -> None:
     pair.stream.write(bytes(2_000_000))
     pair.stream.abort()
-    assert "lost" not in pair.protocol.told
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
-    assert pair.protocol.told.count("lost") == 1
-    assert "resume" not in pair.protocol.told
+    assert "lost" not in pair.protocol.calls
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
+    assert pair.protocol.calls.count("lost") == 1
+    assert "resume" not in pair.protocol.calls
     pair.stream.write(b"discarded")
     pair.stream.close()
     pair.stream.abort()
     await asyncio.sleep(0)
-    assert pair.protocol.told.count("lost") == 1
+    assert pair.protocol.calls.count("lost") == 1
 
 
 async def test_eof_closes_after_delivering_earlier_data(pair: Pair) -> None:
     pair.peer.send(b"final data")
     pair.peer.close()
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
     assert pair.protocol.received == b"final data"
     assert pair.protocol.error is None
 
@@ -128,7 +128,7 @@ async def test_a_reset_is_an_error(reactor: Reactor) -> None:
     accepted: socket.socket = await server
     accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
     accepted.close()
-    await protocol.until(lambda: "lost" in protocol.told)
+    await protocol.until(lambda: "lost" in protocol.calls)
     assert isinstance(protocol.error, ConnectionResetError)
     assert stream.is_closing()
     listener.close()
@@ -139,9 +139,9 @@ async def test_broken_pipe_is_reported_once(pair: Pair) -> None:
     pair.peer.close()
     for _ in range(3):
         pair.stream.write(b"into the void")
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
     assert isinstance(pair.protocol.error, BrokenPipeError)
-    assert pair.protocol.told.count("lost") == 1
+    assert pair.protocol.calls.count("lost") == 1
 
 
 async def test_data_larger_than_one_read_arrives_completely(pair: Pair) -> None:
@@ -158,7 +158,7 @@ async def test_transport_aborted_earlier_in_the_iteration_gets_no_data(reactor: 
     second.protocol.on_data = lambda data: first.stream.abort()
     first.peer.send(b"1")
     second.peer.send(b"2")
-    await first.protocol.until(lambda: bool(first.protocol.told[1:] or second.protocol.told[1:]))
+    await first.protocol.until(lambda: bool(first.protocol.calls[1:] or second.protocol.calls[1:]))
     for pair in (first, second):
         if not pair.stream.is_closing():
             pair.stream.abort()
@@ -178,7 +178,7 @@ async def test_callback_exception_closes_one_connection_and_is_reported(reactor:
     faulty.protocol.on_data = stumble
     faulty.peer.send(b"x")
     other.peer.send(b"y")
-    await faulty.protocol.until(lambda: "lost" in faulty.protocol.told)
+    await faulty.protocol.until(lambda: "lost" in faulty.protocol.calls)
     await other.protocol.until(lambda: other.protocol.received == b"y")
     assert [type(fault) for fault in heard] == [LookupError]
     for pair in (faulty, other):
@@ -193,7 +193,7 @@ async def test_detached_socket_keeps_unread_data(pair: Pair) -> None:
     assert await asyncio.get_running_loop().sock_recv(sock, 100) == b"for the next owner"
     assert pair.protocol.received == b""
     sock.close()
-    pair.protocol.told.append("lost")  # a detached transport never reports the loss
+    pair.protocol.calls.append("lost")  # a detached transport never reports the loss
 
 
 async def test_listener_accepts_more_clients_than_one_batch(reactor: Reactor) -> None:

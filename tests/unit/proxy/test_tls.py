@@ -64,7 +64,7 @@ async def pair(
     yield pair
     pair.stream.abort()
     pair.client.close()
-    await protocol.until(lambda: "lost" in protocol.told)
+    await protocol.until(lambda: "lost" in protocol.calls)
 
 
 async def test_bytes_go_both_ways(pair: Encrypted) -> None:
@@ -89,10 +89,10 @@ async def test_buffered_writes_stay_in_order_while_more_is_written(pair: Encrypt
 async def test_pause_and_resume_writing_are_each_called_once(pair: Encrypted) -> None:
     for _ in range(30):
         pair.stream.write(bytes(100_000))
-    assert pair.protocol.told == ["made", "pause"]
+    assert pair.protocol.calls == ["made", "pause"]
     await pair.read(MANY)
-    await pair.protocol.until(lambda: pair.protocol.told[-1] == "resume")
-    assert pair.protocol.told == ["made", "pause", "resume"]
+    await pair.protocol.until(lambda: pair.protocol.calls[-1] == "resume")
+    assert pair.protocol.calls == ["made", "pause", "resume"]
 
 
 async def test_all_records_of_a_burst_are_delivered(pair: Encrypted) -> None:
@@ -110,7 +110,7 @@ async def test_close_flushes_output_and_sends_close_notify(pair: Encrypted) -> N
     pair.stream.close()
     assert await pair.read(MANY) == bytes(MANY)
     assert await asyncio.to_thread(pair.client.recv, 1) == b""  # an EOF without close_notify would raise here
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
     assert pair.protocol.error is None
 
 
@@ -122,14 +122,14 @@ async def test_client_eof_closes_after_delivering_earlier_data(pair: Encrypted, 
         plain.close()
     else:
         pair.client.close()
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
     assert pair.protocol.received == b"final data"
     assert pair.protocol.error is None
 
 
 async def test_a_record_that_was_tampered_with_ends_the_connection(pair: Encrypted) -> None:
     os.write(pair.client.fileno(), b"\x17\x03\x03\x00\x20" + bytes(32))
-    await pair.protocol.until(lambda: "lost" in pair.protocol.told)
+    await pair.protocol.until(lambda: "lost" in pair.protocol.calls)
     assert isinstance(pair.protocol.error, ssl.SSLError)
     assert pair.protocol.received == b""
 
