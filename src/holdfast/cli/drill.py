@@ -145,7 +145,7 @@ async def _run_campaign(
     drills = list(_load_catalogue().values()) if name == ALL else [_load_catalogue()[name]]
     archive = DrillArchive(drill_args.report_dir.absolute() / HISTORY_FILE)
     state_file = drill_args.report_dir.absolute() / f"unfinished-{name}.json"
-    campaign = Campaign.resume(state_file, plan_runs(drills, runs or 1, drill_args.seed), afresh=no_resume)
+    campaign = Campaign.resume(state_file, plan_runs(drills, runs or 1, drill_args.seed), start_over=no_resume)
     if campaign.done:
         steps(f"resuming an interrupted series: {len(campaign.done)} of {len(campaign.runs)} runs are done")
 

@@ -87,11 +87,11 @@ class Campaign:
     done: list[tuple[str, int]]
 
     @classmethod
-    def resume(cls, state_path: Path, runs: list[PlannedRun], *, afresh: bool) -> Campaign:
-        """Resume a campaign with the same planned runs, unless `afresh`. Raises `ConfigurationError`."""
+    def resume(cls, state_path: Path, runs: list[PlannedRun], *, start_over: bool) -> Campaign:
+        """Resume a campaign with the same planned runs, unless `start_over`. Raises `ConfigurationError`."""
         planned = [[run.drill.name, run.seed] for run in runs]
         done: list[tuple[str, int]] = []
-        if not afresh:
+        if not start_over:
             try:
                 raw = json.loads(state_path.read_text())
                 if raw["runs"] == planned:

@@ -95,12 +95,12 @@ def test_a_campaign_goes_on_where_it_ended(tmp_path: Path) -> None:
     turns = plan_runs(drills, runs=2, seed=5)
     assert [(turn.drill.name, turn.seed) for turn in turns] == [(d.name, seed) for seed in (5, 6) for d in drills]
     place = tmp_path / "unfinished.json"
-    campaign = Campaign.resume(place, turns, afresh=False)
+    campaign = Campaign.resume(place, turns, start_over=False)
     campaign.mark_finished(turns[0])
-    again = Campaign.resume(place, turns, afresh=False)
+    again = Campaign.resume(place, turns, start_over=False)
     assert again.remaining == turns[1:]
-    assert Campaign.resume(place, turns, afresh=True).remaining == turns
-    assert Campaign.resume(place, plan_runs(drills, runs=3, seed=5), afresh=False).done == []
+    assert Campaign.resume(place, turns, start_over=True).remaining == turns
+    assert Campaign.resume(place, plan_runs(drills, runs=3, seed=5), start_over=False).done == []
     for turn in turns[1:]:
         again.mark_finished(turn)
     assert not place.exists()
@@ -108,7 +108,7 @@ def test_a_campaign_goes_on_where_it_ended(tmp_path: Path) -> None:
 
 def test_an_estimate_believes_what_was_measured(tmp_path: Path) -> None:
     turns = plan_runs([CATALOGUE["host-loss"]], runs=1, seed=1)
-    campaign = Campaign.resume(tmp_path / "unfinished.json", turns, afresh=False)
+    campaign = Campaign.resume(tmp_path / "unfinished.json", turns, start_over=False)
     lasted = result(100).model_copy(update={"duration_ms": 300_000.0})
     assert campaign.estimate_s([]) < 120 < campaign.estimate_s([entry(lasted)])
 
