@@ -123,11 +123,11 @@ async def test_a_build_gives_way_to_who_would_have_writers_queue_behind_him(shop
 
 COMMAND = """
 import asyncio, sys
-from holdfast.tuning.advisor.index_builder import Workshop
+from holdfast.tuning.advisor.index_builder import IndexBuilder
 from tests.integration.tuning.test_index_builder import DATABASE, NAME, WANTED
 
 async def build() -> None:
-    async with Workshop.open(sys.stdin.readline(), DATABASE) as workshop:
+    async with IndexBuilder.open(sys.stdin.readline(), DATABASE) as workshop:
         await workshop.build(WANTED, NAME, lambda look: print(look.phase, flush=True))
 
 asyncio.run(build())
