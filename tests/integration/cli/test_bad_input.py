@@ -117,7 +117,7 @@ def test_a_directory_of_a_newer_version(stopped: ClusterLayout) -> None:
 
 
 def test_a_drill_on_a_cluster_that_does_not_run(stopped: ClusterLayout) -> None:
-    assert_refused(holdfast("drill", "run", "primary-crash", "--dir", stopped.root), "does not run", "holdfast up")
+    assert_refused(holdfast("drill", "run", "primary-crash", "--dir", stopped.root), "is not running", "holdfast up")
 
 
 def test_results_that_could_not_be_written(place: Path) -> None:
@@ -140,9 +140,9 @@ def test_words_that_are_no_command() -> None:
         (None, ("No such file",)),
         (b"\xff\xfe", ("not a text file",)),
         (b"[store\n", ("not valid TOML",)),
-        (b"[storage]\n", ("unknown setting storage", "the closest setting is ")),
-        (b"[store]\nendpoints = 3\n", ("setting dcs.endpoints",)),
-        (b"[store]\nendpoints = ['localhost:2379']\n", ("dcs.endpoints", "http://host:2379")),
+        (b"[dcss]\n", ("unknown setting dcss", "the closest setting is ")),
+        (b"[dcs]\nendpoints = 3\n", ("setting dcs.endpoints",)),
+        (b"[dcs]\nendpoints = ['localhost:2379']\n", ("dcs.endpoints", "http://host:2379")),
         (b"[timeouts]\nunreachable_timeout_ms = 'long'\n", ("timeouts.unreachable_timeout_ms", "whole number")),
         (
             b"[timeouts]\nunreachable_timeout_ms = 900\n",
