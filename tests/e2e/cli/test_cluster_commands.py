@@ -314,7 +314,7 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     assert written == {"incident": crash["number"], "html": str(page), "markdown": str(text)}
     assert all(crash["summary"][0] in file.read_text() for file in (page, text))
     shown = holdfast("incident", "show", "--dir", running.root).stdout
-    assert "✓ R retrospective     " in shown
+    assert "✓ R report            " in shown
     assert f"done: written by {describe_requester()}: {page}, {text}" in shown
     lines = holdfast("incident", "export", planned["number"], "--dir", running.root).stdout.splitlines()
     assert "switchover.started" in {json.loads(line)["kind"] for line in lines}
