@@ -299,7 +299,7 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     assert sum(each["held"] for each in told["impact"]["classes"]) == told["impact"]["held"] > 0
     assert sum(part["ms"] for part in told["phases"]) == pytest.approx(told["history"]["serving_ms"], abs=2)
     assert any("holdfast drill run primary-crash" in g["command"] for g in told["recommendations"])
-    assert "kept." in told["against_objectives"][0]
+    assert "RTO met" in told["against_objectives"][0]
     assert answer("policy", "set", "objective_rpo_ms=0", "--dir", running.root)["ok"]
     told_again = holdfast("incident", "show", crash["number"], "--dir", running.root).stdout
     assert ("RPO met: no acknowledged commit was lost" if proved else "RPO unknown: ") in told_again
@@ -388,7 +388,7 @@ def test_whoever_changes_the_journal_is_found_out(running: Running, tmp_path: Pa
     try:
         chain = next(c for c in answer("incident", "verify", *place, status=1)["chains"] if c["source"] == source)
         (harm,) = chain["breaks"]
-        assert (harm["kind"], harm["number"]) == ("changed", number)
+        assert (harm["kind"], harm["first_number"]) == ("changed", number)
         assert "detail.reason was " in harm["message"]
     finally:
         asyncio.run(forge(before))
