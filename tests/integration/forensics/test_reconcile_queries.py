@@ -61,6 +61,6 @@ async def test_rows_are_found_by_what_their_values_mean(lab: Lab) -> None:
     async with KeyedTable.open(dsn, "public.parts") as table:
         assert await table.fetch_rows(["id"], [("1",)], is_supported_type) == [{"id": "1", "at": "2026-05-05"}]
         assert not await table.is_unique(["id"])
-    with pytest.raises(ConfigurationError, match=r"no table public\.none in postgres"):
+    with pytest.raises(ConfigurationError, match=r"table public\.none does not exist in postgres"):
         async with KeyedTable.open(dsn, "public.none"):
             pass
