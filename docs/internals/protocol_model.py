@@ -1,21 +1,21 @@
 #!/usr/bin/env python3
-"""Model of the leadership protocol (see protocol.md): every interleaving in a small scope, random walks beyond it.
+"""Model checker for the leadership protocol (see protocol.md): exhaustive in a small scope, random walks beyond it.
 
-    python3 protocol_model.py                     # the protocol as designed, default scope
-    python3 protocol_model.py --break NAME        # leave one rule out: prints a shortest counterexample
-    python3 protocol_model.py --list              # the rules that can be left out
+    python3 protocol_model.py                     # check the protocol in the default scope
+    python3 protocol_model.py --break NAME        # omit one rule and print a shortest counterexample
+    python3 protocol_model.py --list              # list the rules that can be omitted
     python3 protocol_model.py --walks 20000 --writes 4 --elections 4 --faults 5 --changes 5
 
-State is one immutable tuple; `steps` yields every (label, next state). A violation is a client write that was
-acknowledged and is absent from the log of a leader whose configuration is committed, or a log that was given up
-although nobody can be recruited without it. While the committed k is 0 commits
-are local, and a candidate may be chosen without the leader: what it lacks at that moment is lost, which is counted and
-no violation; what is acknowledged later is. Time is in the model as one assumption: whoever waits for a lease waits
-until its holder is fenced. Safety only: liveness (pre-vote, time-outs, back-off) is the simulator's work. The last line
-says whether the scope was exhausted or cut off by --limit.
+A state is an immutable tuple, and `steps` yields every (label, next state). There are two violations: a serving primary
+lacks an acknowledged write, or WAL was discarded without which no election is possible.
 
-The default scope catches intersect, revoke-first, best-log, successor and promise; log-kept needs --faults 2, caught-up needs
---changes 2 --faults 0, slot needs k = 2, which it takes by itself, and the others the walks above.
+While the committed k is 0, replication is asynchronous and a candidate may be chosen without the former primary. The
+writes that it lacks at that moment are lost without a violation; writes acknowledged later must survive. The only
+assumption about time is that a wait for a lease lasts until its holder is fenced. The simulator checks liveness.
+The last line of the output states whether the scope was exhausted or --limit was reached.
+
+The default scope finds counterexamples for intersect, revoke-first, best-log, successor and promise. log-kept needs
+--faults 2, caught-up needs --changes 2 --faults 0, slot selects k = 2 itself, and the others need the walks above.
 """
 from __future__ import annotations
 
@@ -29,67 +29,67 @@ from typing import Iterator, NamedTuple
 NODES = (0, 1, 2)
 NAMES = "ABC"
 DOWN, STANDBY, PRIMARY = "down", "standby", "primary"
-REBUILDING = "rebuilding"             # its directory is half made, and is no recruit until it has been made anew
+REBUILDING = "rebuilding"             # its rewind is unfinished, so it cannot join an election
 BARRIER = 0                           # the value of an epoch's first entry
 
 Member = tuple[int, int]              # (node, incarnation of its data directory)
-Log = tuple[tuple[int, int], ...]     # (epoch, value)
+Wal = tuple[tuple[int, int], ...]     # (epoch, value)
 
 
 class Node(NamedTuple):
     role: str
-    log: Log
+    wal: Wal
     promised: int                     # highest epoch the agent has joined
-    upstream: int | None              # whom a standby streams from
-    incarnation: int                  # a directory made anew is another member
+    upstream: int | None              # the node from which a standby streams
+    incarnation: int                  # a recreated data directory is a new member
     epoch: int                        # the epoch a primary leads
     members: frozenset[Member]        # synchronous_standby_names = 'ANY k (members)', as PostgreSQL has it now
     k: int
-    reports: tuple[Member, ...]       # per node: (incarnation, flushed length) this primary has been told
-    open: bool                        # PostgreSQL may acknowledge (before: it waits for a name nobody has)
+    reports: tuple[Member, ...]       # per node: (incarnation, flushed length) as reported to this primary
+    open: bool                        # PostgreSQL may acknowledge commits (False: the barrier is set)
     leased: bool                      # its agent holds the lease, and kills PostgreSQL when it ends
-    lingering: tuple[Member, ...] = ((0, 0),) * 3   # the same of a former connection that has not ended here
+    stale: tuple[Member, ...] = ((0, 0),) * 3  # reports of stale connections that are still open
 
 
-class Register(NamedTuple):
-    """The one compare-and-swap register in the store."""
+class ClusterState(NamedTuple):
+    """The cluster state, a compare-and-swap key in the DCS."""
     epoch: int
-    phase: str                        # serving | recruiting | promoting
+    phase: str                        # serving | electing | promoting
     candidate: int | None
     leader: Member                    # committed configuration: leader, its epoch, members, k
     committed: int
     members: frozenset[Member]
     k: int
-    recruits: tuple[tuple[Member, Log], ...]
+    participants: tuple[tuple[Member, Wal], ...]
 
 
 class State(NamedTuple):
     nodes: tuple[Node, ...]
-    reg: Register
+    cluster: ClusterState
     acked: frozenset[tuple[int, int]]
-    cut: int | None                   # a node that reaches neither its peers nor the store
+    partitioned: int | None           # a node that reaches neither its peers nor the DCS
     writes: int
     elections: int
     faults: int
     changes: int
-    stranded: bool = False            # a log was given up, and without it nobody can be recruited
+    stranded: bool = False            # WAL was discarded, and no election is possible without it
 
 
 RULES = {
-    "intersect": "recruit the committed leader or |members|-k+1 members, not just anybody",
+    "intersect": "an election needs the committed leader or |members|-k+1 members",
     "revoke-first": "a standby stops receiving before its position is read",
-    "best-log": "promote the newest (epoch, length) of a sufficient set of recruits, not just any recruit",
-    "successor": "a leader that hands over names only one that has all of its log",
+    "best-log": "promote the newest (epoch, length) of a sufficient set of participants",
+    "successor": "the target of a switchover has all of the primary's WAL",
     "barrier": "commit the new configuration only after an entry of the new epoch is on k of its members",
     "closed-until-serving": "PostgreSQL itself acknowledges nothing before the configuration is committed",
     "promise": "a node that joined a newer epoch never streams from an older one",
-    "implied": "PostgreSQL's setting always implies the register's: k_pg - |S_pg minus S_reg| >= k_reg",
-    "caught-up": "the register tightens only after the log so far is on k of the members it will name",
-    "incarnation": "a data directory made anew is a new member, and a new leader",
-    "log-kept": "before an epoch serves, a log that does not fit is given up only if enough stay to recruit another",
-    "slot": "a member streams through its own slot, so that two connections of it are never counted both",
-    "lease": "with k = 0 a candidate without the leader's log waits until the leader's lease is over",
-    "lease-first": "nothing turns to k = 0, neither PostgreSQL nor the register, before the leader has the lease",
+    "implied": "PostgreSQL's setting always implies the cluster state's quorum: k_pg - |S_pg minus S_dcs| >= k_dcs",
+    "caught-up": "the cluster state's quorum becomes stricter only after k of its new members have all WAL so far",
+    "incarnation": "a recreated data directory is a new member and is not the committed leader",
+    "log-kept": "before an epoch serves, divergent WAL is discarded only if another election remains possible",
+    "slot": "a member streams through its own slot, so that it is never counted twice",
+    "lease": "with k = 0 a candidate without the primary's WAL waits until the leader lease has expired",
+    "lease-first": "neither PostgreSQL nor the cluster state changes to k = 0 before the primary has the lease",
 }
 
 
@@ -99,19 +99,19 @@ def initial(a: argparse.Namespace) -> State:
     none: frozenset[Member] = frozenset()
     standby = Node(STANDBY, boot, 1, 0, 0, 0, none, 0, ((0, 0),) * 3, False, False)
     primary = Node(PRIMARY, boot, 1, None, 0, 1, members, a.k, ((0, 1),) * 3, True, False)
-    reg = Register(1, "serving", None, (0, 0), 1, members, a.k, ())
-    return State((primary, standby, standby), reg, frozenset(), None, a.writes, a.elections, a.faults, a.changes)
+    cluster = ClusterState(1, "serving", None, (0, 0), 1, members, a.k, ())
+    return State((primary, standby, standby), cluster, frozenset(), None, a.writes, a.elections, a.faults, a.changes)
 
 
 def put(s: State, i: int, **kw) -> tuple[Node, ...]:
     return s.nodes[:i] + (s.nodes[i]._replace(**kw),) + s.nodes[i + 1:]
 
 
-def apart(s: State, i: int, j: int) -> bool:
-    return s.cut in (i, j)
+def is_partitioned(s: State, i: int, j: int) -> bool:
+    return s.partitioned in (i, j)
 
 
-def common(a: Log, b: Log) -> int:
+def common(a: Wal, b: Wal) -> int:
     n = 0
     while n < min(len(a), len(b)) and a[n] == b[n]:
         n += 1
@@ -123,14 +123,14 @@ def covered(n: Node, members: frozenset[Member], k: int, length: int, by_name: b
 
 
 def acknowledges(n: Node, length: int, by_name: bool) -> bool:
-    """PostgreSQL counts connections: one that lingers counts beside the one that its standby has made since."""
-    lingering = sum((by_name or n.lingering[m][0] == inc) and n.lingering[m][1] >= length for m, inc in n.members)
-    return covered(n, n.members, n.k - lingering, length, by_name)
+    """Count connections as PostgreSQL does: a stale one counts in addition to its replacement."""
+    stale = sum((by_name or n.stale[m][0] == inc) and n.stale[m][1] >= length for m, inc in n.members)
+    return covered(n, n.members, n.k - stale, length, by_name)
 
 
-def implies(members: frozenset[Member], k: int, reg_members: frozenset[Member], reg_k: int) -> bool:
-    """Whatever satisfies ANY k (members) has at least reg_k acknowledgements from reg_members."""
-    return k - len(members - reg_members) >= reg_k
+def implies(members: frozenset[Member], k: int, dcs_members: frozenset[Member], dcs_k: int) -> bool:
+    """Return whether ANY k (members) guarantees dcs_k confirmations from dcs_members."""
+    return k - len(members - dcs_members) >= dcs_k
 
 
 def configurations(s: State, i: int) -> Iterator[tuple[frozenset[Member], int]]:
@@ -149,9 +149,9 @@ def steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
     for i in NODES:
         yield from replication_and_clients(s, i, broken)
         yield from faults(s, i, broken)
-        if s.cut != i and s.nodes[i].role == REBUILDING:
+        if s.partitioned != i and s.nodes[i].role == REBUILDING:
             yield from rebuilding(s, i)
-        elif s.cut != i and s.nodes[i].role != DOWN:
+        elif s.partitioned != i and s.nodes[i].role != DOWN:
             yield from failover(s, i, broken)
             yield from joining(s, i, broken)
             yield from reconfiguration(s, i, broken)
@@ -160,119 +160,119 @@ def steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
 def replication_and_clients(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
     n, me, by_name = s.nodes[i], NAMES[i], broken == "incarnation"
     if n.role == PRIMARY:
-        if s.writes:                  # also by sessions that came past every proxy
+        if s.writes:                  # includes sessions that bypass the proxy
             v = (n.epoch, 10 - s.writes)
-            yield f"write {v} on {me}", s._replace(nodes=put(s, i, log=n.log + (v,)), writes=s.writes - 1)
-        for at, e in enumerate(n.log):
+            yield f"write {v} on {me}", s._replace(nodes=put(s, i, wal=n.wal + (v,)), writes=s.writes - 1)
+        for at, e in enumerate(n.wal):
             if (n.open and e[1] != BARRIER and e[0] == n.epoch and e not in s.acked
                     and acknowledges(n, at + 1, by_name)):
                 yield f"{me} acknowledges {e}", s._replace(acked=s.acked | {e})
-        for j in NODES:               # a flush report may arrive late, even after its sender was recruited elsewhere
+        for j in NODES:               # a flush report may arrive late, even after its sender joined an election
             o = s.nodes[j]
-            if j != i and not apart(s, i, j) and o.role not in (DOWN, REBUILDING):
-                told = (o.incarnation, common(o.log, n.log))
-                if told[0] > n.reports[j][0] or (told[0] == n.reports[j][0] and told[1] > n.reports[j][1]):
-                    yield f"{NAMES[j]} reports {told[1]} to {me}", s._replace(
-                        nodes=put(s, i, reports=n.reports[:j] + (told,) + n.reports[j + 1:]))
-                # With the rule it connects again only once the former connection has ended: a report that comes late.
-                if broken == "slot" and n.reports[j][1] and n.lingering[j] != n.reports[j]:
-                    yield f"{NAMES[j]} connects to {me} again, its former connection lingers", s._replace(
-                        nodes=put(s, i, lingering=n.lingering[:j] + (n.reports[j],) + n.lingering[j + 1:]))
-    elif n.role == STANDBY and n.upstream is not None and not apart(s, i, n.upstream):
+            if j != i and not is_partitioned(s, i, j) and o.role not in (DOWN, REBUILDING):
+                reported = (o.incarnation, common(o.wal, n.wal))
+                if reported[0] > n.reports[j][0] or (reported[0] == n.reports[j][0] and reported[1] > n.reports[j][1]):
+                    yield f"{NAMES[j]} reports {reported[1]} to {me}", s._replace(
+                        nodes=put(s, i, reports=n.reports[:j] + (reported,) + n.reports[j + 1:]))
+                # With the rule, the old connection ends first, which is equivalent to a late report.
+                if broken == "slot" and n.reports[j][1] and n.stale[j] != n.reports[j]:
+                    yield f"{NAMES[j]} reconnects to {me} while its stale connection remains", s._replace(
+                        nodes=put(s, i, stale=n.stale[:j] + (n.reports[j],) + n.stale[j + 1:]))
+    elif n.role == STANDBY and n.upstream is not None and not is_partitioned(s, i, n.upstream):
         p = s.nodes[n.upstream]
-        if p.role == PRIMARY and len(n.log) < len(p.log) and p.log[:len(n.log)] == n.log:
-            yield f"{me} receives from {NAMES[n.upstream]}", s._replace(nodes=put(s, i, log=p.log[:len(n.log) + 1]))
+        if p.role == PRIMARY and len(n.wal) < len(p.wal) and p.wal[:len(n.wal)] == n.wal:
+            yield f"{me} receives from {NAMES[n.upstream]}", s._replace(nodes=put(s, i, wal=p.wal[:len(n.wal) + 1]))
 
 
 def faults(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
     n, me = s.nodes[i], NAMES[i]
-    if s.faults and n.role not in (DOWN, REBUILDING):  # what is half made stays so
+    if s.faults and n.role not in (DOWN, REBUILDING):  # a crash does not change an unfinished rewind
         yield f"{me} crashes", s._replace(nodes=put(s, i, role=DOWN, upstream=None, open=False, leased=False), faults=s.faults - 1)
     if n.leased:
         yield f"{me}'s lease ends, and it is killed", s._replace(
             nodes=put(s, i, role=DOWN, upstream=None, open=False, leased=False))
-    if s.faults and s.cut is None:
-        yield f"{me} is cut off", s._replace(cut=i, faults=s.faults - 1)
+    if s.faults and s.partitioned is None:
+        yield f"{me} is partitioned", s._replace(partitioned=i, faults=s.faults - 1)
     if n.role == DOWN:
-        yield f"{me} restarts as a standby of nobody", s._replace(nodes=put(s, i, role=STANDBY, upstream=None))
+        yield f"{me} restarts as a standby without an upstream", s._replace(nodes=put(s, i, role=STANDBY, upstream=None))
         if s.faults:
             inc = n.incarnation + (broken != "incarnation")
             yield f"{me} loses its disk and comes back empty", s._replace(
-                nodes=put(s, i, role=STANDBY, upstream=None, log=((1, BARRIER),), promised=0, incarnation=inc),
+                nodes=put(s, i, role=STANDBY, upstream=None, wal=((1, BARRIER),), promised=0, incarnation=inc),
                 faults=s.faults - 1)
 
 
-def choices(r: Register, got: dict[Member, Log]) -> set[Member]:
+def choices(r: ClusterState, wal_by_member: dict[Member, Wal]) -> set[Member]:
     """Return every safe candidate: one with at least the WAL of the leader, or of enough members of the quorum.
 
     Agents prefer the most WAL, but pass over a candidate that has failed. Safety must not depend on that preference.
     """
 
     def position(m: Member) -> tuple[int, int, Member]:
-        return got[m][-1][0], len(got[m]), m
+        return wal_by_member[m][-1][0], len(wal_by_member[m]), m
 
     allowed = set()
-    for candidate in got:
-        not_ahead = {m for m in got if position(m)[:2] <= position(candidate)[:2]}
+    for candidate in wal_by_member:
+        not_ahead = {m for m in wal_by_member if position(m)[:2] <= position(candidate)[:2]}
         if r.leader in not_ahead or len(r.members & not_ahead) >= len(r.members) - r.k + 1:
             allowed.add(candidate)
-    return allowed or {max(got, key=position)}
+    return allowed or {max(wal_by_member, key=position)}
 
 
 def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
-    n, me, r = s.nodes[i], NAMES[i], s.reg
+    n, me, r = s.nodes[i], NAMES[i], s.cluster
     by_name = broken == "incarnation"
-    if s.elections and not (r.phase == "recruiting" and not r.recruits):
+    if s.elections and not (r.phase == "electing" and not r.participants):
         yield f"{me} opens epoch {r.epoch + 1}", s._replace(
-            reg=r._replace(epoch=r.epoch + 1, phase="recruiting", candidate=None, recruits=()),
+            cluster=r._replace(epoch=r.epoch + 1, phase="electing", candidate=None, participants=()),
             elections=s.elections - 1)
     if s.elections and r.phase == "serving" and r.leader == (i, n.incarnation) and n.open and n.epoch == r.epoch:
-        for j in NODES:  # a switchover: the leader stops in good order, and names one that has all of its log
-            if j != i and not apart(s, i, j) and s.nodes[j].role == STANDBY and (
-                    s.nodes[j].log == n.log or broken == "successor"):
+        for j in NODES:  # a switchover: the primary shuts down and names a standby that has all of its WAL
+            if j != i and not is_partitioned(s, i, j) and s.nodes[j].role == STANDBY and (
+                    s.nodes[j].wal == n.wal or broken == "successor"):
                 yield f"{me} stops, and names {NAMES[j]} in epoch {r.epoch + 1}", s._replace(
                     nodes=put(s, i, role=STANDBY, upstream=None, open=False, leased=False),
-                    reg=r._replace(epoch=r.epoch + 1, phase="promoting", candidate=j, recruits=()),
+                    cluster=r._replace(epoch=r.epoch + 1, phase="promoting", candidate=j, participants=()),
                     elections=s.elections - 1)
     if r.phase == "promoting" and n.promised < r.epoch and n.role == STANDBY:
         yield f"{me} promises epoch {r.epoch}", s._replace(nodes=put(s, i, promised=r.epoch, upstream=None))
-    if r.phase == "recruiting" and n.promised < r.epoch:
+    if r.phase == "electing" and n.promised < r.epoch:
         kw: dict = dict(promised=r.epoch, role=STANDBY, open=False, leased=False)
         if broken != "revoke-first":
             kw["upstream"] = None
-        yield f"{me} is recruited into epoch {r.epoch}", s._replace(
+        yield f"{me} joins the election of epoch {r.epoch}", s._replace(
             nodes=put(s, i, **kw),
-            reg=r._replace(recruits=tuple(sorted(r.recruits + (((i, n.incarnation), n.log),)))))
-    if r.phase == "recruiting" and r.recruits and i == r.recruits[0][0][0]:
-        got = dict(r.recruits)
-        leader_in = r.leader in got or (by_name and r.leader[0] in {m for m, _ in got})
-        enough = leader_in or len(r.members & got.keys()) >= len(r.members) - r.k + 1
-        # Commits were local: the newest recruit may be promoted without the leader, but only once that is fenced.
-        over = r.k == 0 and (broken == "lease" or not s.nodes[r.leader[0]].leased)
-        if enough or over or broken == "intersect":
-            enough = enough or not over
-            for w in got if broken == "best-log" or not enough else choices(r, got):
+            cluster=r._replace(participants=tuple(sorted(r.participants + (((i, n.incarnation), n.wal),)))))
+    if r.phase == "electing" and r.participants and i == r.participants[0][0][0]:
+        wal_by_member = dict(r.participants)
+        leader_in = r.leader in wal_by_member or (by_name and r.leader[0] in {m for m, _ in wal_by_member})
+        enough = leader_in or len(r.members & wal_by_member.keys()) >= len(r.members) - r.k + 1
+        # Asynchronous replication: a participant may be promoted without the primary once that is fenced.
+        lease_expired = r.k == 0 and (broken == "lease" or not s.nodes[r.leader[0]].leased)
+        if enough or lease_expired or broken == "intersect":
+            enough = enough or not lease_expired
+            for w in wal_by_member if broken == "best-log" or not enough else choices(r, wal_by_member):
                 if s.nodes[w[0]].incarnation == w[1]:
-                    lost = frozenset() if enough else s.acked - set(s.nodes[w[0]].log)
+                    lost = frozenset() if enough else s.acked - set(s.nodes[w[0]].wal)
                     yield f"epoch {r.epoch}: {NAMES[w[0]]} is chosen" + f", losing {sorted(lost)}" * bool(lost), s._replace(
-                        acked=s.acked - lost, reg=r._replace(phase="promoting", candidate=w[0]))
+                        acked=s.acked - lost, cluster=r._replace(phase="promoting", candidate=w[0]))
     if r.phase == "promoting" and r.candidate == i and n.promised == r.epoch:
         if n.role == STANDBY:
             for members, k in configurations(s, i):
-                log = n.log + ((r.epoch, BARRIER),)
-                reports = tuple((s.nodes[j].incarnation, len(log) if j == i else 0) for j in NODES)
-                kw = dict(role=PRIMARY, epoch=r.epoch, upstream=None, log=log, members=members, k=k, reports=reports,
-                          lingering=((0, 0),) * 3, open=broken == "closed-until-serving")
-                reg = r
+                wal = n.wal + ((r.epoch, BARRIER),)
+                reports = tuple((s.nodes[j].incarnation, len(wal) if j == i else 0) for j in NODES)
+                kw = dict(role=PRIMARY, epoch=r.epoch, upstream=None, wal=wal, members=members, k=k, reports=reports,
+                          stale=((0, 0),) * 3, open=broken == "closed-until-serving")
+                cluster = r
                 if broken == "barrier":
                     kw["open"] = True
-                    reg = r._replace(phase="serving", leader=(i, n.incarnation), committed=r.epoch, members=members, k=k)
+                    cluster = r._replace(phase="serving", leader=(i, n.incarnation), committed=r.epoch, members=members, k=k)
                 yield f"{me} promotes in epoch {r.epoch} with {show(members, k)}", s._replace(
-                    nodes=put(s, i, **kw), reg=reg)
+                    nodes=put(s, i, **kw), cluster=cluster)
         elif n.role == PRIMARY and n.epoch == r.epoch:
-            at = n.log.index((r.epoch, BARRIER)) + 1
-            if covered(n, n.members, n.k, at, by_name) and let_go(s):
-                yield f"{me} commits {show(n.members, n.k)}", s._replace(reg=r._replace(
+            at = n.wal.index((r.epoch, BARRIER)) + 1
+            if covered(n, n.members, n.k, at, by_name) and is_former_primary_fenced(s):
+                yield f"{me} commits {show(n.members, n.k)}", s._replace(cluster=r._replace(
                     phase="serving", leader=(i, n.incarnation), committed=r.epoch, members=n.members, k=n.k))
     if r.phase == "serving" and r.leader == (i, n.incarnation) and n.role == PRIMARY and n.epoch == r.epoch and not n.open:
         for leased in {n.leased, True}:
@@ -281,85 +281,85 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
                 yield f"{me} opens {how}to clients", s._replace(nodes=put(s, i, open=True, leased=leased))
 
 
-def let_go(s: State) -> bool:
-    """The former leader can lead no more: it, or enough of its quorum, has promised. Recruits have, before the choice."""
-    r = s.reg
+def is_former_primary_fenced(s: State) -> bool:
+    """Return whether the former primary, or enough of its quorum, has promised the epoch, or its lease has expired."""
+    r = s.cluster
     promised = {(j, n.incarnation) for j, n in enumerate(s.nodes) if n.promised >= r.epoch}
-    fenced = r.k == 0 and r.recruits != ()  # chosen once the leader's lease was over
+    fenced = r.k == 0 and r.participants != ()  # the candidate was chosen after the lease expired
     return fenced or r.leader in promised or len(r.members & promised) >= len(r.members) - r.k + 1
 
 
 def joining(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
-    """Follow the current leader, by rewinding if the logs have diverged; keep everything until it serves.
+    """Follow the current primary, with a rewind if the WAL has diverged. Discard no WAL until that primary serves.
 
-    With one exception, for else logs that have diverged could wait for each other for ever: a log is given up for a
-    candidate that has every acknowledged write, if that one, and those who joined and come later by name, are enough of
-    recruits for another epoch. The committed leader is enough alone.
+    One exception keeps diverged nodes from waiting for each other indefinitely: a node discards WAL for a candidate if
+    the candidate and the participants that sort later by name suffice for another election. The committed leader
+    suffices alone.
     """
-    n, me, r = s.nodes[i], NAMES[i], s.reg
-    lead = led_by(s)
-    if lead is not None and lead != i and not apart(s, i, lead):
+    n, me, r = s.nodes[i], NAMES[i], s.cluster
+    lead = find_leader(s)
+    if lead is not None and lead != i and not is_partitioned(s, i, lead):
         p = s.nodes[lead]
-        shared = common(n.log, p.log)
-        rewinds = shared < len(n.log)
+        shared = common(n.wal, p.wal)
+        rewinds = shared < len(n.wal)
         leads = p.role == PRIMARY and p.epoch == r.epoch and n.upstream != lead
-        gives_up = r.phase == "promoting" and rewinds
-        if leads and gives_up and (broken == "log-kept" or enough_without(s, lead, i)):
+        discards_wal = r.phase == "promoting" and rewinds
+        if leads and discards_wal and (broken == "log-kept" or enough_without(s, lead, i)):
             after = s._replace(nodes=put(
                 s, i, role=REBUILDING, open=False, leased=False, upstream=None, promised=r.epoch,
                 incarnation=n.incarnation + (broken != "incarnation")))
-            after = after._replace(stranded=can_recruit(s) and not can_recruit(after))
+            after = after._replace(stranded=can_elect(s) and not can_elect(after))
             yield f"{me} begins to rewind for {NAMES[lead]} in epoch {r.epoch}", after
-        if leads and not gives_up:
+        if leads and not discards_wal:
             yield f"{me} joins {NAMES[lead]} in epoch {r.epoch}", s._replace(nodes=put(
-                s, i, role=STANDBY, open=False, leased=False, upstream=lead, promised=r.epoch, log=n.log[:shared],
+                s, i, role=STANDBY, open=False, leased=False, upstream=lead, promised=r.epoch, wal=n.wal[:shared],
                 incarnation=n.incarnation + (rewinds and broken != "incarnation")))
     if broken == "promise" and n.role == STANDBY and n.upstream is None:
         for j in NODES:
             p = s.nodes[j]
-            if j != i and p.role == PRIMARY and not apart(s, i, j) and p.log[:len(n.log)] == n.log:
+            if j != i and p.role == PRIMARY and not is_partitioned(s, i, j) and p.wal[:len(n.wal)] == n.wal:
                 yield f"{me} streams from {NAMES[j]} again", s._replace(nodes=put(s, i, upstream=j))
 
 
 def rebuilding(s: State, i: int) -> Iterator[tuple[str, State]]:
-    """Whoever leads by now is what a half-made directory is made into."""
-    n, r, lead = s.nodes[i], s.reg, led_by(s)
-    if lead is not None and lead != i and not apart(s, i, lead):
+    """Complete an unfinished rewind from the current primary or candidate."""
+    n, r, lead = s.nodes[i], s.cluster, find_leader(s)
+    if lead is not None and lead != i and not is_partitioned(s, i, lead):
         p = s.nodes[lead]
         if p.role == PRIMARY and p.epoch == r.epoch:
             yield f"{NAMES[i]} is a copy of {NAMES[lead]} in epoch {r.epoch}", s._replace(nodes=put(
-                s, i, role=STANDBY, upstream=lead, promised=r.epoch, log=n.log[:common(n.log, p.log)]))
+                s, i, role=STANDBY, upstream=lead, promised=r.epoch, wal=n.wal[:common(n.wal, p.wal)]))
 
 
 def enough_without(s: State, candidate: int, i: int) -> bool:
-    """Whether enough are left when all up to this node by name give their logs up at the same time.
+    """Return whether an election remains possible if all nodes up to this one by name discard their WAL at once.
 
-    Who joined is asked whether it still has the directory with which it did.
+    A participant counts only if it still has the data directory with which it joined.
     """
-    r, now = s.reg, {(j, n.incarnation) for j, n in enumerate(s.nodes) if n.role != REBUILDING}
-    kept = {(candidate, s.nodes[candidate].incarnation)} | {m for m, _ in r.recruits if m[0] > i and m in now}
+    r, now = s.cluster, {(j, n.incarnation) for j, n in enumerate(s.nodes) if n.role != REBUILDING}
+    kept = {(candidate, s.nodes[candidate].incarnation)} | {m for m, _ in r.participants if m[0] > i and m in now}
     return r.leader in kept or len(r.members & kept) >= len(r.members) - r.k + 1
 
 
-def led_by(s: State) -> int | None:
-    return {"promoting": s.reg.candidate, "serving": s.reg.leader[0]}.get(s.reg.phase)
+def find_leader(s: State) -> int | None:
+    return {"promoting": s.cluster.candidate, "serving": s.cluster.leader[0]}.get(s.cluster.phase)
 
 
-def can_recruit(s: State) -> bool:
-    """Whether the directories that there are suffice for another epoch, once their nodes are back."""
-    there = {(j, n.incarnation) for j, n in enumerate(s.nodes) if n.role != REBUILDING}
-    return s.reg.leader in there or len(s.reg.members & there) >= len(s.reg.members) - s.reg.k + 1
+def can_elect(s: State) -> bool:
+    """Return whether the existing data directories suffice for an election, once their nodes are running."""
+    existing = {(j, n.incarnation) for j, n in enumerate(s.nodes) if n.role != REBUILDING}
+    return s.cluster.leader in existing or len(s.cluster.members & existing) >= len(s.cluster.members) - s.cluster.k + 1
 
 
 def reconfiguration(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
-    n, me, r = s.nodes[i], NAMES[i], s.reg
+    n, me, r = s.nodes[i], NAMES[i], s.cluster
     by_name = broken == "incarnation"
     if not (s.changes and r.phase == "serving" and r.leader == (i, n.incarnation) and n.role == PRIMARY):
         return
     if not n.leased:
         yield f"{me} takes the lease", s._replace(nodes=put(s, i, leased=True))
     elif n.k and r.k:
-        yield f"{me} lets go of the lease", s._replace(nodes=put(s, i, leased=False))
+        yield f"{me} releases the lease", s._replace(nodes=put(s, i, leased=False))
     for members, k in configurations(s, i):
         if not (k or n.leased or broken == "lease-first"):
             continue
@@ -367,20 +367,20 @@ def reconfiguration(s: State, i: int, broken: str | None) -> Iterator[tuple[str,
                 broken == "implied" or implies(members, k, r.members, r.k)):
             yield f"{me} sets {show(members, k)}", s._replace(
                 nodes=put(s, i, members=members, k=k), changes=s.changes - 1)
-        loosens = implies(r.members, r.k, members, k)  # closed, PostgreSQL implies everything: loosening is legal then
+        loosens = implies(r.members, r.k, members, k)  # behind the barrier, PostgreSQL implies any quorum
         legal = implies(n.members, n.k, members, k) and (
-            broken == "caught-up" or loosens or covered(n, members, k, len(n.log), by_name))
+            broken == "caught-up" or loosens or covered(n, members, k, len(n.wal), by_name))
         if (members, k) != (r.members, r.k) and (legal if n.open else loosens):
-            yield f"register says {show(members, k)}", s._replace(
-                reg=r._replace(members=members, k=k), changes=s.changes - 1)
+            yield f"the cluster state changes to {show(members, k)}", s._replace(
+                cluster=r._replace(members=members, k=k), changes=s.changes - 1)
 
 
 def violated(s: State) -> bool:
-    r = s.reg
+    r = s.cluster
     lead = s.nodes[r.leader[0]]
     serves = (r.phase == "serving" and lead.role == PRIMARY and lead.epoch == r.committed
               and lead.incarnation == r.leader[1])
-    return s.stranded or (serves and not s.acked <= set(lead.log))
+    return s.stranded or (serves and not s.acked <= set(lead.wal))
 
 
 def report(trace: list[str], how: str) -> int:
@@ -397,8 +397,8 @@ def check(a: argparse.Namespace) -> int:
         s = queue.popleft()
         if violated(s):
             trace, how = [], f"{len(seen)} states"
-            while (came := seen[s]) is not None:
-                s, label = came
+            while (previous := seen[s]) is not None:
+                s, label = previous
                 trace.append(label)
             return report(trace[::-1], how)
         for label, nxt in steps(s, a.broken):
@@ -433,7 +433,7 @@ def main() -> int:
     p = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     p.add_argument("--break", dest="broken", choices=RULES)
     p.add_argument("--list", action="store_true")
-    p.add_argument("--k", type=int, choices=(1, 2), help="at the beginning: 1, but 2 with --break slot, which needs it")
+    p.add_argument("--k", type=int, choices=(1, 2), help="initial num_sync (default: 1, or 2 with --break slot)")
     p.add_argument("--writes", type=int, default=1)
     p.add_argument("--elections", type=int, default=1)
     p.add_argument("--faults", type=int, default=1)

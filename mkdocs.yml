@@ -1,0 +1,71 @@
+site_name: Holdfast
+site_description: High availability for PostgreSQL
+use_directory_urls: false # the built site also works without a web server
+
+theme:
+  name: readthedocs
+  highlightjs: false # would be loaded from a CDN
+extra_css:
+  - style.css
+
+markdown_extensions:
+  - toc:
+      permalink: true
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+# Decision records are listed on their index page.
+not_in_nav: |
+  /internals/decisions/20*.md
+
+nav:
+  - Overview: index.md
+  - Tutorial:
+      - tutorial/quick-start.md
+      - tutorial/first-failover.md
+      - tutorial/three-hosts.md
+  - Administration:
+      - admin/operations.md
+      - admin/switchover.md
+      - admin/security.md
+      - admin/monitoring.md
+      - admin/pooling.md
+      - admin/overload.md
+      - admin/incidents.md
+      - admin/capture.md
+      - admin/isolation.md
+      - admin/rejoin.md
+      - admin/consistency.md
+      - admin/pgbouncer.md
+  - Runbooks:
+      - runbooks/alerts.md
+      - runbooks/lost-transactions.md
+      - runbooks/dcs-loss.md
+  - Applications:
+      - client/connecting.md
+      - client/errors.md
+      - client/outcomes.md
+      - client/read-routing.md
+      - client/compatibility.md
+  - Concepts:
+      - concepts/architecture.md
+      - concepts/guarantees.md
+      - concepts/durability.md
+      - concepts/failure-detection.md
+      - concepts/fencing.md
+      - concepts/glossary.md
+  - Reference:
+      - reference/commands.md
+      - reference/settings.md
+      - reference/metrics.md
+  - Internals:
+      - internals/protocol.md
+      - internals/proxy.md
+      - internals/simulator.md
+      - internals/drills.md
+      - internals/benchmarks.md
+      - Decision records: internals/decisions/index.md
