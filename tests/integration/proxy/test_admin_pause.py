@@ -108,22 +108,22 @@ async def test_pause_waits_for_open_transactions_and_holds_new_statements(harnes
 async def test_pause_completes_under_continuous_load(harness: ConsoleHarness) -> None:
     """Each client is idle only for an instant between statements."""
     clients = [await harness.client() for _ in range(8)]
-    asked = [0] * len(clients)
+    completed = [0] * len(clients)
 
     async def ask(number: int) -> None:
-        while asked[number] >= 0:
+        while completed[number] >= 0:
             await clients[number].execute("select 1")
-            asked[number] += 1
+            completed[number] += 1
 
     load = [asyncio.create_task(ask(number)) for number in range(len(clients))]
-    await until(lambda: min(asked) > 20)
+    await until(lambda: min(completed) > 20)
     await harness.console.execute("pause")
     await harness.wait_until_backends_exit()
-    snapshot = list(asked)
+    snapshot = list(completed)
     await harness.wait_until_waiting(len(clients))
-    assert asked == snapshot
+    assert completed == snapshot
     await harness.console.execute("resume")
-    await until(lambda: all(now > then for now, then in zip(asked, snapshot, strict=True)))
+    await until(lambda: all(now > then for now, then in zip(completed, snapshot, strict=True)))
     for task in load:
         task.cancel()
     await asyncio.gather(*load, return_exceptions=True)
@@ -212,10 +212,10 @@ async def test_pause_and_failover_hold_are_independent(pair: Pair, pooling: str)
 async def test_kill_terminates_sessions_and_holds_new_ones(harness: ConsoleHarness) -> None:
     working, idle = await harness.client(), await harness.client()
     elsewhere = await harness.client(dbname="postgres")
-    asked = asyncio.create_task(working.execute("select pg_sleep(60)"))
+    running = asyncio.create_task(working.execute("select pg_sleep(60)"))
     await until(lambda: _is_asleep(harness.server))
     await harness.console.execute("kill app")
-    for ended in (asked, idle.execute("select 1")):
+    for ended in (running, idle.execute("select 1")):
         with pytest.raises(psycopg.OperationalError, match="due to KILL"):
             await ended
     coming = asyncio.create_task(fetch(await harness.client(), "select 1"))

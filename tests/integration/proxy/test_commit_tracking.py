@@ -66,7 +66,7 @@ async def write(connection: Connection, method: str, number: int) -> None:
 
 @with_oldest_and_newest
 @pytest.mark.parametrize("forget", ["select forgets()", "do $$ begin execute 'deallocate all'; end $$"])
-@pytest.mark.parametrize("way", ["query", "execute", "block", "block that forgets"])
+@pytest.mark.parametrize("method", ["query", "execute", "block", "block that forgets"])
 async def test_deallocate_all_in_function_does_not_fail_commit(
     tracking_cluster: Cluster, forget: str, method: str
 ) -> None:
@@ -82,7 +82,7 @@ async def test_deallocate_all_in_function_does_not_fail_commit(
     assert tracker.commits == 4
 
 
-@pytest.mark.parametrize("way", ["query", "execute", "block"])
+@pytest.mark.parametrize("method", ["query", "execute", "block"])
 async def test_deallocate_all_in_trigger_does_not_fail_commit(
     tracking_cluster: Cluster, shared_primary: Server, method: str
 ) -> None:

@@ -79,16 +79,16 @@ async def restart(cluster: Cluster, shared_primary: Server, pooling: str) -> Asy
 @both_pool_modes
 async def test_active_clients_see_no_errors_during_restart(restart: OnlineRestart) -> None:
     """Eight clients run transactions continuously while another reconnects in a loop."""
-    asked, stop = [0] * 8, asyncio.Event()
+    counts, stop = [0] * 8, asyncio.Event()
 
     async def ask(number: int) -> None:
         async with await restart.cluster.connect(application_name=f"client {number}") as connection:
             await connection.execute("set work_mem = '7MB'")
             while not stop.is_set():
                 async with connection.transaction():
-                    assert await fetch(connection, "select %s::int + 1", asked[number]) == asked[number] + 1
+                    assert await fetch(connection, "select %s::int + 1", counts[number]) == counts[number] + 1
                     assert await fetch(connection, "show work_mem") == "7MB"
-                asked[number] += 1
+                counts[number] += 1
 
     async def come_and_go() -> None:
         while not stop.is_set():
@@ -96,11 +96,11 @@ async def test_active_clients_see_no_errors_during_restart(restart: OnlineRestar
                 assert await fetch(connection, "select 1") == 1
 
     tasks = [asyncio.create_task(ask(number)) for number in range(8)] + [asyncio.create_task(come_and_go())]
-    await until(lambda: min(asked) > 10)
+    await until(lambda: min(counts) > 10)
     new = await restart.take_over()
     await restart.old.takeover_server.completed.wait()
-    snapshot = list(asked)
-    await until(lambda: all(now > then + 5 for now, then in zip(asked, snapshot, strict=True)))
+    snapshot = list(counts)
+    await until(lambda: all(now > then + 5 for now, then in zip(counts, snapshot, strict=True)))
     assert restart.old.clients == set()
     assert len(new.clients) >= 8
     stop.set()

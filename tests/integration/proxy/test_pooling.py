@@ -229,8 +229,8 @@ async def test_asyncpg_statement_cache_works_with_pooling(pooled: Pooled) -> Non
     clients = [await asyncpg.connect(host="127.0.0.1", port=port, **options) for _ in range(6)]
     try:
         for iteration in range(10):
-            asked = [c.fetchval(f"select $1::int + {n}", iteration) for n, c in enumerate(clients)]
-            assert await asyncio.gather(*asked) == [iteration + n for n in range(6)]
+            running = [c.fetchval(f"select $1::int + {n}", iteration) for n, c in enumerate(clients)]
+            assert await asyncio.gather(*running) == [iteration + n for n in range(6)]
         async with clients[0].transaction():
             rows = [row async for row in clients[0].cursor("select generate_series(1, 200)")]
         assert len(rows) == 200

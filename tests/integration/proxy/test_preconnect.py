@@ -20,15 +20,15 @@ async def set_candidate(pair: Pair, name: str) -> None:
 
 async def sessions(pair: Pair, count: int) -> list[tuple[int, str]]:
     """Wait until the standby has ``count`` client sessions, and return them."""
-    found: list[tuple[int, str]] = []
+    rows: list[tuple[int, str]] = []
 
     def are_there() -> bool:
-        nonlocal found
-        found = [(row[0], row[1]) for row in pair.n2.query(SESSIONS)]
-        return len(found) == count
+        nonlocal rows
+        rows = [(row[0], row[1]) for row in pair.n2.query(SESSIONS)]
+        return len(rows) == count
 
     await until(lambda: asyncio.to_thread(are_there))
-    return found
+    return rows
 
 
 async def test_held_session_connects_to_candidate_before_promotion(pair: Pair) -> None:

@@ -75,16 +75,16 @@ async def test_response_is_withheld_after_lease_expires(cluster: Cluster, shared
     async with await cluster.connect() as connection:
         with shared_primary.session("app") as holder:
             holder.execute("select pg_advisory_lock(7)")
-            asked = asyncio.create_task(fetch(connection, query))
+            running = asyncio.create_task(fetch(connection, query))
             await wait_until_active(shared_primary, query)
             cluster.dcs.set_fault(DcsFault.REFUSED)
             await until(lambda: not proxy._read_lease.deadline.is_valid())
         idle = f"select exists (select from pg_stat_activity where state = 'idle' and query = '{query}')"
         await asyncio.to_thread(shared_primary.wait_for, idle)
-        done, _ = await asyncio.wait((asked,), timeout=0.2)
+        done, _ = await asyncio.wait((running,), timeout=0.2)
         assert not done
         cluster.dcs.set_fault(DcsFault.NONE)
-        assert await asked == ""
+        assert await running == ""
 
 
 async def test_read_only_port_works_after_lease_expires(cluster: Cluster, shared_primary: Server) -> None:

@@ -67,7 +67,7 @@ async def read_prepared(connection: Connection) -> Any:
     return (await cursor.fetchall())[0][0]
 
 
-@pytest.mark.parametrize("ask", [read_simple, read_extended, read_prepared])
+@pytest.mark.parametrize("read", [read_simple, read_extended, read_prepared])
 async def test_lost_read_is_retried_on_new_primary(
     pooled_pair: Pair, read: Callable[[Connection], Awaitable[Any]]
 ) -> None:
