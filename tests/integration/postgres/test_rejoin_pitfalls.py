@@ -1,4 +1,4 @@
-"""Each trap of a rejoin (docs/rejoin.md): first that PostgreSQL springs it, then that a rejoin here avoids it."""
+"""Each trap of a rejoin (docs/admin/rejoin.md): first that PostgreSQL springs it, then that a rejoin here avoids it."""
 
 from __future__ import annotations
 

@@ -212,7 +212,7 @@ def test_the_table_can_be_walked() -> None:
 
 
 def test_the_page_has_the_table() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "incidents.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "admin" / "incidents.md").read_text()
     for step in STEPS:
         needs, others = (", ".join(letters) or "–" for letters in (step.depends_on, find_concurrent_steps(step.letter)))
         assert f"| {step.letter} {step.name} | {step.description} | {needs} | {others} | {step.proves} |" in page
