@@ -269,8 +269,7 @@ KILLED = """
 import os, signal, sys, threading
 from pathlib import Path
 from tests.integration.forensics.test_capture import task_for
-from holdfast.forensics.capture import copying
-from holdfast.forensics.capture.worker import Work
+from holdfast.forensics.capture.worker import CaptureWorker
 
 class Killing(threading.Event):
     looks = 0
@@ -280,7 +279,7 @@ class Killing(threading.Event):
             os.kill(os.getpid(), signal.SIGKILL)
         return False
 
-Work(task_for(Path(sys.argv[1]), Path(sys.argv[2])), Killing(), lambda step, share: None).run()
+CaptureWorker(task_for(Path(sys.argv[1]), Path(sys.argv[2])), Killing(), lambda step, share: None).run()
 """
 
 
@@ -452,7 +451,7 @@ async def test_an_encrypted_capture_shows_nothing_and_is_read_with_the_key(lab: 
     segment = file_of_fork(taken)
     assert digest(tmp_path / "plain" / segment) == digest(lab.data_dir("a") / "pg_wal" / Path(segment).name)
     assert {f.plain_sha256 for f in taken.files if f.path == segment} == {digest(tmp_path / "plain" / segment)}
-    moments = [json.loads(p.read_bytes())["reason"] for p in sorted((tmp_path / "plain" / "moments").iterdir())]
+    moments = [json.loads(p.read_bytes())["reason"] for p in sorted((tmp_path / "plain" / "diagnostics").iterdir())]
     assert "before" in moments
     assert len(moments) == 2
     wrong = tmp_path / "wrong.txt"
@@ -485,7 +484,7 @@ async def test_a_directory_inside_of_what_is_captured_is_refused(lab: Lab) -> No
 
 
 def test_the_capture_of_an_unreadable_manifest_is_told(tmp_path: Path) -> None:
-    with pytest.raises(HostEnvironmentError, match=r"manifest\.json cannot be read"):
+    with pytest.raises(HostEnvironmentError, match=r"could not read .*manifest\.json"):
         read_capture(tmp_path)
 
 
