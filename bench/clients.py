@@ -6,7 +6,8 @@
 Makes a cluster of its own and a proxy that shares its server connections (--pooling). Each suite runs twice in a fresh
 database, as a superuser: straight to the primary, and through the proxy. What fails both times is not the proxy's.
 What fails behind any pooler is named with the reason in bench/differences.toml. Whatever else fails is a flaw: it is
-printed, and the exit status is 1. Sources and packages are fetched once, into --cache. See docs/client/compatibility.md.
+printed, and the exit status is 1. Sources and packages are fetched once, into --cache.
+See docs/client/compatibility.md.
 """
 
 from __future__ import annotations
