@@ -61,6 +61,8 @@ RETIRED = {
     r"retrospectives?": "incident report",
 }
 _PATTERN = re.compile("|".join(rf"\b(?P<w{i}>{words})\b" for i, words in enumerate(RETIRED)), re.IGNORECASE)
+_FIXED_NAMES = re.compile(r"""structlog\.processors|\bprocessors=|(["'`])(nobody|fork_lsn)\1|\}journal""")
+"""Names that cannot change: structlog's API, an OS user, and a column and an etcd prefix of stored data."""
 _WORD_BOUNDARY = re.compile(r"_|(?<=[a-z])(?=[A-Z][a-z])")
 _QUESTION = re.compile(r"(What|Who|Whose|Whom|Whether|Which|How|Where|When|Why)\b")
 _GENERATED = re.compile(r"\.(png|lock)$|\.min\.|LICENSE")
@@ -70,7 +72,7 @@ def find_retired_words(text: str) -> Iterator[tuple[int, str]]:
     """Yield the line number and a message for each retired word, also inside identifiers."""
     advice = list(RETIRED.values())
     for number, line in enumerate(text.splitlines(), 1):
-        for match in _PATTERN.finditer(_WORD_BOUNDARY.sub(" ", line)):
+        for match in _PATTERN.finditer(_WORD_BOUNDARY.sub(" ", _FIXED_NAMES.sub("", line))):
             yield number, f"{match[0]!r}: {advice[int(str(match.lastgroup)[1:])]}"
 
 

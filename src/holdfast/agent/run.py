@@ -27,6 +27,7 @@ from holdfast.dcs.interface import Dcs
 from holdfast.forensics.capture import service as capture
 from holdfast.forensics.capture.manager import CaptureCollector
 from holdfast.forensics.capture.repository import read_captures
+from holdfast.forensics.capture.scheduler import CaptureManager
 from holdfast.forensics.lost import service as lost
 from holdfast.forensics.lost.accounting import read_lost_transaction_reports
 from holdfast.model.capture import CaptureManifest
@@ -65,7 +66,7 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         ),
         event_log=EventLog(dcs, settings.node.name, settings.timeouts),
         id_generator=IdGenerator(),
-        create_capture_hooks=lambda agent: capture.CaptureManager(agent, collector),
+        create_capture_hooks=lambda agent: CaptureManager(agent, collector),
         access_control=server,
     )
     agent = Agent(settings, dependencies, bootstrap=bootstrap)

@@ -137,8 +137,8 @@ async def _run_campaign(
 ) -> tuple[list[ArchiveEntry], int]:
     from holdfast.drill.campaign import Campaign, PlannedRun, plan_runs, run_campaign
     from holdfast.drill.options import DrillOptions
+    from holdfast.drill.progress import make_observer
     from holdfast.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
-    from holdfast.drill.results.progress import make_observer
 
     to_stderr = drill_args.as_json
     steps = StepPrinter(err=to_stderr)

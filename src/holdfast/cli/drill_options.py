@@ -115,13 +115,13 @@ async def run_on_existing_cluster(drill_args: DrillArguments, directory: Path) -
 
 def _preload_drill_modules() -> None:
     import holdfast.drill.primary_crash
-    import holdfast.drill.results.progress  # noqa: F401
+    import holdfast.drill.progress  # noqa: F401
 
 
 async def _run_drill(drill_args: DrillArguments, cluster: LocalCluster, steps: StepPrinter) -> DrillResult:
     from holdfast.drill.options import DrillOptions
     from holdfast.drill.primary_crash import run_primary_crash
-    from holdfast.drill.results.progress import make_observer
+    from holdfast.drill.progress import make_observer
 
     options = DrillOptions(
         seed=drill_args.seed,

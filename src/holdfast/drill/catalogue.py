@@ -13,6 +13,7 @@ from holdfast.drill.faults.machines import (
     FreezeScope,
     KillCandidate,
     KillHost,
+    KillPostgres,
     KillProcess,
     PowerOff,
     PowerOn,
@@ -54,7 +55,7 @@ from holdfast.drill.faults.storage import FillDisk, FreeDisk, StallStorage, Thaw
 from holdfast.drill.hosts.namespaces import TrafficDirection
 from holdfast.drill.hosts.volumes import Volume, VolumeKind
 from holdfast.drill.overload.drills import OVERLOAD_DRILLS
-from holdfast.drill.primary_crash import PRIMARY_CRASH, KillPostgres
+from holdfast.drill.primary_crash import PRIMARY_CRASH
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 
 EXPECT_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000)

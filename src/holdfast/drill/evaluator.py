@@ -17,8 +17,8 @@ from holdfast.drill.load.workload import Workload
 from holdfast.drill.options import DrillOptions
 from holdfast.drill.overload.compare import OverloadComparison
 from holdfast.drill.overload.summary import to_result_fields
+from holdfast.drill.report import write_report
 from holdfast.drill.results.incident_reports import write_incident_reports
-from holdfast.drill.results.report import write_report
 from holdfast.drill.results.result import (
     DrillClusterInfo,
     DrillConnectionStats,

@@ -1,4 +1,4 @@
-"""Progress callbacks of a drill. The terminal displays are in `results.progress`."""
+"""Progress callbacks of a drill. The terminal displays are in `holdfast.drill.progress`."""
 
 from __future__ import annotations
 

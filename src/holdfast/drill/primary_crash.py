@@ -5,37 +5,20 @@ It is the only drill that needs no network namespaces, so ``holdfast demo`` runs
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import inf
 
 from holdfast.drill.cluster import ClusterUnderTest
+from holdfast.drill.faults.machines import KillPostgres
 from holdfast.drill.observer import DrillObserver
 from holdfast.drill.options import DrillOptions
 from holdfast.drill.results.result import DrillResult
 from holdfast.drill.runner import run_drill
-from holdfast.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget, WorkloadSpec
+from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 
 NAME = "primary-crash"
 TITLE = "The primary's PostgreSQL is killed under load"
 DEMO_LOAD = WorkloadSpec(primary_readers=0, long_writers=0, idle=100)
-
-
-@dataclass(frozen=True, slots=True)
-class KillPostgres(DrillAction):
-    """SIGKILL of all PostgreSQL processes of a node. The agent keeps running."""
-
-    role: FaultTarget
-
-    @property
-    def description(self) -> str:
-        return f"SIGKILL of all PostgreSQL processes of {self.role}"
-
-    async def perform(self, context: DrillContext) -> None:
-        context.save("fault_at_ms", await context.cluster.kill_postgres(await context.resolve_node(self.role)))
-
-    async def verify(self, context: DrillContext) -> str:
-        # ClusterUnderTest.kill_postgres has already failed if there was no process to kill.
-        return "all its processes received SIGKILL"
 
 
 PRIMARY_CRASH = Drill(

@@ -50,6 +50,11 @@ _OBJECTS: Final[Mapping[str, tuple[str, str]]] = {
         )
         for name, columns in _TABLES.items()
     },
+    "column holdfast.epochs.divergence_lsn": (
+        "NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('holdfast.epochs') "
+        "AND attname = 'fork_lsn')",  # its name in earlier versions
+        'ALTER TABLE holdfast.epochs RENAME "fork_lsn" TO divergence_lsn',
+    ),
     "function holdfast.request_checkpoint": (
         "to_regprocedure('holdfast.request_checkpoint()') IS NOT NULL",
         "CREATE FUNCTION holdfast.request_checkpoint() RETURNS void LANGUAGE sql SECURITY DEFINER "

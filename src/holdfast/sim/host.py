@@ -26,7 +26,7 @@ from holdfast.config.settings import (
 )
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
-from holdfast.forensics.capture.service import CaptureManager
+from holdfast.forensics.capture.scheduler import CaptureManager
 from holdfast.model.cluster_state import Member, NodeRecord
 from holdfast.model.event import HlcTimestamp
 from holdfast.model.node_report import NodeReport

@@ -156,6 +156,14 @@ async def test_primary_at_the_barrier_recreates_dropped_slots(lab: Lab) -> None:
     assert ("holdfast_b",) in await lab.execute("a", "SELECT slot_name FROM pg_replication_slots")
 
 
+async def test_epochs_column_of_earlier_version_is_renamed_and_keeps_its_rows(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    rows = await lab.execute("a", "SELECT divergence_lsn FROM holdfast.epochs")
+    await lab.execute("a", 'ALTER TABLE holdfast.epochs RENAME divergence_lsn TO "fork_lsn"')
+    assert await primary.repairs.restore_objects() == ["column holdfast.epochs.divergence_lsn"]
+    assert await lab.execute("a", "SELECT divergence_lsn FROM holdfast.epochs") == rows != []
+
+
 async def test_new_cluster_has_no_objects_with_system_oids(lab: Lab) -> None:
     await lab.primary("a")
     query = "SELECT min(oid) >= 16384 FROM pg_class WHERE relnamespace = 'holdfast'::regnamespace"

@@ -74,7 +74,9 @@ async def test_a_log_beyond_the_fork_started_as_it_is_waits_for_ever_and_shows_l
     assert lost == [(101,)], "a reader sees what the cluster does not have"
     stuck = (await old.poll()).position
     assert stuck is not None
-    assert stuck.timeline == 1, "it may say that it streams (docs/internals/protocol.md), and never comes to the new timeline"
+    assert stuck.timeline == 1, (
+        "it may say that it streams (docs/internals/protocol.md), and never comes to the new timeline"
+    )
     # The rule: it does not fit, so it is rewound before it is started (core.rules, rejoin.rewind).
     assert not is_on_history(end, 3, await new.read_timeline_history(3))
     await old.stop("immediate", 5000)

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from holdfast.drill.overload.client_group import CONNECTION_LOST, UNFINISHED
+from holdfast.drill.load.client_group import CONNECTION_LOST, UNFINISHED
 from holdfast.drill.overload.logins import LoginStorm
 from tests.support.proxy.cluster import Cluster, until
 from tests.support.proxy.servers import Server

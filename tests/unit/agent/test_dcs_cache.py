@@ -29,7 +29,6 @@ from holdfast.config.settings import (
     NodeSettings,
     PostgresSettings,
 )
-from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.hlc import sort_causally

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.drill.overload.client_group import (
+from holdfast.drill.load.client_group import (
     CLIENT_TIMEOUT,
     STALE,
     UNFINISHED,
@@ -31,7 +31,7 @@ from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.overload.generator_process import spawn_generator
 from holdfast.drill.overload.lag import ReadRoutingHistory, ReadRoutingSample
 from holdfast.drill.overload.summary import to_result_fields
-from holdfast.drill.results.report import render_report
+from holdfast.drill.report import render_report
 from holdfast.drill.results.result import DrillResult
 from holdfast.drill.results.summary import format_figures, format_headline, format_summary
 from tests.support.drill.servers import Server

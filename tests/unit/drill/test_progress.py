@@ -9,7 +9,7 @@ from rich.console import Console
 
 from holdfast.drill.load.workload import WorkloadCounters
 from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
-from holdfast.drill.results.progress import LiveProgress, PlainProgress, make_console_observer
+from holdfast.drill.progress import LiveProgress, PlainProgress, make_console_observer
 from holdfast.model.event import Event
 from tests.unit.drill.test_report import FAULT_MS, a_result
 

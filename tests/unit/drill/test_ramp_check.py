@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.drill.overload.client_group import StatementResult
+from holdfast.drill.load.client_group import StatementResult
 from holdfast.drill.overload.compare import OverloadComparison
 from holdfast.drill.overload.ramp_check import build_ramp_steps, measure_recovery
 from holdfast.drill.overload.server_count import ServerLoadSample
 from holdfast.drill.overload.summary import to_result_fields
-from holdfast.drill.results.report import render_report
+from holdfast.drill.report import render_report
 from holdfast.drill.results.result import DrillResult, PeakServerLoad, RampResult, RampStepResult
 from holdfast.drill.results.summary import format_figures
 from holdfast.model.event import Event

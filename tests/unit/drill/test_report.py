@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.drill.load.history import ClientHistory, WriteAttempt, WriteOutcome
-from holdfast.drill.results.report import render_report, write_report
+from holdfast.drill.report import render_report, write_report
 from holdfast.drill.results.result import (
     DrillClusterInfo,
     DrillConnectionStats,

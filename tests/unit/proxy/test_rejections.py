@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from holdfast.pgwire.messages import ErrorReport
-from holdfast.proxy.protocol.errors import (
+from holdfast.proxy.errors import (
     build_connection_limit_error,
     build_database_paused_error,
     build_hold_limit_error,

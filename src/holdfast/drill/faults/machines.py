@@ -329,3 +329,21 @@ class WaitForQuorumSize(DrillAction):
 
         if not await wait_until(reached, self.timeout_s, interval_s=0.1):
             raise FaultInjectionError(f"the quorum did not reach {self.count} members within {self.timeout_s:g} s")
+
+
+@dataclass(frozen=True, slots=True)
+class KillPostgres(DrillAction):
+    """SIGKILL of all PostgreSQL processes of a node. The agent keeps running."""
+
+    role: FaultTarget
+
+    @property
+    def description(self) -> str:
+        return f"SIGKILL of all PostgreSQL processes of {self.role}"
+
+    async def perform(self, context: DrillContext) -> None:
+        context.save("fault_at_ms", await context.cluster.kill_postgres(await context.resolve_node(self.role)))
+
+    async def verify(self, context: DrillContext) -> str:
+        # ClusterUnderTest.kill_postgres has already failed if there was no process to kill.
+        return "all its processes received SIGKILL"

@@ -17,7 +17,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import sql
 
-from holdfast.drill.overload.client_group import CLIENT_TIMEOUT, CONNECTION_LOST, STALE, StatementResult
+from holdfast.drill.load.client_group import CLIENT_TIMEOUT, CONNECTION_LOST, STALE, StatementResult
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 

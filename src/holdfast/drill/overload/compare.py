@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from holdfast.api.requests import send_request
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.overload.client_group import (
+from holdfast.drill.load.client_group import (
     REJECTION_CODES,
     ClientGroup,
     ClientStats,

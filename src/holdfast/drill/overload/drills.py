@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.drill.overload.client_group import ClientGroup
+from holdfast.drill.faults.machines import KillPostgres
+from holdfast.drill.load.client_group import ClientGroup
 from holdfast.drill.overload.compare import CompareProtection, OverloadScenario
 from holdfast.drill.overload.dataset import (
     ANALYTICS_SQL,
@@ -17,7 +18,6 @@ from holdfast.drill.overload.dataset import (
 )
 from holdfast.drill.overload.faults import ContendForCpu, LimitMemory
 from holdfast.drill.overload.lag import REPLICA_LAG
-from holdfast.drill.primary_crash import KillPostgres
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 
 VERIFICATION_LOAD = WorkloadSpec(writers=2, readers=0, primary_readers=1, long_writers=0, idle=10, rate_per_s=10)

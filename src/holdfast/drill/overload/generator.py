@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 
 import psycopg
 
-from holdfast.drill.overload.client_group import (
+from holdfast.drill.load.client_group import (
     CLIENT_TIMEOUT,
     CONNECTION_LOST,
     UNFINISHED,

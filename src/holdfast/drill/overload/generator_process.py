@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.overload.client_group import ClientGroup, GeneratorReport
+from holdfast.drill.load.client_group import ClientGroup, GeneratorReport
 from holdfast.drill.overload.generator import READY
 
 MAX_REPORT_BYTES = 1 << 28

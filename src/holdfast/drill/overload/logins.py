@@ -17,7 +17,7 @@ from functools import cache, partial
 
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.drill.overload.client_group import CONNECTION_LOST, UNFINISHED
+from holdfast.drill.load.client_group import CONNECTION_LOST, UNFINISHED
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
 from holdfast.pgwire.scram import MECHANISM, ScramClient, derive_keys

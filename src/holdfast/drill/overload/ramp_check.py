@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import cast
 
 from holdfast.admission.limiter import LONG_RUNNING_MS
-from holdfast.drill.overload.client_group import StatementResult
+from holdfast.drill.load.client_group import StatementResult
 from holdfast.drill.overload.server_count import ServerLoadSample
 from holdfast.drill.results.result import RampResult, RampStepResult
 from holdfast.model.event import Event

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from holdfast.drill.overload.client_group import UNFINISHED, StatementResult, percentile
+from holdfast.drill.load.client_group import UNFINISHED, StatementResult, percentile
 from holdfast.drill.overload.compare import OverloadComparison, OverloadTrial
 from holdfast.drill.results.result import CriticalClientStats, OverloadTrialResult
 

@@ -23,12 +23,12 @@ from holdfast.model.session_options import build_parameters
 from holdfast.pgwire.messages import ErrorReport
 from holdfast.proxy.endpoint.holds import HoldFailedError, ServerRequester
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.errors import build_auth_query_error
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX
 from holdfast.proxy.pool.pool import Pool, PoolKey
 from holdfast.proxy.pool.registry import PoolManager
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserRegistry
-from holdfast.proxy.protocol.errors import build_auth_query_error
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.system.log_limit import LogRateLimiter
 

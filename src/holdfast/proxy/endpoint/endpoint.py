@@ -27,6 +27,12 @@ from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.holds import FirstAttemptLatch, HoldFailedError, ServerRequester, StatementHold
 from holdfast.proxy.endpoint.lost_sessions import InterruptedTransactions
 from holdfast.proxy.endpoint.preconnect import Preconnect, drop_unused_connection
+from holdfast.proxy.errors import (
+    build_connection_limit_error,
+    build_database_paused_error,
+    build_no_server_error,
+    build_pool_exhausted_error,
+)
 from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, FULL_SERVER_RETRIERS_MAX
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
@@ -45,12 +51,6 @@ from holdfast.proxy.pool.server_connection import (
 )
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
-from holdfast.proxy.protocol.errors import (
-    build_connection_limit_error,
-    build_database_paused_error,
-    build_no_server_error,
-    build_pool_exhausted_error,
-)
 from holdfast.proxy.protocol.prerequisites import build_import_probe
 from holdfast.proxy.reads.freshness import WalPosition
 from holdfast.proxy.reads.stale_cache import StaleCache

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.pgwire import messages as m
+from holdfast.proxy.errors import build_hold_limit_error
 from holdfast.proxy.pool.pool import Pool, PoolWaiter, QueuedSession
-from holdfast.proxy.protocol.errors import build_hold_limit_error
 
 if TYPE_CHECKING:
     from holdfast.config.settings import ProxySettings

@@ -13,6 +13,7 @@ from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
+from holdfast.proxy.errors import build_loss_response
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
     OutgoingMessages,
@@ -23,7 +24,6 @@ from holdfast.proxy.protocol.commit_tracking import (
     has_parameters,
 )
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
-from holdfast.proxy.protocol.errors import build_loss_response
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injection import InjectedMessages, register_injected

@@ -15,8 +15,8 @@ from holdfast.admission.deadlines import DeadlineViolation, SessionWait, check_d
 from holdfast.config.timeouts import Timeouts
 from holdfast.config.traffic_classes import classify_session
 from holdfast.model.cluster_state import EpochPhase
+from holdfast.proxy.errors import build_idle_timeout_error, build_statement_timeout_error
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
-from holdfast.proxy.protocol.errors import build_idle_timeout_error, build_statement_timeout_error
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.commit_tracking import is_committing
 from holdfast.proxy.session.session import Session

@@ -14,8 +14,8 @@ from typing import Final
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.holds import ServerRequester
+from holdfast.proxy.errors import build_ambiguous_snapshot_error, build_replay_timeout_error
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.protocol.errors import build_ambiguous_snapshot_error, build_replay_timeout_error
 from holdfast.proxy.protocol.prerequisites import (
     BEGIN_FOR_IMPORT,
     Prerequisites,

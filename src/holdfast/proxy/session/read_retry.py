@@ -14,9 +14,9 @@ from typing import Final
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.proxy.errors import build_outcome_unknown_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import build_extended_query, build_read_only_messages, has_parameters
-from holdfast.proxy.protocol.errors import build_outcome_unknown_error
 from holdfast.proxy.protocol.fast_batch import BATCH_BYTES_MAX, FastBatch, iter_messages
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, PendingResponse, ResponseState
 from holdfast.proxy.protocol.responses import STREAMABLE

@@ -26,17 +26,17 @@ from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
+from holdfast.proxy.errors import (
+    build_loss_response,
+    build_pinned_session_error,
+    build_transaction_lost_error,
+)
 from holdfast.proxy.net.limits import HELD_BYTES_MAX
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages, build_committed_response, build_discard_sequences
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss, classify_connection_loss, is_session_error
-from holdfast.proxy.protocol.errors import (
-    build_loss_response,
-    build_pinned_session_error,
-    build_transaction_lost_error,
-)
 from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.message_actions import (
     IGNORED_WHEN_IDLE,

@@ -15,9 +15,9 @@ from typing import Final
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON
+from holdfast.proxy.errors import build_outcome_unknown_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
-from holdfast.proxy.protocol.errors import build_outcome_unknown_error
 from holdfast.proxy.protocol.hazards import StateChangeRisk
 from holdfast.proxy.protocol.inspection import (
     SET_CONFIG_OID,
