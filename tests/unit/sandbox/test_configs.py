@@ -34,7 +34,7 @@ def test_it_is_explained_and_holds_no_secret(place: Path) -> None:
     layout, file = made(place / "c")
     write_configs(layout, file)
     text = layout.node_config("n1").read_text()
-    assert "# port to listen on\n" in text
+    assert "# HTTP port.\n" in text
     for name in ("superuser", "replication", "api-token", "read-token", "app"):
         assert layout.read_secret(name) not in text
 
