@@ -412,7 +412,7 @@ def test_most_specific_pool_mode_override_applies(cluster: Cluster) -> None:
     proxy = cluster.settings(pool_mode_overrides=by).proxy
     logins = [("app", "reports"), ("app", "app"), ("etl", "reports"), ("etl", "app")]
     assert [proxy.get_pool_mode(*login) for login in logins] == ["session", "transaction", "transaction", "session"]
-    with pytest.raises(ValidationError, match="'@' names nobody: write `user`"):
+    with pytest.raises(ValidationError, match="'@' names no user or database: use `user`"):
         cluster.settings(pool_mode_overrides={"@": "session"})
 
 
