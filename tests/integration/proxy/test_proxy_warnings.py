@@ -33,7 +33,7 @@ async def test_nearly_full_pool_is_reported_until_it_recovers(cluster: Cluster, 
         assert not warning_text(proxy)
         (full_event,) = await cluster.wait_for_events("pool.")
         assert f"POOL of {USER} in app (class normal, write port): 100 % " in warning_text(proxy)
-        assert "over 10 s, 1 session in line; raise proxy.default_pool_size" in warning_text(proxy)
+        assert "over 10 s, 1 session waiting; raise proxy.default_pool_size" in warning_text(proxy)
     labels = {"port": "write", "user": USER, "database": "app", "class": "normal"}
     assert (full_event.kind, full_event.detail) == (
         "pool.nearly-full",
