@@ -1,4 +1,4 @@
-"""Every feature that touches user objects, against `tests.support.postgres.hostile`: no escalation, and the right result."""
+"""Features that access user objects return correct results on a hostile database, without privilege escalation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from holdfast.tuning.workload.deadlock_log import DeadlockLogReader
 from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres import hostile
 from tests.support.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, VALUE, Connection, HostileDatabase
-from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab, nothing
+from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab, ignore_progress
 
 pytestmark = pytest.mark.live
 
@@ -111,7 +111,7 @@ async def setup(lab: Lab) -> AsyncIterator[Setup]:
         yield Setup(lab, primary, standby, database, owner)
 
 
-async def test_parity_and_match_read_all_rows_without_elevating_user_code(setup: Setup) -> None:
+async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: Setup) -> None:
     await setup.as_superuser("a", f"CREATE EXTENSION amcheck SCHEMA {quote_identifier(SCHEMA)}")
     counts, keys = {}, {}
     async with (
@@ -147,10 +147,10 @@ async def test_parity_and_match_read_all_rows_without_elevating_user_code(setup:
 
     async with KeyedTable.open(setup.dsn("a"), format_name(SCHEMA, TABLE)) as keyed:
         assert await keyed.is_unique(["id", "t"])
-        found = await keyed.fetch_rows(
+        rows = await keyed.fetch_rows(
             ["id", "t", COLUMN], [("2", "one", VALUE), ("3", "no label", VALUE)], is_supported_type
         )
-        assert found == [{"id": "2", "t": "one", COLUMN: VALUE, "holdfast_row": "(2,b)", "k0": "0", "twice": "4"}]
+        assert rows == [{"id": "2", "t": "one", COLUMN: VALUE, "holdfast_row": "(2,b)", "k0": "0", "twice": "4"}]
     for name in ("public.guarded", "public.revoked"):
         async with KeyedTable.open(setup.dsn("a"), name) as keyed:
             assert await keyed.fetch_rows(["id"], [("1",)], is_supported_type) == [{"id": "1"}]
@@ -178,7 +178,7 @@ async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_
     await owner.execute(psycopg.sql.SQL("PREPARE TRANSACTION {}").format(gid))
     await lab.replace(setup.primary, setup.standby)
 
-    lost = await setup.primary.rewind(lab.upstream("b"), await setup.primary.find_end_of_wal(), nothing)
+    lost = await setup.primary.rewind(lab.upstream("b"), await setup.primary.find_end_of_wal(), ignore_progress)
     assert isinstance(lost, LostTransactionReport)
     assert lost.salvage is not None
     assert lost.salvage.notes == ()
@@ -249,7 +249,7 @@ async def test_salvage_reports_a_table_that_only_the_superuser_could_read(setup:
     await setup.standby.stop_streaming()
     await setup.as_owner("DELETE FROM {table} WHERE id = 1; INSERT INTO public.guarded VALUES (2)")
     await setup.lab.replace(setup.primary, setup.standby)
-    lost = await setup.primary.rewind(setup.lab.upstream("b"), await setup.primary.find_end_of_wal(), nothing)
+    lost = await setup.primary.rewind(setup.lab.upstream("b"), await setup.primary.find_end_of_wal(), ignore_progress)
     assert isinstance(lost, LostTransactionReport)
     assert lost.salvage is not None
     assert not lost.salvage.is_complete
@@ -282,9 +282,9 @@ async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup:
     proposal = await suggest_index(setup.primary.instance, DATABASE, OWNER, query)
     assert proposal is not None
     assert (proposal.schema, proposal.table, proposal.columns) == (SCHEMA, "big%s", (COLUMN,))
-    async with IndexBuilder.open(setup.dsn("a", "postgres"), DATABASE) as workshop:
-        await workshop.build(proposal, build_index_name(proposal), lambda look: None)
-        table = await workshop.describe_table(SCHEMA, "big%s")
+    async with IndexBuilder.open(setup.dsn("a", "postgres"), DATABASE) as builder:
+        await builder.build(proposal, build_index_name(proposal), lambda progress: None)
+        table = await builder.describe_table(SCHEMA, "big%s")
     assert table is not None
     assert ((COLUMN,), True) in [(index.columns, index.is_valid) for index in table.indexes]
 
@@ -292,9 +292,9 @@ async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup:
     await setup.as_superuser("a", f"CREATE EXTENSION pg_prewarm SCHEMA {quote_identifier(SCHEMA)}")
     await setup.lab.until_equal(setup.primary, setup.standby)
     caches = BufferCache(setup.standby.instance)
-    portions = (await caches.plan_prewarm(await BufferCache(setup.primary.instance).list_hot_blocks(1 << 20))).batches
-    assert {portion.database for portion in portions} == {DATABASE}
-    assert sum([await caches.prewarm(portion) for portion in portions]) > 0
+    batches = (await caches.plan_prewarm(await BufferCache(setup.primary.instance).list_hot_blocks(1 << 20))).batches
+    assert {batch.database for batch in batches} == {DATABASE}
+    assert sum([await caches.prewarm(batch) for batch in batches]) > 0
     await caches.close_sessions()
     setup.assert_contained()
 
@@ -316,9 +316,9 @@ async def test_agent_is_not_misled_by_session_names_queries_or_log_messages(setu
     sleep = asyncio.create_task(setup.owner.execute("SELECT pg_sleep(60)"))
     await lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
     assert {session.database for session in await list_client_sessions(instance)} >= {DATABASE, "walreceiver"}
-    moment: Any = await take_diagnostic_snapshot(instance, "test", kernel_log=False, secrets=False)
-    assert isinstance(moment["server"]["activity"], list)
-    assert isinstance(moment["server"]["tables"][DATABASE], list)
+    snapshot: Any = await take_diagnostic_snapshot(instance, "test", kernel_log=False, secrets=False)
+    assert isinstance(snapshot["server"]["activity"], list)
+    assert isinstance(snapshot["server"]["tables"][DATABASE], list)
     sleep.cancel()
     await asyncio.gather(sleep, return_exceptions=True)
 

@@ -1,4 +1,4 @@
-"""Rows by key: by what the values mean, whatever the types, and without an error for what is no value."""
+"""Key lookups that compare typed values and tolerate invalid input."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SPELLED = {
 }  # fmt: skip
 
 
-async def test_rows_are_found_by_what_their_values_mean(lab: Lab) -> None:
+async def test_rows_are_matched_by_value_regardless_of_text_format(lab: Lab) -> None:
     await lab.primary("a")
     connection = await lab.connect("a")
     await connection.execute(TABLES)

@@ -1,4 +1,4 @@
-"""Rows of lost transactions, read back from a real old primary and brought back to the new one."""
+"""Salvaging the rows of lost transactions from an old primary and applying them to the new one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.forensics.lost.salvage import run
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
 from holdfast.postgres.wal import waldump
-from tests.support.postgres.lab import PARAMETERS, Lab, nothing
+from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress
 
 pytestmark = pytest.mark.live
 
@@ -74,7 +74,7 @@ TRANSACTIONS = (
 
 
 async def run_script(lab: Lab, node: str, text: str) -> None:
-    """As somebody who has read it: without psql's own commands."""
+    """Run a recovery script, skipping its psql meta-commands."""
     session = await lab.connect(node)
     await session.execute("\n".join(line for line in text.splitlines() if not line.startswith("\\")).encode())
 
@@ -106,12 +106,12 @@ async def lost_pair(lab: Lab, *, prepared: bool) -> tuple[LostTransactionReport,
             await session.execute(statement.encode())
     expected = await content(lab, "a")
     await lab.replace(old, new)
-    lost = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    lost = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
     assert isinstance(lost, LostTransactionReport)
     return lost, expected
 
 
-async def test_every_lost_row_comes_back_by_the_script(lab: Lab) -> None:
+async def test_recovery_script_restores_all_lost_rows(lab: Lab) -> None:
     lost, expected = await lost_pair(lab, prepared=True)
     salvage = lost.salvage
     assert salvage is not None
@@ -122,7 +122,7 @@ async def test_every_lost_row_comes_back_by_the_script(lab: Lab) -> None:
     text = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
     await run_script(lab, "b", text)
     assert await content(lab, "b") == expected
-    # What was prepared ends with ROLLBACK, until somebody decides otherwise.
+    # The script rolls back prepared transactions unless the operator edits it.
     await run_script(lab, "b", text.replace(f"ROLLBACK; {IN_DOUBT_COMMENT}", "COMMIT;"))
     assert await lab.execute("b", "SELECT words FROM plain WHERE id IN (12, 400) ORDER BY id") == [
         ("prepared",),
@@ -130,26 +130,26 @@ async def test_every_lost_row_comes_back_by_the_script(lab: Lab) -> None:
     ]
 
 
-# -- smaller losses ---------------------------------------------------------------------------------------------------
+# Single-table scenarios
 
 SMALL = "CREATE TABLE t (id int PRIMARY KEY, words text); INSERT INTO t VALUES (1, 'one'), (2, 'two')"
 LOSSES = "INSERT INTO t VALUES (3, 'three'); UPDATE t SET words = 'uno' WHERE id = 1; DELETE FROM t WHERE id = 2"
 T = "postgres.public.t"
 
 
-async def lose(
+async def lose_transactions(
     lab: Lab,
     *,
     shared: str = SMALL,
     lost: str = LOSSES,
     timeouts: Timeouts | None = None,
     shared_buffers: str = PARAMETERS["shared_buffers"],
-    **more: Any,
+    **overrides: Any,
 ) -> LostTransactionReport:
-    """What a former primary that is brought back says it lost; statements are separated by semicolons."""
+    """Replicate `shared`, lose `lost` in a failover, and return the report. Semicolons separate statements."""
     two_phases = {**PARAMETERS, "max_prepared_transactions": "5", "shared_buffers": shared_buffers}
     lab.settings_of("b", parameters=two_phases)
-    old = await lab.primary("a", parameters=two_phases, timeouts=timeouts, **more)
+    old = await lab.primary("a", parameters=two_phases, timeouts=timeouts, **overrides)
     new, _ = await lab.standby("b")
     session = await lab.connect("a")
     for statement in shared.split(";"):
@@ -159,9 +159,9 @@ async def lose(
     for statement in lost.split(";"):
         await session.execute(statement.encode())
     await lab.replace(old, new)
-    account = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
-    assert isinstance(account, LostTransactionReport)
-    return account
+    report = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
+    assert isinstance(report, LostTransactionReport)
+    return report
 
 
 def rows_in(lost: LostTransactionReport) -> list[dict[str, Any]]:
@@ -171,20 +171,20 @@ def rows_in(lost: LostTransactionReport) -> list[dict[str, Any]]:
 
 
 def modes_in(evidence: Path) -> tuple[set[int], set[int]]:
-    """Of the directory, and of the files with rows."""
+    """Return the permission bits of the directory and of the files that contain rows."""
     files = [evidence / RECOVERY_SCRIPT, *(evidence / "rows").iterdir()]
     return {stat.S_IMODE(evidence.stat().st_mode)}, {stat.S_IMODE(path.stat().st_mode) for path in files}
 
 
-def notes_of(lost: LostTransactionReport) -> str:
-    """Why not everything was read."""
+def get_notes(lost: LostTransactionReport) -> str:
+    """Return the reasons why the salvage is incomplete."""
     assert lost.salvage is not None
     assert lost.salvage.is_complete is (lost.salvage.notes == ())
     return "; ".join(lost.salvage.notes)
 
 
-async def test_rows_are_as_they_were_and_for_their_owner_alone(lab: Lab) -> None:
-    lost = await lose(lab)
+async def test_salvaged_rows_are_exact_and_readable_only_by_owner(lab: Lab) -> None:
+    lost = await lose_transactions(lab)
     insert, update, delete = rows_in(lost)
     assert (insert["change"], insert["before"], insert["after"]) == ("insert", None, {"id": "3", "words": "three"})
     assert update["before"] == {"id": "1", "words": "one"}
@@ -192,55 +192,53 @@ async def test_rows_are_as_they_were_and_for_their_owner_alone(lab: Lab) -> None
     assert (delete["change"], delete["before"], delete["after"]) == ("delete", {"id": "2", "words": "two"}, None)
     assert [r["xid"] for r in (insert, update, delete)] == [t.xid for t in lost.client_transactions]
     assert modes_in(Path(lost.evidence_dir)) == ({0o700}, {0o600})
-    assert not list(lab.root.rglob("salvage"))  # the copy
+    assert not list(lab.root.rglob("salvage"))  # the temporary copy was removed
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="an ordinary user's copy has no file that is not its own")
-async def test_the_copy_never_finds_a_file_of_log_that_it_may_not_read(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It looks for the next one all the while, and ended with a PANIC where it was not its own yet."""
-    given = os.chown
-    at_once: list[Path] = []
+@pytest.mark.skipif(os.geteuid() != 0, reason="file ownership differs only when run as root")
+async def test_wal_segments_are_chowned_before_entering_pg_wal(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The salvage server polls for the next segment, and panics if it finds one that it cannot read."""
+    original_chown = os.chown
+    chowned_in_place: list[Path] = []
 
     def chown(path: Path, uid: int, gid: int) -> None:
         if path.parent.name == "pg_wal" and path.suffix != ".history":
-            at_once.append(path)
-        given(path, uid, gid)
+            chowned_in_place.append(path)
+        original_chown(path, uid, gid)
 
     monkeypatch.setattr(os, "chown", chown)
     many = "; ".join(f"INSERT INTO t SELECT {i}, repeat('x', 4000000); SELECT pg_switch_wal()" for i in range(10, 13))
-    lost = await lose(lab, lost=many)
-    assert notes_of(lost) == ""
-    assert at_once == []
+    lost = await lose_transactions(lab, lost=many)
+    assert get_notes(lost) == ""
+    assert chowned_in_place == []
 
 
-async def lose_and_clean(lab: Lab, lost: str) -> LostTransactionReport:
-    """Afterwards the rows' page is cleaned of old versions, and written out: nothing else is left in memory."""
-    crowd = "VACUUM t; INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series(100, 40000) i"
-    return await lose(lab, shared=f"{SMALL}; CHECKPOINT", lost=f"{lost}; {crowd}", shared_buffers="1MB")
+async def lose_and_vacuum(lab: Lab, lost: str) -> LostTransactionReport:
+    """Lose transactions, then vacuum the table and evict its first page from shared buffers."""
+    evict = "VACUUM t; INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series(100, 40000) i"
+    return await lose_transactions(lab, shared=f"{SMALL}; CHECKPOINT", lost=f"{lost}; {evict}", shared_buffers="1MB")
 
 
-async def test_what_a_row_was_is_known_although_its_page_was_cleaned_and_written_out_since(lab: Lab) -> None:
-    """The page on the disk is newer than the state that is read first: its full image in the log brings it back."""
-    lost = await lose_and_clean(lab, LOSSES)
-    assert notes_of(lost) == ""
+async def test_before_image_is_salvaged_after_vacuum_and_eviction(lab: Lab) -> None:
+    """The page on disk is newer than the state being read, but its full-page image in the WAL restores it."""
+    lost = await lose_and_vacuum(lab, LOSSES)
+    assert get_notes(lost) == ""
     _, update, delete, *_ = rows_in(lost)
     assert update["before"] == {"id": "1", "words": "one"}
     assert delete["before"] == {"id": "2", "words": "two"}
 
 
-async def test_a_table_that_was_locked_hinders_nobody(lab: Lab) -> None:
-    """What it was before can be seen only while the transaction is open, and it had locked everybody out."""
-    lost = await lose_and_clean(lab, "BEGIN; LOCK t; UPDATE t SET words = 'uno' WHERE id = 1; COMMIT")
-    assert f"{T}: before image of update is unavailable for 1 row" in notes_of(lost)
+async def test_table_lock_loses_only_before_image(lab: Lab) -> None:
+    """The before image is visible only while the transaction is open, and its lock blocks readers then."""
+    lost = await lose_and_vacuum(lab, "BEGIN; LOCK t; UPDATE t SET words = 'uno' WHERE id = 1; COMMIT")
+    assert f"{T}: before image of update is unavailable for 1 row" in get_notes(lost)
     assert rows_in(lost)[0]["after"] == {"id": "1", "words": "uno"}
     assert lost.salvage is not None
     assert lost.salvage.rows == 39902
 
 
-async def test_a_row_is_read_before_its_table_is_locked_for_good(lab: Lab) -> None:
-    lost = await lose(
+async def test_row_is_salvaged_before_prepared_transaction_locks_table(lab: Lab) -> None:
+    lost = await lose_transactions(
         lab,
         shared=f"{SMALL}; CREATE TABLE u (id int)",
         lost="INSERT INTO t VALUES (3, 'three'); BEGIN; LOCK t; INSERT INTO u VALUES (0); PREPARE TRANSACTION 'p'; "
@@ -249,13 +247,13 @@ async def test_a_row_is_read_before_its_table_is_locked_for_good(lab: Lab) -> No
     assert rows_in(lost)[0]["after"] == {"id": "3", "words": "three"}
 
 
-async def test_what_a_checkpoint_made_unreadable_is_told(lab: Lab) -> None:
-    lost = await lose(lab, lost=f"{LOSSES}; CHECKPOINT; INSERT INTO t VALUES (4, 'four')")
+async def test_before_images_lost_to_checkpoint_are_reported(lab: Lab) -> None:
+    lost = await lose_transactions(lab, lost=f"{LOSSES}; CHECKPOINT; INSERT INTO t VALUES (4, 'four')")
     afters = [r["after"] for r in rows_in(lost)]
     assert {"id": "3", "words": "three"} in afters
     assert {"id": "4", "words": "four"} in afters
-    assert f"{T}: before image of update is unavailable for 1 row" in notes_of(lost)
-    assert f"{T}: before image of delete is unavailable for 1 row" in notes_of(lost)
+    assert f"{T}: before image of update is unavailable for 1 row" in get_notes(lost)
+    assert f"{T}: before image of delete is unavailable for 1 row" in get_notes(lost)
     script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
     assert "-- the before image of this row is unavailable: check its current values before running this" in script
     await run_script(lab, "b", script)
@@ -264,11 +262,11 @@ async def test_what_a_checkpoint_made_unreadable_is_told(lab: Lab) -> None:
     ]  # fmt: skip
 
 
-async def test_what_was_prepared_before_the_fork_is_rather_decided_on_the_new_primary(lab: Lab) -> None:
+async def test_script_suggests_commit_prepared_for_in_doubt_transaction(lab: Lab) -> None:
     prepared = f"{SMALL}; BEGIN; UPDATE t SET words = 'decided' WHERE id = 1; PREPARE TRANSACTION 'it''s'"
-    lost = await lose(lab, shared=prepared, lost="COMMIT PREPARED 'it''s'")
+    lost = await lose_transactions(lab, shared=prepared, lost="COMMIT PREPARED 'it''s'")
     (transaction,) = lost.client_transactions
-    assert (transaction.in_doubt_gid, transaction.prepared_gid, notes_of(lost)) == ("it's", None, "")
+    assert (transaction.in_doubt_gid, transaction.prepared_gid, get_notes(lost)) == ("it's", None, "")
     assert [(r["before"], r["after"]) for r in rows_in(lost)] == [
         ({"id": "1", "words": "one"}, {"id": "1", "words": "decided"})
     ]
@@ -279,13 +277,13 @@ async def test_what_was_prepared_before_the_fork_is_rather_decided_on_the_new_pr
     assert await lab.execute("b", "SELECT words FROM t WHERE id = 1") == [("decided",)]
 
 
-async def test_rows_are_read_as_their_table_was_at_that_moment(lab: Lab) -> None:
-    """And a transaction that changed the catalog is not committed by the script: its DDL is not in it."""
+async def test_rows_are_salvaged_with_table_definition_at_commit(lab: Lab) -> None:
+    """The script does not contain DDL, so it rolls back transactions that changed the catalog."""
     ddl = (
         "ALTER TABLE t ADD more int; UPDATE t SET more = 5 WHERE id = 3; TRUNCATE t; INSERT INTO t VALUES (9, 'new', 9)"
     )
-    lost = await lose(lab, lost=f"INSERT INTO t VALUES (3, 'three'); {ddl}")
-    assert notes_of(lost) == ""
+    lost = await lose_transactions(lab, lost=f"INSERT INTO t VALUES (3, 'three'); {ddl}")
+    assert get_notes(lost) == ""
     assert [(r["before"], r["after"]) for r in rows_in(lost)] == [
         (None, {"id": "3", "words": "three"}),
         ({"id": "3", "words": "three", "more": None}, {"id": "3", "words": "three", "more": "5"}),
@@ -296,42 +294,44 @@ async def test_rows_are_read_as_their_table_was_at_that_moment(lab: Lab) -> None
     assert script.count("-- this transaction also changed pg_catalog.pg_") == 2
 
 
-async def test_the_salvage_is_bounded_in_time_and_the_node_comes_back_all_the_same(lab: Lab) -> None:
-    lost = await lose(lab, timeouts=Timeouts().model_copy(update={"salvage_timeout_ms": 1}))
-    assert "salvage exceeded timeouts.salvage_timeout_ms = 1" in notes_of(lost)
+async def test_salvage_timeout_does_not_prevent_rewind(lab: Lab) -> None:
+    lost = await lose_transactions(lab, timeouts=Timeouts().model_copy(update={"salvage_timeout_ms": 1}))
+    assert "salvage exceeded timeouts.salvage_timeout_ms = 1" in get_notes(lost)
     assert len(lost.client_transactions) == 3
     assert not list(lab.root.rglob("salvage"))
 
 
-async def test_the_salvage_is_bounded_in_size(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_salvage_stops_at_size_limit(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "MAX_ROWS_BYTES", 600)
-    lost = await lose(lab)
-    assert "the remaining rows were not written" in notes_of(lost)
+    lost = await lose_transactions(lab)
+    assert "the remaining rows were not written" in get_notes(lost)
     assert 0 < len(rows_in(lost)) < 3
 
 
-async def test_too_many_rows_are_counted_and_not_read(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rows_above_tracking_limit_are_counted_but_not_salvaged(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(waldump, "MAX_TRACKED_WRITES", 50)
-    lost = await lose(lab, lost="INSERT INTO t SELECT i, 'many' FROM generate_series(3, 100) i")
-    assert "too many tuples to salvage" in notes_of(lost)
+    lost = await lose_transactions(lab, lost="INSERT INTO t SELECT i, 'many' FROM generate_series(3, 100) i")
+    assert "too many tuples to salvage" in get_notes(lost)
     assert [t.relations for t in lost.client_transactions] == [{T: TupleCounts(inserted=98)}]
 
 
-async def test_a_place_that_cannot_be_used_is_told_and_hinders_nobody(lab: Lab) -> None:
+async def test_unusable_salvage_dir_is_reported_and_does_not_prevent_rewind(lab: Lab) -> None:
     file = lab.root / "no-directory"
     file.write_bytes(b"")
-    lost = await lose(lab, salvage_dir=file)
-    assert str(file) in notes_of(lost)
+    lost = await lose_transactions(lab, salvage_dir=file)
+    assert str(file) in get_notes(lost)
     assert len(lost.client_transactions) == 3
 
 
-async def test_nothing_is_read_where_the_setting_says_so(lab: Lab) -> None:
-    lost = await lose(lab, salvage=False)
+async def test_salvage_can_be_disabled(lab: Lab) -> None:
+    lost = await lose_transactions(lab, salvage=False)
     assert (lost.salvage, len(lost.client_transactions)) == (None, 3)
     assert not (Path(lost.evidence_dir) / RECOVERY_SCRIPT).exists()
 
 
-async def test_what_a_killed_agent_left_of_a_copy_is_gone_at_the_next_start(lab: Lab) -> None:
+async def test_leftover_salvage_copy_is_removed_at_start(lab: Lab) -> None:
     chosen = lab.root / "elsewhere"
     left = chosen / "holdfast-salvage-a" / "data"
     left.mkdir(parents=True)

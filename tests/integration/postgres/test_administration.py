@@ -23,7 +23,7 @@ from holdfast.postgres.wal.timelines import build_placeholder, format_history_na
 from holdfast.system.files import make_directory
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.ports import free_port
-from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab, new_incarnation, nothing
+from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab, ignore_progress, new_incarnation
 
 pytestmark = pytest.mark.live
 
@@ -81,9 +81,9 @@ async def test_failover_rewind_and_clone_ignore_defaults_and_hardening(lab: Lab)
     await lab.replace(old, new)
     await assert_commits(new, 2)
     assert None not in (await new.sample_activity()).heartbeats
-    assert await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing) is not None
+    assert await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress) is not None
     member = Member("a", new_incarnation())
-    await old.clone(lab.upstream("b"), member, nothing)
+    await old.clone(lab.upstream("b"), member, ignore_progress)
     await lab.join(old, "b", member)
 
 
@@ -132,20 +132,20 @@ async def test_promotion_succeeds_with_schema_dropped_and_catalogs_locked(lab: L
     assert await read_epoch_starts(restarted.instance) == ()
 
 
-async def test_probe_counts_a_login_that_waits_for_a_catalog_lock_as_an_answer(lab: Lab) -> None:
+async def test_probe_succeeds_when_login_waits_for_catalog_lock(lab: Lab) -> None:
     await lab.primary("a")
     settings = lab.settings_of("a")
     record = cast(NodeRecord, SimpleNamespace(member=None, postgres_host=settings.host, postgres_port=settings.port))
-    reach, admin = SqlProbe(settings.replication_password_file), await lab.connect("a")
+    probe, admin = SqlProbe(settings.replication_password_file), await lab.connect("a")
     try:
         async with asyncio.timeout(DEADLINE_S):
             for catalog in ("pg_authid", "pg_class"):
-                assert await reach.check_new_connection(record)
+                assert await probe.check_new_connection(record)
                 async with admin.transaction():
                     await admin.execute(f"LOCK {catalog}".encode())
-                    assert [await reach.check_new_connection(record) for _ in range(5)] == [True] * 5
+                    assert [await probe.check_new_connection(record) for _ in range(5)] == [True] * 5
     finally:
-        await reach.close()
+        await probe.close()
 
 
 async def test_primary_at_the_barrier_recreates_dropped_slots(lab: Lab) -> None:
@@ -222,11 +222,10 @@ async def test_promoted_clone_keeps_archiving_and_overwrites_no_history_file(lab
         await old.stop("fast", 60_000)
         await promote(old, epoch)
     new = lab.server("b")
-    await new.clone(lab.upstream("a"), Member("b", new_incarnation()), nothing)
+    await new.clone(lab.upstream("a"), Member("b", new_incarnation()), ignore_progress)
     await old.stop("fast", 60_000)
-    shutil.copy(
-        archive / format_history_name(5), archive / format_history_name(6)
-    )  # as an abandoned promotion leaves it
+    # Simulate the file that an abandoned promotion leaves in the archive.
+    shutil.copy(archive / format_history_name(5), archive / format_history_name(6))
     await promote(new, 8)
     wal = lab.data_dir("b") / "pg_wal"
     for name in map(format_history_name, range(2, 6)):

@@ -1,4 +1,4 @@
-"""The contract that the simulator's PostgreSQL shares with the real one: the same tests for both."""
+"""The PostgreSQL contracts, run against both real servers and the simulator's model."""
 
 from __future__ import annotations
 
@@ -11,66 +11,66 @@ import pytest
 from holdfast.postgres.installation import Installation
 from tests.support.postgres.contracts import CONTRACTS, Contract
 from tests.support.postgres.lab import Lab
-from tests.support.postgres.model_environment import ModelPlace
-from tests.support.postgres.real_environment import RealPlace
+from tests.support.postgres.model_environment import ModelEnvironment
+from tests.support.postgres.real_environment import RealEnvironment
 
 SEEDS = 25
 
 
-class Laboratories:
-    """Three servers for all contracts; new ones after one that was broken and has left them anyhow."""
+class ContractRunner:
+    """Runner that shares three servers between contracts and replaces them after a failure."""
 
     def __init__(self, installation: Installation, template: Path, runner: asyncio.Runner) -> None:
         self._installation = installation
         self._template = template
         self._runner = runner
-        self._place: RealPlace | None = None
+        self._env: RealEnvironment | None = None
 
-    def hold_to(self, contract: Contract) -> None:
-        if self._place is None:
-            self._place = RealPlace(Lab(self._installation, self._template), self._runner)
-        place = self._place
+    def check(self, contract: Contract) -> None:
+        if self._env is None:
+            self._env = RealEnvironment(Lab(self._installation, self._template), self._runner)
+        env = self._env
         try:
-            place.run(contract(place))
+            env.run(contract(env))
         except BaseException:
             self.close()
             raise
 
     def close(self) -> None:
-        place, self._place = self._place, None
-        if place is not None:
-            self._runner.run(place.close())
+        env, self._env = self._env, None
+        if env is not None:
+            self._runner.run(env.close())
 
 
 @pytest.fixture(scope="module")
-def laboratories(installation: Installation, template: Path) -> Iterator[Laboratories]:
+def contract_runner(installation: Installation, template: Path) -> Iterator[ContractRunner]:
     with asyncio.Runner() as runner:
-        laboratories = Laboratories(installation, template, runner)
-        yield laboratories
-        laboratories.close()
+        contract_runner = ContractRunner(installation, template, runner)
+        yield contract_runner
+        contract_runner.close()
 
 
 @pytest.mark.live
 @pytest.mark.parametrize("contract", CONTRACTS, ids=lambda contract: contract.__name__)
-def test_the_real_one_keeps_it(laboratories: Laboratories, contract: Contract) -> None:
-    laboratories.hold_to(contract)
+def test_real_server_satisfies_contract(contract_runner: ContractRunner, contract: Contract) -> None:
+    contract_runner.check(contract)
 
 
 @pytest.mark.parametrize("contract", CONTRACTS, ids=lambda contract: contract.__name__)
-def test_the_model_keeps_it(contract: Contract) -> None:
+def test_model_satisfies_contract(contract: Contract) -> None:
     for seed in range(SEEDS):
-        place = ModelPlace(seed)
+        env = ModelEnvironment(seed)
         try:
-            place.run(contract(place))
+            env.run(contract(env))
         finally:
-            place.end()
+            env.end()
 
 
-def test_the_model_keeps_all_of_them_one_after_the_other() -> None:
+def test_model_satisfies_all_contracts_in_sequence() -> None:
     for seed in range(SEEDS):
-        place = ModelPlace(seed)
+        env = ModelEnvironment(seed)
         try:
             for contract in CONTRACTS:
-                place.run(contract(place))
+                env.run(contract(env))
         finally:
-            place.end()
+            env.end()

@@ -1,8 +1,7 @@
-"""What goes wrong on a real PostgreSQL where a rule of the protocol is left out, and that it does not where it is kept.
+"""Counterexamples from docs/internals/protocol.md, reproduced on real PostgreSQL servers.
 
-Each test first does by hand what the rule forbids and sees the harm, then does the same through Holdfast. ``WHERE``
-says where every counterexample of docs/internals/protocol.md is replayed; those that need the store, agents or a proxy are
-elsewhere.
+Each test violates a protocol rule manually and observes the damage, then shows that Holdfast prevents it.
+``COUNTEREXAMPLE_TESTS`` lists the tests for each counterexample, including those in other modules.
 """
 
 from __future__ import annotations
@@ -32,38 +31,40 @@ from tests.support.postgres.tcp_relay import Relay
 pytestmark = pytest.mark.live
 
 _TESTS = Path(__file__).resolve().parents[2]
-WHERE = {
+COUNTEREXAMPLE_TESTS = {
     "the direct writer before the barrier": (
-        "postgres/test_counterexamples.py::test_a_direct_writer_before_the_barrier",
+        "postgres/test_counterexamples.py::test_barrier_blocks_session_opened_before_promotion",
         "postgres/test_failover.py::test_the_barrier_holds_sessions_from_before_the_promotion",
         "live/test_failover.py::test_nothing_is_acknowledged_before_the_register_says_serving",
     ),
     "names that nobody has read yet": (
-        "postgres/test_counterexamples.py::test_names_that_the_checkpointer_has_not_read",
+        "postgres/test_counterexamples.py::test_standby_names_take_effect_only_after_checkpointer_reload",
     ),
     "the placeholder restart": (
-        "postgres/test_counterexamples.py::test_a_restart_with_placeholders",
+        "postgres/test_counterexamples.py::test_placeholder_histories_break_standby_start_unless_removed",
         "postgres/test_failover.py::test_a_standby_restarts_after_an_abandoned_promotion",
         "postgres/test_failover.py::test_log_of_a_later_timeline_survives_a_restart",
     ),
     "the paused replay": (
-        "postgres/test_counterexamples.py::test_a_revoked_standby_whose_replay_is_paused",
+        "postgres/test_counterexamples.py::test_paused_standby_confirms_commits_until_walreceiver_stops",
         "postgres/test_failover.py::test_detach_with_replay_paused",
         "postgres/test_failover.py::test_detach_in_a_recovery_conflict",
     ),
     "the cancelled wait": (
-        "postgres/test_counterexamples.py::test_a_cancelled_wait",
+        "postgres/test_counterexamples.py::test_cancelled_wait_reports_success_without_replication",
         "proxy/test_loss.py::test_cancelled_wait_for_standbys_is_no_success",
         "proxy/test_loss.py::test_waiting_commit_is_not_cancelled",
     ),
     "the half-made clone under a listed name": (
-        "postgres/test_counterexamples.py::test_a_half_made_copy_under_a_listed_name",
+        "postgres/test_counterexamples.py::test_incomplete_clone_does_not_confirm_commits_under_old_name",
     ),
     "one standby counted twice": (
-        "postgres/test_counterexamples.py::test_one_standby_counted_twice",
+        "postgres/test_counterexamples.py::test_slot_prevents_counting_standby_twice",
         "postgres/test_slots.py::test_the_keeper_ends_what_its_standby_has_given_up",
     ),
-    "independent promotions": ("postgres/test_counterexamples.py::test_promotions_that_never_met",),
+    "independent promotions": (
+        "postgres/test_counterexamples.py::test_independent_promotions_reuse_timeline_and_mislead_pg_rewind",
+    ),
     "rewind just after promotion": (
         "postgres/test_rejoin.py::test_a_diverged_primary_is_rewound_right_after_the_promotion",
         "postgres/test_rejoin.py::test_no_rewind_required_beyond_the_fork_is_an_error",
@@ -71,12 +72,12 @@ WHERE = {
 }
 
 
-@pytest.mark.parametrize("counterexample", WHERE)
-def test_each_counterexample_is_replayed_where_it_is_said(counterexample: str) -> None:
-    for place in WHERE[counterexample]:
-        file, _, name = place.partition("::")
+@pytest.mark.parametrize("counterexample", COUNTEREXAMPLE_TESTS)
+def test_counterexample_table_cites_existing_tests(counterexample: str) -> None:
+    for path in COUNTEREXAMPLE_TESTS[counterexample]:
+        file, _, name = path.partition("::")
         defined = ast.walk(ast.parse((_TESTS / file).read_text()))
-        assert name in {n.name for n in defined if isinstance(n, ast.AsyncFunctionDef | ast.FunctionDef)}, place
+        assert name in {n.name for n in defined if isinstance(n, ast.AsyncFunctionDef | ast.FunctionDef)}, path
 
 
 WAITING = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
@@ -84,7 +85,7 @@ WAITING = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 @contextlib.asynccontextmanager
 async def committing(lab: Lab, node: str, statement: str) -> AsyncIterator[asyncio.Task[psycopg.AsyncCursor[object]]]:
-    """A session past every proxy whose commit is under way."""
+    """Run a statement in a direct session, and cancel it on exit."""
     session = await lab.connect(node)
     task = asyncio.ensure_future(session.execute(statement.encode()))
     try:
@@ -95,8 +96,8 @@ async def committing(lab: Lab, node: str, statement: str) -> AsyncIterator[async
             await task
 
 
-async def test_a_direct_writer_before_the_barrier(lab: Lab) -> None:
-    """Promoted with no names, PostgreSQL acknowledges to a session from before what no standby has."""
+async def test_barrier_blocks_session_opened_before_promotion(lab: Lab) -> None:
+    """Without the barrier, a promoted server acknowledges an existing session's commit that no standby has."""
     primary = await lab.primary()
     candidate, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t (i int)")
@@ -112,15 +113,15 @@ async def test_a_direct_writer_before_the_barrier(lab: Lab) -> None:
     await early.execute("INSERT INTO t VALUES (1)")
     assert (await candidate.poll()).replicas == ()
 
-    await candidate.set_quorum(None)  # the rule: closed by a name that nobody has, until the register says serving
+    await candidate.set_quorum(None)  # the rule: the barrier stays until the cluster state is SERVING
     await lab.until(candidate, lambda view: view.standby_names_applied)
     async with committing(lab, "b", "INSERT INTO t VALUES (2)") as commit:
         await lab.until_rows("b", WAITING)
         assert not commit.done()
 
 
-async def test_names_that_the_checkpointer_has_not_read(lab: Lab) -> None:
-    """Until it has, nobody waits for the standbys that are named: it may wait for the disk itself."""
+async def test_standby_names_take_effect_only_after_checkpointer_reload(lab: Lab) -> None:
+    """Commits do not wait until the checkpointer, which may be blocked on I/O, has processed the reload."""
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t (i int)")
@@ -135,10 +136,10 @@ async def test_names_that_the_checkpointer_has_not_read(lab: Lab) -> None:
         for number in range(10):
             view = await primary.poll()
             assert (view.synchronous_standby_names, view.standby_names_applied) == (str(quorum), False)
-            await lab.execute("a", f"INSERT INTO t VALUES ({number})")  # acknowledged, and on no standby
+            await lab.execute("a", f"INSERT INTO t VALUES ({number})")  # acknowledged without being replicated
     finally:
         os.kill(checkpointer, signal.SIGCONT)
-    # The rule: the register tightens only after what the log had by now is flushed by those whom it will name.
+    # The rule: the cluster state records a stricter quorum only after its members have flushed the WAL up to here.
     taken = await lab.until(primary, lambda view: view.standby_names_applied)
     assert taken.position is not None
     assert taken.position.lsn >= view.position.lsn  # type: ignore[union-attr]
@@ -147,8 +148,8 @@ async def test_names_that_the_checkpointer_has_not_read(lab: Lab) -> None:
         assert not commit.done()
 
 
-async def test_a_restart_with_placeholders(lab: Lab) -> None:
-    """A standby that starts with history files above its log aims at a timeline that does not exist."""
+async def test_placeholder_histories_break_standby_start_unless_removed(lab: Lab) -> None:
+    """History files above the end of WAL make a standby target a timeline that does not exist."""
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await standby.stop("fast", 10_000)
@@ -168,14 +169,14 @@ async def test_a_restart_with_placeholders(lab: Lab) -> None:
         await postmaster.wait(5000)
         await standby.kill()
 
-    await lab.join(standby, "a", member)  # the rule: what is above the log's end is removed before a start
+    await lab.join(standby, "a", member)  # the rule: remove history files above the end of WAL before starting
     assert list_timelines(lab.data_dir("b") / "pg_wal") == []
     await lab.execute("a", "CREATE TABLE t (i int)")
     await lab.until_equal(primary, standby)
 
 
-async def test_a_revoked_standby_whose_replay_is_paused(lab: Lab) -> None:
-    """It has no upstream any more by its settings, and acknowledges a commit nevertheless."""
+async def test_paused_standby_confirms_commits_until_walreceiver_stops(lab: Lab) -> None:
+    """With replay paused, a standby keeps confirming commits after ``primary_conninfo`` is cleared."""
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t (i int)")
@@ -184,17 +185,17 @@ async def test_a_revoked_standby_whose_replay_is_paused(lab: Lab) -> None:
     await lab.execute("b", "SELECT pg_wal_replay_pause()")
     await lab.until_rows("b", "SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'")
     await standby.instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
-    await lab.until(standby, lambda v: v.upstream_host is None)  # each session takes the settings in its own time
+    await lab.until(standby, lambda v: v.upstream_host is None)  # each session processes the reload separately
     await lab.execute("a", "INSERT INTO t VALUES (1)")
 
-    await standby.stop_streaming()  # the rule: no walreceiver process is left before the position is read
+    await standby.stop_streaming()  # the rule: the walreceiver must exit before the position is read
     async with committing(lab, "a", "INSERT INTO t VALUES (2)") as commit:
         await lab.until_rows("a", WAITING)
         assert not commit.done()
 
 
-async def test_a_cancelled_wait(lab: Lab) -> None:
-    """The client is told of success, and no standby has the row; tests/integration/proxy/test_connection_loss.py has what a proxy says."""
+async def test_cancelled_wait_reports_success_without_replication(lab: Lab) -> None:
+    """See tests/integration/proxy/test_connection_loss.py for the proxy's response in this case."""
     primary = await lab.primary()
     standby, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t (i int)")
@@ -215,19 +216,19 @@ async def test_a_cancelled_wait(lab: Lab) -> None:
 
 @contextlib.asynccontextmanager
 async def receiving(lab: Lab, source: str, application_name: str) -> AsyncIterator[None]:
-    """A pg_receivewal: log in files, and no database that could be promoted."""
+    """Run pg_receivewal, which confirms WAL but cannot be promoted."""
     settings = lab.settings_of(source)
-    place = lab.root / "received"
-    place.mkdir()
+    path = lab.root / "received"
+    path.mkdir()
     user = resolve_os_user(None)
     if user is not None:
-        os.chown(place, user.uid, user.gid)
+        os.chown(path, user.uid, user.gid)
     conninfo = f"host={settings.host} port={settings.port} user={REPLICATION_ROLE} application_name={application_name}"
     process = await asyncio.create_subprocess_exec(
-        *(str(lab.installation.get_program_path("pg_receivewal")), "-D", str(place), "-d", conninfo, "--synchronous"),
+        *(str(lab.installation.get_program_path("pg_receivewal")), "-D", str(path), "-d", conninfo, "--synchronous"),
         "--no-loop",
         env={"PGPASSWORD": PASSWORD},
-        cwd=place,
+        cwd=path,
         stderr=asyncio.subprocess.DEVNULL,
         **build_user_arguments(user),
     )
@@ -238,8 +239,8 @@ async def receiving(lab: Lab, source: str, application_name: str) -> AsyncIterat
         await process.wait()
 
 
-async def test_a_half_made_copy_under_a_listed_name(lab: Lab) -> None:
-    """Log that streams under a member's name counts, whatever is behind it."""
+async def test_incomplete_clone_does_not_confirm_commits_under_old_name(lab: Lab) -> None:
+    """PostgreSQL counts any replication client that uses a listed name, even if it has no usable data directory."""
     primary = await lab.primary()
     standby, listed = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t (i int)")
@@ -251,7 +252,7 @@ async def test_a_half_made_copy_under_a_listed_name(lab: Lab) -> None:
         async with receiving(lab, "a", listed.application_name):
             await commit
 
-    # The rule: a directory made anew is another member; neither the copying nor the copy goes by the former name.
+    # The rule: a new data directory is a new member. Neither pg_basebackup nor the clone uses the old name.
     names: set[str] = set()
     await lab.until_rows("a", "SELECT 1 FROM pg_stat_replication", present=False)
     async with committing(lab, "a", "INSERT INTO t VALUES (2)") as commit:
@@ -270,8 +271,8 @@ async def test_a_half_made_copy_under_a_listed_name(lab: Lab) -> None:
     assert names == {"holdfast_clone"}
 
 
-async def test_one_standby_counted_twice(lab: Lab) -> None:
-    """PostgreSQL counts connections: one that lingers counts beside the one that its standby has made since."""
+async def test_slot_prevents_counting_standby_twice(lab: Lab) -> None:
+    """PostgreSQL counts connections, so a standby's stale connection counts in addition to its new one."""
     primary = await lab.primary()
     other, absent = await lab.standby("c")
     standby, twice = lab.server("b"), Member("b", new_incarnation())
@@ -292,15 +293,15 @@ async def test_one_standby_counted_twice(lab: Lab) -> None:
             await lab.until_rows("a", f"{senders} AND flush_lsn = pg_current_wal_flush_lsn()")
             assert not commit.done()
             relay.sever()
-            await commit  # it is on one standby
+            await commit  # acknowledged although only one standby has it
         assert await lab.execute("a", senders) == [(1,), (1,)]
 
-        await lab.execute("b", "ALTER SYSTEM RESET primary_slot_name")  # the rule: it streams through its own slot
+        await lab.execute("b", "ALTER SYSTEM RESET primary_slot_name")  # the rule: each standby uses its own slot
         await lab.execute("b", "SELECT pg_reload_conf()")
         await lab.execute("a", "SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
         through_slot = f"{senders} AND pid IN (SELECT active_pid FROM pg_replication_slots)"
         await lab.until_rows("a", through_slot)
-        # Between the two it may have connected once more as before: that connection must have ended, too.
+        # The standby may have reconnected without a slot in the meantime. Wait for that connection to end too.
         await lab.until_rows("a", f"{senders} EXCEPT ALL {through_slot}", present=False)
         async with committing(lab, "a", "INSERT INTO t VALUES (2)") as commit:
             await lab.until_rows("a", WAITING)
@@ -319,8 +320,8 @@ async def test_one_standby_counted_twice(lab: Lab) -> None:
             await commit
 
 
-async def promoted_twice(lab: Lab) -> tuple[Server, Server]:
-    """Two standbys at the same position, their primary gone."""
+async def make_equal_standbys(lab: Lab) -> tuple[Server, Server]:
+    """Return two detached standbys at the same position, with their primary stopped."""
     primary = await lab.primary()
     one, _ = await lab.standby("b")
     other, _ = await lab.standby("c")
@@ -332,9 +333,9 @@ async def promoted_twice(lab: Lab) -> tuple[Server, Server]:
     return one, other
 
 
-async def test_promotions_that_never_met(lab: Lab) -> None:
-    """Left to itself PostgreSQL takes the same timeline twice, and pg_rewind sees no difference."""
-    one, other = await promoted_twice(lab)
+async def test_independent_promotions_reuse_timeline_and_mislead_pg_rewind(lab: Lab) -> None:
+    """By default both servers choose the same timeline, and pg_rewind detects no divergence."""
+    one, other = await make_equal_standbys(lab)
     for node, server in (("b", one), ("c", other)):
         await server.set_quorum(NO_QUORUM)
         await lab.execute(node, "SELECT pg_promote()")
@@ -355,9 +356,9 @@ async def test_promotions_that_never_met(lab: Lab) -> None:
         await one.rewind(lab.upstream("c"), await one.find_end_of_wal(), lambda step, fraction: None)
 
 
-async def test_promotions_of_different_epochs_are_told_apart(lab: Lab) -> None:
-    """The rule: the timeline is the epoch, so that the loser is rewound and its row is gone."""
-    one, other = await promoted_twice(lab)
+async def test_promotions_in_different_epochs_can_be_rewound(lab: Lab) -> None:
+    """The rule: the timeline is the epoch, so pg_rewind detects the divergence and removes the old primary's row."""
+    one, other = await make_equal_standbys(lab)
     for server, epoch in ((one, 2), (other, 3)):
         await server.promote(epoch)
         await lab.until(server, lambda v: v.status is ServerStatus.PRIMARY)

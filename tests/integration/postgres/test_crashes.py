@@ -32,10 +32,10 @@ async def test_crash_is_attributed_only_to_a_process_that_executed_a_statement(l
             await asyncio.sleep(0.01)
     pid = int(str(row[0]))
     os.kill(pid, signal.SIGSEGV)
-    found = await evidence
+    crash = await evidence
     await asyncio.gather(running, return_exceptions=True)
     expected = {"client backend": (pid, None), "parallel worker": (pid, fingerprint(SLEEP.encode()).id)}
-    assert (None if found is None else (found.pid, found.fingerprint)) == expected.get(victim)
+    assert (None if crash is None else (crash.pid, crash.fingerprint)) == expected.get(victim)
 
 
 @pytest.mark.parametrize("allocates", [True, False])
@@ -50,6 +50,6 @@ async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(lab
         while not await list_client_sessions(server.instance) or (allocates and backend.memory_info().rss < 300 << 20):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     await server.kill()
-    found = await evidence
+    crash = await evidence
     await asyncio.gather(running, return_exceptions=True)
-    assert (found and (found.pid, found.rule)) == ((backend.pid, "quarantine.memory") if allocates else None)
+    assert (crash and (crash.pid, crash.rule)) == ((backend.pid, "quarantine.memory") if allocates else None)

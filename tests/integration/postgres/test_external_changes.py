@@ -19,7 +19,7 @@ from holdfast.postgres.programs import build_user_arguments, run_program
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS
 from holdfast.postgres.server import Server
 from holdfast.system.account import resolve_os_user
-from tests.support.postgres.lab import DEADLINE_S, Lab, new_incarnation, nothing
+from tests.support.postgres.lab import DEADLINE_S, Lab, ignore_progress, new_incarnation
 
 pytestmark = pytest.mark.live
 
@@ -68,7 +68,7 @@ async def test_rewind_and_salvage_work_across_parameter_changes(lab: Lab) -> Non
     await lab.execute("a", "ALTER SYSTEM RESET ALL")  # lower than the control file from now on
     new = lab.server("b")
     member = Member("b", new_incarnation())
-    await new.clone(lab.upstream("a"), member, nothing)
+    await new.clone(lab.upstream("a"), member, ignore_progress)
     await lab.join(new, "a", member)
     await lab.until_equal(old, new)
     await new.stop_streaming()
@@ -77,7 +77,7 @@ async def test_rewind_and_salvage_work_across_parameter_changes(lab: Lab) -> Non
     for value in ("330", "DEFAULT"):  # the peak is in the WAL, but in neither control file
         await lab.execute("b", f"ALTER SYSTEM SET max_connections = {value}")
         await restart(lab, new)
-    lost = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    lost = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
     assert isinstance(lost, LostTransactionReport)
     assert lost.salvage is not None
     assert (lost.salvage.rows, lost.salvage.is_complete) == (1, True)
@@ -117,7 +117,7 @@ async def test_server_started_under_the_name_postmaster_is_adopted_and_killed(la
     )
     try:
         async with asyncio.timeout(DEADLINE_S):
-            while not await primary.adopt():  # noqa: ASYNC110 - a process that has no agent sends no event
+            while not await primary.adopt():  # noqa: ASYNC110 - polls an external process
                 await asyncio.sleep(0.01)
         await primary.kill()
         assert await process.wait() < 0
@@ -132,7 +132,7 @@ async def test_postmaster_started_during_a_repair_is_killed(lab: Lab) -> None:
     await primary.stop("fast", 60_000)
     await start_externally(lab, "a")
     async with asyncio.timeout(DEADLINE_S), primary.instance.prevent_postmaster_start() as killed:
-        while find_server_processes(lab.data_dir("a")):  # noqa: ASYNC110 - as above
+        while find_server_processes(lab.data_dir("a")):  # noqa: ASYNC110 - polls an external process
             await asyncio.sleep(0.01)
     assert len(killed) == 1
 
@@ -146,7 +146,7 @@ async def test_standby_promoted_externally_is_recognized_until_it_is_rewound(lab
     (lab.data_dir("b") / "standby.signal").touch()
     agent = lab.server("b")
     assert (await agent.poll()).promoted_externally
-    await agent.rewind(lab.upstream("a"), await agent.find_end_of_wal(), nothing)
+    await agent.rewind(lab.upstream("a"), await agent.find_end_of_wal(), ignore_progress)
     assert not (await agent.poll()).promoted_externally
     await lab.join(agent, "a", member)
 
@@ -161,8 +161,8 @@ async def test_standby_started_without_its_signal_file_is_cloned(lab: Lab) -> No
     await standby.kill()
     assert (await standby.poll()).promoted_externally
     with pytest.raises(PostgresError, match=r"promoted outside Holdfast .* a clone is needed"):
-        await standby.rewind(lab.upstream("a"), await standby.find_end_of_wal(), nothing)
-    await standby.clone(lab.upstream("a"), member, nothing)
+        await standby.rewind(lab.upstream("a"), await standby.find_end_of_wal(), ignore_progress)
+    await standby.clone(lab.upstream("a"), member, ignore_progress)
     assert not (await standby.poll()).promoted_externally
 
 

@@ -1,4 +1,4 @@
-"""Detaching, promoting behind the barrier, and following through it, on real servers."""
+"""Detaching standbys, promoting behind the barrier, and following timeline switches on real servers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.postgres.lab import DEADLINE_S, Lab, new_incarnation
 pytestmark = pytest.mark.live
 
 
-async def test_timeline_is_the_epoch_and_a_follower_keeps_its_walreceiver(lab: Lab) -> None:
+async def test_promotion_uses_epoch_as_timeline_and_keeps_downstream_walreceiver(lab: Lab) -> None:
     primary = await lab.primary()
     candidate, _ = await lab.standby("b")
     follower, member = await lab.standby("c")
@@ -52,7 +52,7 @@ async def test_timeline_is_the_epoch_and_a_follower_keeps_its_walreceiver(lab: L
     ]
 
 
-async def test_a_standby_restarts_after_an_abandoned_promotion(lab: Lab) -> None:
+async def test_standby_restarts_after_abandoned_promotion(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await standby.stop_streaming()
@@ -66,8 +66,8 @@ async def test_a_standby_restarts_after_an_abandoned_promotion(lab: Lab) -> None
     await lab.until_equal(primary, standby)
 
 
-async def test_log_of_a_later_timeline_survives_a_restart(lab: Lab) -> None:
-    """Also when its control file still names the first timeline: the placeholders below it are kept."""
+async def test_wal_of_later_timeline_survives_restart(lab: Lab) -> None:
+    """The control file still names timeline 1, so the placeholders below the new timeline must be kept."""
     primary = await lab.primary()
     candidate, _ = await lab.standby("b")
     follower, member = await lab.standby("c")
@@ -90,8 +90,8 @@ async def test_log_of_a_later_timeline_survives_a_restart(lab: Lab) -> None:
     assert end == after
 
 
-async def test_a_real_history_that_the_log_never_reached_does_not_mislead_a_start(lab: Lab) -> None:
-    """The candidate of an epoch that was replaced has a real history file, and follows the next leader."""
+async def test_standby_start_ignores_history_file_of_unreached_timeline(lab: Lab) -> None:
+    """The candidate of a superseded epoch has a real history file, but must follow the next leader."""
     primary = await lab.primary()
     other, _ = await lab.standby("b")
     abandoned, member = await lab.standby("c")
@@ -109,7 +109,7 @@ async def test_a_real_history_that_the_log_never_reached_does_not_mislead_a_star
     await lab.until(abandoned, lambda v: v.position is not None and v.position.timeline == 4)
 
 
-async def test_detach_with_replay_paused(lab: Lab) -> None:
+async def test_detach_succeeds_with_replay_paused(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await lab.execute("b", "SELECT pg_wal_replay_pause()")
@@ -126,7 +126,7 @@ async def test_detach_with_replay_paused(lab: Lab) -> None:
     await lab.until(standby, lambda v: v.replay_lsn is not None and v.replay_lsn >= flushed)
 
 
-async def test_detach_in_a_recovery_conflict(lab: Lab) -> None:
+async def test_detach_succeeds_during_recovery_conflict(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS i")
@@ -145,28 +145,30 @@ async def test_detach_in_a_recovery_conflict(lab: Lab) -> None:
     await _assert_revoked(lab, member.application_name)
     await lab.until(standby, lambda v: v.replay_lsn is not None and v.replay_lsn >= flushed)
     assert asyncio.get_running_loop().time() - began < 25  # max_standby_streaming_delay is 30 s
-    with pytest.raises(psycopg.Error):  # the reader gave way
+    with pytest.raises(psycopg.Error):  # the conflicting session was cancelled
         await reader.execute("SELECT count(*) FROM t")
 
 
-async def test_what_the_agent_reads_itself_gives_way_to_a_promotion(lab: Lab) -> None:
+async def test_detach_cancels_agent_query_that_blocks_replay(lab: Lab) -> None:
     primary = await lab.primary()
     standby, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS i")
     await lab.until_equal(primary, standby)
-    looking = asyncio.create_task(standby.instance.get_session("caches").fetch("SELECT pg_sleep(60)", deadline_ms=None))
+    agent_query = asyncio.create_task(
+        standby.instance.get_session("caches").fetch("SELECT pg_sleep(60)", deadline_ms=None)
+    )
     await lab.until_rows("b", "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
     await lab.execute("a", "DELETE FROM t")
     await lab.execute("a", "VACUUM t")
     conflict = "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'"
     await lab.until_rows("b", conflict)
     await standby.stop_streaming()
-    with pytest.raises(PostgresError, match="due to user request"):  # not when the patience of replay is over
-        await looking
+    with pytest.raises(PostgresError, match="due to user request"):  # not by max_standby_streaming_delay
+        await agent_query
 
 
-async def test_detach_when_the_startup_process_hangs(lab: Lab) -> None:
-    """Nobody tells the walreceiver to leave then; it is terminated, and the log that it had acknowledged counts."""
+async def test_detach_succeeds_when_startup_process_hangs(lab: Lab) -> None:
+    """The agent must terminate the walreceiver itself, and the position must include all confirmed WAL."""
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     [(startup,)] = await lab.execute("b", "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'")
@@ -184,7 +186,7 @@ async def test_detach_when_the_startup_process_hangs(lab: Lab) -> None:
     assert not (await standby.poll()).has_walreceiver
 
 
-async def test_detach_while_the_walreceiver_connects(lab: Lab) -> None:
+async def test_detach_succeeds_while_walreceiver_connects(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await standby.stop_streaming()
@@ -202,14 +204,14 @@ async def test_detach_while_the_walreceiver_connects(lab: Lab) -> None:
 
 
 async def _assert_revoked(lab: Lab, application_name: str) -> None:
-    """The former upstream has no walsender for it any more, and gets none."""
+    """Assert that the former upstream has no walsender for the standby, and that the standby has not panicked."""
     query = f"SELECT 1 FROM pg_stat_replication WHERE application_name = '{application_name}'"
     await lab.until_rows("a", query, present=False)
     log = lab.server_log("b")
     assert "PANIC" not in log
 
 
-async def test_the_barrier_holds_sessions_from_before_the_promotion(lab: Lab) -> None:
+async def test_barrier_holds_commit_of_existing_session_until_quorum_is_set(lab: Lab) -> None:
     primary = await lab.primary()
     candidate, _ = await lab.standby("b")
     follower, member = await lab.standby("c")
@@ -241,7 +243,7 @@ async def test_the_barrier_holds_sessions_from_before_the_promotion(lab: Lab) ->
     assert (await candidate.poll()).synchronous_standby_names == BARRIER
 
 
-async def test_promote_refuses_what_would_break_the_protocol(lab: Lab) -> None:
+async def test_promote_rejects_primary_and_existing_timeline(lab: Lab) -> None:
     primary = await lab.primary()
     with pytest.raises(PostgresError, match="already primary on timeline 1"):
         await primary.promote(2)
@@ -253,7 +255,7 @@ async def test_promote_refuses_what_would_break_the_protocol(lab: Lab) -> None:
         await standby.promote(9)
 
 
-async def test_views_of_a_whole_life(lab: Lab) -> None:
+async def test_poll_reports_each_lifecycle_state(lab: Lab) -> None:
     server = lab.server("a")
     assert (await server.poll()).status is ServerStatus.ABSENT
     assert server.get_system_identifier() is None
@@ -274,7 +276,7 @@ async def test_views_of_a_whole_life(lab: Lab) -> None:
     await primary.stop("fast", 10_000)
     assert (await primary.poll()).status is ServerStatus.STOPPED
     await lab.until(standby, lambda v: not v.streaming)
-    # a restarted standby says nothing about its end before it knows it
+    # A restarted standby reports its position only once it knows its end of WAL.
     await standby.stop("fast", 10_000)
     await standby.start(standby=True)
     again = await lab.until(standby, lambda v: v.status is ServerStatus.STANDBY)
@@ -283,22 +285,22 @@ async def test_views_of_a_whole_life(lab: Lab) -> None:
     assert again.position == await standby.find_end_of_wal()
 
 
-async def test_a_connection_that_is_refused_is_no_stream(lab: Lab) -> None:
+async def test_refused_connection_is_not_reported_as_streaming(lab: Lab) -> None:
     await lab.primary()
-    stranger = lab.server("b")
-    await stranger.initialize()  # another cluster
-    await stranger.start(standby=True)
-    await lab.until(stranger, lambda v: v.status is ServerStatus.STANDBY)
-    await stranger.follow(lab.upstream("a"), Member("b", new_incarnation()))
-    seen = [await stranger.poll() for _ in range(200)]
+    foreign = lab.server("b")
+    await foreign.initialize()  # another cluster
+    await foreign.start(standby=True)
+    await lab.until(foreign, lambda v: v.status is ServerStatus.STANDBY)
+    await foreign.follow(lab.upstream("a"), Member("b", new_incarnation()))
+    seen = [await foreign.poll() for _ in range(200)]
     assert not any(v.streaming for v in seen)
     async with asyncio.timeout(DEADLINE_S):
-        while "identifier differs" not in str(stranger.find_exit_error()):  # noqa: ASYNC110 - its log, a file
+        while "identifier differs" not in str(foreign.find_exit_error()):  # noqa: ASYNC110 - polls a log file
             await asyncio.sleep(0.02)
-    await lab.until(stranger, lambda v: v.has_walreceiver)
+    await lab.until(foreign, lambda v: v.has_walreceiver)
 
 
-async def test_what_holdfast_owns_cannot_be_overridden(lab: Lab) -> None:
+async def test_alter_system_cannot_override_managed_settings(lab: Lab) -> None:
     primary = await lab.primary(quorum=None)
     await lab.execute("a", "ALTER SYSTEM SET synchronous_standby_names = ''")
     await lab.execute("a", "ALTER SYSTEM SET restart_after_crash = on")
@@ -316,7 +318,7 @@ async def test_what_holdfast_owns_cannot_be_overridden(lab: Lab) -> None:
     assert await lab.execute("a", shown) == [("off", "5MB")]
 
 
-async def test_transactions_heartbeats_and_checkpoints(lab: Lab) -> None:
+async def test_transaction_count_heartbeat_and_checkpoint(lab: Lab) -> None:
     primary = await lab.primary()
     assert await primary.count_active_transactions() == 0
     session = await lab.connect("a")

@@ -1,4 +1,4 @@
-"""An isolated server lets nobody in but its agent, replication and the investigator; open again it is as before."""
+"""Isolation through pg_hba.conf, which admits only the agent, replication and the investigator role."""
 
 from __future__ import annotations
 
@@ -26,83 +26,83 @@ from tests.unit.ha.test_isolation import BACK, seen_by_n1
 
 pytestmark = pytest.mark.live
 
-ONLY = ('local all "investigator" scram-sha-256', 'host all "investigator" 127.0.0.1/32 scram-sha-256')
+INVESTIGATOR_RULES = ('local all "investigator" scram-sha-256', 'host all "investigator" 127.0.0.1/32 scram-sha-256')
 REFUSED = "no pg_hba.conf entry"
 
 
-async def come_in(lab: Lab, node: str, user: str, **more: object) -> None:
-    """A session over TCP, unless ``host`` says otherwise."""
+async def log_in(lab: Lab, node: str, user: str, **overrides: object) -> None:
+    """Connect and run a query, over TCP unless ``host`` is overridden."""
     settings = lab.settings_of(node)
-    where: dict[str, object] = {"host": settings.host, "port": settings.port, "dbname": "postgres", **more}
-    async with await psycopg.AsyncConnection.connect("", user=user, password=PASSWORD, **where) as connection:  # type: ignore[arg-type]
+    options: dict[str, object] = {"host": settings.host, "port": settings.port, "dbname": "postgres", **overrides}
+    async with await psycopg.AsyncConnection.connect("", user=user, password=PASSWORD, **options) as connection:  # type: ignore[arg-type]
         await connection.execute("SELECT 1")
 
 
-async def test_only_agent_replication_and_investigator_are_let_in(lab: Lab) -> None:
+async def test_isolation_admits_only_agent_replication_and_investigator(lab: Lab) -> None:
     server = await lab.primary("a")
     for role in ("app", "investigator"):
         await lab.execute("a", f"CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD.replace(chr(39), chr(39) * 2)}'")
-    await come_in(lab, "a", "app")
+    await log_in(lab, "a", "app")
 
-    server.set_isolation(ONLY)
+    server.set_isolation(INVESTIGATOR_RULES)
     await server.apply_isolation()
     for user in ("app", "postgres"):
         with pytest.raises(psycopg.OperationalError, match=REFUSED):
-            await come_in(lab, "a", user)
+            await log_in(lab, "a", user)
     with pytest.raises(psycopg.OperationalError, match=REFUSED):
-        await come_in(lab, "a", "app", host=str(lab.settings_of("a").socket_dir))
-    await come_in(lab, "a", "investigator")
-    await come_in(lab, "a", "investigator", host=str(lab.settings_of("a").socket_dir))
-    await come_in(lab, "a", REPLICATION_ROLE)
-    assert await server.accepts_connections(5000), "the agent"
+        await log_in(lab, "a", "app", host=str(lab.settings_of("a").socket_dir))
+    await log_in(lab, "a", "investigator")
+    await log_in(lab, "a", "investigator", host=str(lab.settings_of("a").socket_dir))
+    await log_in(lab, "a", REPLICATION_ROLE)
+    assert await server.accepts_connections(5000), "the agent must still be able to connect"
 
     server.set_isolation(None)
-    await come_in(lab, "a", "investigator")
+    await log_in(lab, "a", "investigator")
     await server.apply_isolation()
-    await come_in(lab, "a", "app")
-    await come_in(lab, "a", "postgres")
+    await log_in(lab, "a", "app")
+    await log_in(lab, "a", "postgres")
 
 
-async def test_replication_to_and_from_an_isolated_server_goes_on(lab: Lab) -> None:
+async def test_isolation_does_not_affect_replication(lab: Lab) -> None:
     primary = await lab.primary("a")
     first, _ = await lab.standby("b")
     for server in (primary, first):
-        server.set_isolation(ONLY)
+        server.set_isolation(INVESTIGATOR_RULES)
         await server.apply_isolation()
-    second, _ = await lab.standby("c")  # it streams from an isolated server, as standbys of a new candidate do
+    second, _ = await lab.standby("c")  # streams from an isolated server, as during an election
     await primary.write_epoch_record(7)
     for standby in (first, second):
         await lab.until_equal(primary, standby)
 
 
-async def test_a_start_counts_at_once_and_what_is_told_meanwhile_is_not_undone(lab: Lab) -> None:
+async def test_isolation_applies_at_start_and_with_next_config_change(lab: Lab) -> None:
     server = await lab.primary("a")
     await server.stop("fast", 10_000)
-    server.set_isolation(ONLY)
-    await server.apply_isolation()  # nothing runs: nothing is touched
+    server.set_isolation(INVESTIGATOR_RULES)
+    await server.apply_isolation()  # does nothing while the server is stopped
     assert "Isolated" not in (lab.data_dir("a") / "pg_hba.conf").read_text()
     await server.start(standby=False)
     await lab.until(server, lambda view: view.status is ServerStatus.PRIMARY)
     with pytest.raises(psycopg.OperationalError, match=REFUSED):
-        await come_in(lab, "a", "postgres")
+        await log_in(lab, "a", "postgres")
     server.set_isolation(None)
-    await server.set_quorum(NO_QUORUM)  # any change of settings brings it along
-    await come_in(lab, "a", "postgres")
+    await server.set_quorum(NO_QUORUM)  # any configuration change also rewrites pg_hba.conf
+    await log_in(lab, "a", "postgres")
 
 
-async def test_what_could_not_be_done_is_settled_when_it_is_not_wanted_any_more(lab: Lab, tmp_path: Path) -> None:
-    """A server that is just starting accepts no session, not even its agent's; later the node may be back."""
+async def test_failed_isolation_is_cleared_when_no_longer_needed(lab: Lab, tmp_path: Path) -> None:
+    """Isolation fails while the server accepts no sessions, and the node may regain contact before a retry."""
     server = await lab.primary("a")
-    store = MemoryDcs("some-cluster", owner="n1")
+    dcs = MemoryDcs("some-cluster", owner="n1")
     settings = parse_settings(CONFIG.format(directory=tmp_path), NodeSettings, "here")
     done = asyncio.Event()
-    isolation = NodeIsolation(settings, server, store, EventLog(store, "n1", Timeouts()), done.set)
+    isolation = NodeIsolation(settings, server, dcs, EventLog(dcs, "n1", Timeouts()), done.set)
 
-    async def look_until(seen: Callable[[], Observation], told: Callable[[str | None], bool]) -> None:
+    async def observe_until(observe: Callable[[], Observation], predicate: Callable[[str | None], bool]) -> None:
         async with asyncio.timeout(60):
-            while not told(isolation.description):
+            while not predicate(isolation.description):
                 done.clear()
-                isolation.observe(seen())
+                isolation.observe(observe())
                 await asyncio.wait([asyncio.create_task(done.wait())], timeout=0.2)
 
     isolation.observe(seen_by_n1(now_ms=monotonic_ms(), **BACK))
@@ -112,10 +112,10 @@ async def test_what_could_not_be_done_is_settled_when_it_is_not_wanted_any_more(
     postmaster.suspend()
     try:
         lost = lambda: seen_by_n1(now_ms=monotonic_ms())  # noqa: E731
-        await look_until(lost, lambda told: told is not None and "pg_hba failed" in told)
+        await observe_until(lost, lambda text: text is not None and "pg_hba failed" in text)
     finally:
         postmaster.resume()
-    await look_until(lambda: seen_by_n1(now_ms=monotonic_ms(), **BACK), lambda told: told is None)
+    await observe_until(lambda: seen_by_n1(now_ms=monotonic_ms(), **BACK), lambda text: text is None)
     assert not isolation.blocks_clients
-    await come_in(lab, "a", "postgres")
+    await log_in(lab, "a", "postgres")
     await isolation.close()

@@ -1,4 +1,4 @@
-"""The postmaster as a process: it outlives its starter, is adopted, watched, and killed with all its children."""
+"""Starting, adopting, monitoring and killing the postmaster and its children."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ asyncio.run(main())
 """
 
 
-async def test_kill_leaves_nothing(lab: Lab) -> None:
+async def test_kill_terminates_all_server_processes(lab: Lab) -> None:
     primary = await lab.primary("a")
     standby, _ = await lab.standby("b")
     sessions = [await lab.connect("a") for _ in range(5)]
@@ -66,7 +66,7 @@ async def test_kill_leaves_nothing(lab: Lab) -> None:
     await standby.kill()
 
 
-async def test_kill_reaches_a_frozen_postmaster_and_its_orphans(lab: Lab) -> None:
+async def test_start_kills_orphans_of_frozen_postmaster(lab: Lab) -> None:
     primary = await lab.primary("a")
     assert primary.pid is not None
     backend = await lab.connect("a")
@@ -78,26 +78,26 @@ async def test_kill_reaches_a_frozen_postmaster_and_its_orphans(lab: Lab) -> Non
     os.kill(primary.pid, signal.SIGKILL)
     await primary.exited.wait()
     assert find_server_processes(lab.data_dir("a")) != []
-    await primary.start(standby=False)  # ends the frozen orphan first
+    await primary.start(standby=False)  # kills the suspended orphan first
     await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
     assert backend.info.backend_pid not in [p.pid for p in find_server_processes(lab.data_dir("a"))]
 
 
-async def test_a_frozen_server_is_unresponsive_and_then_well_again(lab: Lab) -> None:
+async def test_frozen_server_is_unresponsive_until_resumed(lab: Lab) -> None:
     primary = await lab.primary("a")
     with lab.frozen("a"):
         view = await primary.poll(deadline_ms=100)
         assert view.status is ServerStatus.UNRESPONSIVE
         assert (await primary.poll(deadline_ms=100)).status is ServerStatus.UNRESPONSIVE
-        turns = primary.read_timeslice_counts()
-        await asyncio.sleep(1)  # walwriter and others would have woken up
-        assert turns is not None
-        assert primary.read_timeslice_counts() == turns
+        timeslices = primary.read_timeslice_counts()
+        await asyncio.sleep(1)  # long enough for the WAL writer to run if it were not suspended
+        assert timeslices is not None
+        assert primary.read_timeslice_counts() == timeslices
     await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
-    assert primary.read_timeslice_counts() != turns
+    assert primary.read_timeslice_counts() != timeslices
 
 
-async def test_the_end_is_noticed(lab: Lab) -> None:
+async def test_postmaster_exit_is_detected(lab: Lab) -> None:
     primary = await lab.primary("a")
     assert not primary.exited.is_set()
     assert primary.pid is not None
@@ -106,7 +106,7 @@ async def test_the_end_is_noticed(lab: Lab) -> None:
     assert (await primary.poll()).status is ServerStatus.STOPPED
 
 
-async def test_a_server_survives_its_starter_and_is_adopted(lab: Lab) -> None:
+async def test_server_survives_agent_exit_and_is_adopted(lab: Lab) -> None:
     primary = await lab.primary("a", quorum=None)
     await primary.stop("fast", 10_000)
     settings = lab.settings_of("a").model_dump_json()
@@ -137,7 +137,7 @@ async def _until_number(stream: asyncio.StreamReader):  # type: ignore[no-untype
             return
 
 
-async def test_adoption_keeps_upstream_and_names(lab: Lab) -> None:
+async def test_adoption_keeps_upstream(lab: Lab) -> None:
     await lab.primary("a")
     standby, member = await lab.standby("b")
     other = lab.server("b")
@@ -149,7 +149,7 @@ async def test_adoption_keeps_upstream_and_names(lab: Lab) -> None:
     assert not (await standby.poll()).has_walreceiver
 
 
-async def test_a_server_is_adopted_although_the_clock_was_set_since_its_start(lab: Lab) -> None:
+async def test_adoption_succeeds_after_clock_change(lab: Lab) -> None:
     primary = await lab.primary("a")
     pid_file = lab.data_dir("a") / "postmaster.pid"
     written = pid_file.stat().st_mtime
@@ -161,12 +161,12 @@ async def test_a_server_is_adopted_although_the_clock_was_set_since_its_start(la
 
 
 def remove_socket(lab: Lab) -> None:
-    """Somebody had to empty /tmp, say."""
+    """Remove the Unix socket, as a cleanup of /tmp would."""
     settings = lab.settings_of("a")
     (settings.socket_dir / f".s.PGSQL.{settings.port}").unlink()
 
 
-async def test_a_server_whose_socket_was_removed_is_reached_by_its_port(lab: Lab) -> None:
+async def test_agent_falls_back_to_tcp_when_socket_is_removed(lab: Lab) -> None:
     primary = await lab.primary("a")
     remove_socket(lab)
     await primary.instance.close_sessions()
@@ -177,8 +177,8 @@ async def test_a_server_whose_socket_was_removed_is_reached_by_its_port(lab: Lab
     assert (await agent.poll()).status is ServerStatus.PRIMARY
 
 
-async def test_a_server_that_cannot_be_reached_at_all_is_started_anew(lab: Lab) -> None:
-    """It serves, but its agent can tell it nothing."""
+async def test_unreachable_server_requires_restart(lab: Lab) -> None:
+    """The server is running, but the agent can connect through neither the socket nor TCP."""
     primary = await lab.primary("a", hba=("local all all scram-sha-256",))
     remove_socket(lab)
     assert (await primary.poll()).status is ServerStatus.PRIMARY
@@ -192,7 +192,7 @@ async def test_a_server_that_cannot_be_reached_at_all_is_started_anew(lab: Lab) 
     await lab.until(agent, lambda v: v.status is ServerStatus.PRIMARY)
 
 
-async def test_an_agent_started_anew_gets_into_a_server_that_clients_have_filled(lab: Lab) -> None:
+async def test_restarted_agent_connects_when_client_slots_are_exhausted(lab: Lab) -> None:
     primary = await lab.primary("a", parameters={**PARAMETERS, "max_connections": "24"})
     await lab.execute("a", "CREATE ROLE app LOGIN PASSWORD 'x'")
     await primary.instance.close_sessions()
@@ -202,8 +202,8 @@ async def test_an_agent_started_anew_gets_into_a_server_that_clients_have_filled
     agent = lab.server("a")
     assert await agent.adopt()
     await lab.until(agent, lambda v: v.status is ServerStatus.PRIMARY)
-    survey = await agent.sample_activity()
-    assert survey.sessions > survey.max_sessions == 24 - 16  # clients may have no more
+    activity = await agent.sample_activity()
+    assert activity.sessions > activity.max_sessions == 24 - 16  # the limit for clients
     await agent.write_heartbeat(1)
     await agent.write_quorum_heartbeat(1)
     await agent.ensure_slots(["a", "b"])
@@ -215,7 +215,7 @@ async def test_an_agent_started_anew_gets_into_a_server_that_clients_have_filled
     await agent.set_quorum(None)
 
 
-async def test_a_recycled_pid_is_not_adopted(lab: Lab) -> None:
+async def test_recycled_pid_is_not_adopted(lab: Lab) -> None:
     primary = await lab.primary("a")
     await primary.stop("fast", 10_000)
     pid_file = lab.data_dir("a") / "postmaster.pid"
@@ -224,22 +224,22 @@ async def test_a_recycled_pid_is_not_adopted(lab: Lab) -> None:
     assert Postmaster.find(lab.data_dir("a"), asyncio.Event()) is None
     assert not await primary.adopt()
     pid_file.write_text(pid_file.read_text().replace(str(os.getpid()), f"-{os.getpid()}", 1))
-    assert PidFile.read(lab.data_dir("a")) is None  # a single-user server's
+    assert PidFile.read(lab.data_dir("a")) is None  # a negative PID denotes single-user mode
     pid_file.unlink()
 
 
-async def test_a_new_cluster_has_small_files_of_log_and_as_much_of_it_as_ever(lab: Lab) -> None:
+async def test_new_cluster_has_small_segments_and_default_wal_limits(lab: Lab) -> None:
     await lab.primary("a")
     sizes = "current_setting('wal_segment_size'), current_setting('min_wal_size'), current_setting('max_wal_size')"
     assert await lab.execute("a", f"SELECT {sizes}") == [("4MB", "80MB", "1GB")]
 
 
-def test_the_size_of_a_file_of_log_is_a_power_of_two(lab: Lab) -> None:
+def test_wal_segment_size_must_be_power_of_two(lab: Lab) -> None:
     with pytest.raises(ValidationError, match=r"3 is not a power of two: use 1, 2, 4, 8, 16"):
         PostgresSettings.model_validate({**lab.settings_of("a").model_dump(), "wal_segment_mib": 3})
 
 
-async def test_faults_of_a_start_are_told_in_our_terms(lab: Lab) -> None:
+async def test_startup_errors_name_holdfast_settings(lab: Lab) -> None:
     primary = await lab.primary("a")
     other = lab.server("b", port=lab.settings_of("a").port)
     await other.initialize()
@@ -250,14 +250,14 @@ async def test_faults_of_a_start_are_told_in_our_terms(lab: Lab) -> None:
     with pytest.raises(ConfigurationError, match=r"postgres\.parameters"):
         await wrong.start(standby=False)
     version = lab.data_dir("a") / "PG_VERSION"
-    right = version.read_text()
+    original = version.read_text()
     version.write_text("99\n")
     with pytest.raises(ConfigurationError, match=r"created by PostgreSQL 99"):
         await primary.start(standby=False)
-    version.write_text(right)
+    version.write_text(original)
 
 
-async def test_a_checkpoint_that_does_not_end_says_what_to_look_at(lab: Lab) -> None:
+async def test_checkpoint_timeout_error_includes_hint(lab: Lab) -> None:
     primary = await lab.primary("a", timeouts=Timeouts(start_timeout_ms=1000))
     ((checkpointer,),) = await lab.execute("a", "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
     os.kill(checkpointer, signal.SIGSTOP)
@@ -268,7 +268,7 @@ async def test_a_checkpoint_that_does_not_end_says_what_to_look_at(lab: Lab) -> 
         os.kill(checkpointer, signal.SIGCONT)
 
 
-async def test_a_start_that_dies_later_says_why(lab: Lab) -> None:
+async def test_exit_error_explains_late_startup_failure(lab: Lab) -> None:
     primary = await lab.primary("a")
     await primary.stop("immediate", 10_000)
     for segment in (lab.data_dir("a") / "pg_wal").glob("0000000100000000*"):
@@ -278,32 +278,32 @@ async def test_a_start_that_dies_later_says_why(lab: Lab) -> None:
     assert "checkpoint record" in str(primary.find_exit_error())
 
 
-def test_a_socket_path_that_is_too_long_is_refused(lab: Lab) -> None:
+def test_overlong_socket_path_is_rejected(lab: Lab) -> None:
     with pytest.raises(ConfigurationError, match=r"postgres\.socket_dir"):
         lab.server("a", socket_dir=Path("/tmp") / ("x" * 100))
 
 
-async def test_settings_that_the_disk_does_not_take_are_given_up_in_time_and_never_written_late(lab: Lab) -> None:
+async def test_hung_config_write_times_out_and_blocks_later_writes(lab: Lab) -> None:
     primary = await lab.primary("a", timeouts=Timeouts(agent_statement_timeout_ms=1000))
-    with hanging(lab.data_dir("a") / "pg_hba.conf"):
+    with block_reads(lab.data_dir("a") / "pg_hba.conf"):
         with pytest.raises(DiskTimeoutError, match="did not answer within 1000 ms"):
             await primary.set_quorum(None)
         await primary.kill()
         with pytest.raises(DiskTimeoutError, match="has not answered an earlier call yet"):
-            await primary.start(standby=False)  # a write of before could come after its own
+            await primary.start(standby=False)  # the earlier write could overwrite this one
     async with asyncio.timeout(DEADLINE_S):
         while True:
             with contextlib.suppress(DiskTimeoutError):
                 await primary.start(standby=False)
                 break
-            await asyncio.sleep(0.01)  # the thread ends by itself
+            await asyncio.sleep(0.01)  # wait for the blocked thread to finish
     view = await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
     assert view.synchronous_standby_names == BARRIER
 
 
 @contextlib.contextmanager
-def hanging(file: Path) -> Iterator[None]:
-    """Whoever reads the file hangs meanwhile: it is a FIFO that nobody writes to."""
+def block_reads(file: Path) -> Iterator[None]:
+    """Block readers of the file by replacing it with a FIFO that has no writer."""
     text, stat = file.read_text(), file.stat()
     file.unlink()
     os.mkfifo(file)
@@ -315,6 +315,6 @@ def hanging(file: Path) -> Iterator[None]:
         file.rename(file.with_suffix(".hung"))
         file.write_text(text)
         os.chown(file, stat.st_uid, stat.st_gid)
-        os.write(writer, text.encode())  # what waits goes on
+        os.write(writer, text.encode())  # unblocks the waiting reader
         os.close(writer)
         file.with_suffix(".hung").unlink()

@@ -1,4 +1,4 @@
-"""Ends of logs, rewinding and cloning, on real servers."""
+"""Finding the end of WAL, rewinding and cloning on real servers."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from holdfast.postgres.programs import ProgramResult
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.system.files import make_directory
-from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab, new_incarnation, nothing
+from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab, ignore_progress, new_incarnation
 
 pytestmark = pytest.mark.live
 
 
 async def write(lab: Lab, node: str, stop: asyncio.Event) -> None:
-    """Write until told to stop, or until the server is killed."""
+    """Insert rows until `stop` is set or the server is killed."""
     session = await lab.connect(node)
     await session.execute("CREATE TABLE IF NOT EXISTS filler AS SELECT 1 AS i, repeat('x', 700) AS filler")
     with contextlib.suppress(psycopg.Error):
@@ -37,7 +37,7 @@ async def write(lab: Lab, node: str, stop: asyncio.Event) -> None:
 
 
 async def diverged_pair(lab: Lab, epoch: int = 3, *, serves: bool = True) -> tuple[Server, Server]:
-    """An old primary, stopped with rows that nobody else has, and the new one, or one at the barrier still."""
+    """Return a stopped old primary with unreplicated rows, and the new primary (behind the barrier unless `serves`)."""
     old = await lab.primary("a")
     new, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t AS SELECT 1 AS i")
@@ -53,16 +53,16 @@ async def diverged_pair(lab: Lab, epoch: int = 3, *, serves: bool = True) -> tup
     return old, new
 
 
-async def test_a_diverged_primary_is_rewound_right_after_the_promotion(lab: Lab) -> None:
+async def test_diverged_primary_is_rewound_immediately_after_promotion(lab: Lab) -> None:
     old, new = await diverged_pair(lab)
-    (lab.data_dir("a") / "standby.signal").touch()  # as an interrupted attempt leaves it
+    (lab.data_dir("a") / "standby.signal").touch()  # left by an interrupted attempt
     end = await old.find_end_of_wal()
-    fork = (await new.read_timeline_history(3))[0].switch_lsn
+    divergence_lsn = (await new.read_timeline_history(3))[0].switch_lsn
     assert end.timeline == 1
-    assert end.lsn > fork
+    assert end.lsn > divergence_lsn
     steps: list[str] = []
     stop = asyncio.Event()
-    writer = asyncio.create_task(write(lab, "b", stop))  # consistent only with what is written meanwhile
+    writer = asyncio.create_task(write(lab, "b", stop))  # consistency then requires WAL written during the rewind
     await old.rewind(lab.upstream("b"), end, lambda step, fraction: steps.append(step))
     stop.set()
     await writer
@@ -78,8 +78,8 @@ async def test_a_diverged_primary_is_rewound_right_after_the_promotion(lab: Lab)
     assert [r.member for r in (await new.poll()).replicas] == [member]
 
 
-async def test_a_primary_lost_before_its_first_checkpoint_is_rewound_after_it_was_a_standby(lab: Lab) -> None:
-    """Its control file names the timeline of before its promotion, which pg_rewind believes up to PostgreSQL 15."""
+async def test_primary_killed_before_first_checkpoint_is_rewound_after_standby_start(lab: Lab) -> None:
+    """The control file still names the timeline before the promotion, which pg_rewind trusts up to PostgreSQL 15."""
     old = await lab.primary("a")
     first, _ = await lab.standby("b")
     second, member = await lab.standby("c")
@@ -89,7 +89,7 @@ async def test_a_primary_lost_before_its_first_checkpoint_is_rewound_after_it_wa
         await lab.until_equal(old, standby)
         await standby.stop_streaming()
     await old.stop("immediate", 5000)
-    await first.promote(2)  # the checkpoint after it is spread over minutes: there are many pages to write
+    await first.promote(2)  # with this many dirty pages, the following checkpoint takes minutes
     await lab.until(first, lambda v: v.status is ServerStatus.PRIMARY)
     await first.set_quorum(NO_QUORUM)
     await lab.make_slots("b")
@@ -109,23 +109,23 @@ async def test_a_primary_lost_before_its_first_checkpoint_is_rewound_after_it_wa
     end = await first.find_end_of_wal()
     control = await read_control(first.instance.installation, lab.data_dir("b"), first.instance.user)
     assert (end.timeline, control.timeline, control.is_shut_down) == (2, 1, True)
-    await first.rewind(lab.upstream("c"), end, nothing)
+    await first.rewind(lab.upstream("c"), end, ignore_progress)
     await lab.join(first, "c", Member("b", new_incarnation()))
     await lab.until_equal(second, first)
     assert await lab.execute("b", "SELECT i FROM t") == [(1,)]
 
 
-async def test_a_rewind_needs_no_password_of_the_new_primarys(lab: Lab) -> None:
-    """A password is changed in the files of one node after the other: the last may come back with the old one."""
+async def test_rewind_does_not_need_superuser_password_of_source(lab: Lab) -> None:
+    """During password rotation, a node may rejoin while its file still has the old password."""
     old, _ = await diverged_pair(lab)
     await lab.execute("b", "ALTER ROLE postgres PASSWORD 'another one'")
-    await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
 
 
-async def test_a_log_is_given_up_for_a_candidate_that_acknowledges_nothing_yet(lab: Lab) -> None:
+async def test_rewind_succeeds_from_candidate_behind_barrier(lab: Lab) -> None:
     old, candidate = await diverged_pair(lab, serves=False)
     assert (await candidate.poll()).synchronous_standby_names == f"ANY 1 ({BARRIER_NAME})"
-    await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
     member = Member("a", new_incarnation())
     await old.set_incarnation(member.incarnation)
     await lab.join(old, "b", member)
@@ -134,7 +134,7 @@ async def test_a_log_is_given_up_for_a_candidate_that_acknowledges_nothing_yet(l
     assert [r.member for r in (await candidate.poll()).replicas] == [member]
 
 
-async def test_a_prefix_needs_no_rewind(lab: Lab) -> None:
+async def test_rewind_is_skipped_when_wal_has_not_diverged(lab: Lab) -> None:
     old = await lab.primary("a")
     new, _ = await lab.standby("b")
     await old.stop("fast", 10_000)
@@ -143,24 +143,24 @@ async def test_a_prefix_needs_no_rewind(lab: Lab) -> None:
     await new.promote(2)
     await lab.until(new, lambda v: v.status is ServerStatus.PRIMARY)
     await new.set_quorum(NO_QUORUM)
-    await old.rewind(lab.upstream("b"), end, nothing)
+    await old.rewind(lab.upstream("b"), end, ignore_progress)
     assert old.read_incarnation() is not None
     await lab.join(old, "b", Member("a", new_incarnation()))
     await new.write_epoch_record(2)
     await lab.until(old, lambda v: v.position is not None and v.position.timeline == 2)
 
 
-async def test_no_rewind_required_beyond_the_fork_is_an_error(lab: Lab) -> None:
-    """pg_rewind believes the source's control file; without the checkpoint of the source it sees one timeline."""
+async def test_no_rewind_required_is_error_for_diverged_wal(lab: Lab) -> None:
+    """pg_rewind trusts the source's control file, which shows the old timeline until the first checkpoint."""
     old, _ = await diverged_pair(lab)
     end = await old.find_end_of_wal()
-    found = await rejoin.inspect_source(old.instance, lab.upstream("b"))
+    source = await rejoin.inspect_source(old.instance, lab.upstream("b"))
     outcome = ProgramResult(0, "", "pg_rewind: no rewind required")
     with pytest.raises(PostgresError, match="clone is needed"):
-        await rejoin.verify_rewound(old.instance, outcome, found, end)
+        await rejoin.verify_rewound(old.instance, outcome, source, end)
 
 
-async def test_a_failed_rewind_leaves_absent_and_a_clone_mends_it(lab: Lab) -> None:
+async def test_clone_restores_data_directory_after_failed_rewind(lab: Lab) -> None:
     old, _ = await diverged_pair(lab)
     end = await old.find_end_of_wal()
     wal = lab.data_dir("a") / "pg_wal"
@@ -169,20 +169,18 @@ async def test_a_failed_rewind_leaves_absent_and_a_clone_mends_it(lab: Lab) -> N
     for segment in wal.glob("0000000100000000*"):
         segment.unlink()
     with pytest.raises(PostgresError, match="clone is needed"):
-        await old.rewind(lab.upstream("b"), end, nothing)
+        await old.rewind(lab.upstream("b"), end, ignore_progress)
     assert (await old.poll()).status is ServerStatus.ABSENT
     with pytest.raises(PostgresError, match="no complete data directory"):
         await old.start(standby=True)
     member = Member("a", new_incarnation())
-    await old.clone(lab.upstream("b"), member, nothing)
+    await old.clone(lab.upstream("b"), member, ignore_progress)
     assert old.read_incarnation() == member.incarnation
     await lab.join(old, "b", member)
 
 
 @pytest.mark.parametrize("is_half_done", [True, False])
-async def test_what_a_failed_rewind_left_makes_room_for_the_copy_if_the_disk_is_too_small_for_both(
-    lab: Lab, is_half_done: bool
-) -> None:
+async def test_clone_on_full_disk_removes_only_incomplete_data_directory(lab: Lab, is_half_done: bool) -> None:
     old = await lab.primary("a")
     await old.stop("fast", 10_000)
     if is_half_done:
@@ -194,35 +192,35 @@ async def test_what_a_failed_rewind_left_makes_room_for_the_copy_if_the_disk_is_
     full.chmod(0o755)
     old.instance.installation = replace(old.instance.installation, bin_dir=programs)
     with pytest.raises(HostEnvironmentError, match="disk"):
-        await old.clone(lab.upstream("b"), Member("a", new_incarnation()), nothing)
+        await old.clone(lab.upstream("b"), Member("a", new_incarnation()), ignore_progress)
     assert (lab.data_dir("a") / "base").exists() is not is_half_done
 
 
-async def test_another_clusters_directory_is_refused(lab: Lab) -> None:
+async def test_rewind_and_clone_reject_directory_of_other_cluster(lab: Lab) -> None:
     await lab.primary("a")
     lab_b = lab.server("b")
     await lab_b.initialize()
     with pytest.raises(ConfigurationError, match="another cluster"):
-        await lab_b.rewind(lab.upstream("a"), WalPosition(9, Lsn(1 << 40)), nothing)
+        await lab_b.rewind(lab.upstream("a"), WalPosition(9, Lsn(1 << 40)), ignore_progress)
     identifier = lab_b.get_system_identifier()
     with pytest.raises(ConfigurationError, match="another cluster"):
-        await lab_b.clone(lab.upstream("a"), Member("b", new_incarnation()), nothing)
+        await lab_b.clone(lab.upstream("a"), Member("b", new_incarnation()), ignore_progress)
     assert lab_b.get_system_identifier() == identifier
 
 
-async def test_an_unreachable_source_is_said(lab: Lab) -> None:
+async def test_rewind_and_clone_report_unreachable_source(lab: Lab) -> None:
     server = await lab.primary("a")
     await server.stop("fast", 10_000)
     end = await server.find_end_of_wal()
     with pytest.raises(PostgresError, match="could not query b"):
-        await server.rewind(lab.upstream("b"), end, nothing)
+        await server.rewind(lab.upstream("b"), end, ignore_progress)
     assert (await server.poll()).status is ServerStatus.STOPPED
     with pytest.raises(PostgresError, match="pg_basebackup from b failed"):
-        await server.clone(lab.upstream("b"), Member("a", new_incarnation()), nothing)
+        await server.clone(lab.upstream("b"), Member("a", new_incarnation()), ignore_progress)
     assert (await server.poll()).status is ServerStatus.STOPPED
 
 
-async def test_a_cancelled_clone_leaves_nothing(lab: Lab) -> None:
+async def test_cancelled_clone_leaves_no_files_or_processes(lab: Lab) -> None:
     await lab.primary("a")
     await lab.execute("a", "CREATE TABLE t AS SELECT repeat('x', 1000) FROM generate_series(1, 20000)")
     server = lab.server("b")
@@ -238,24 +236,24 @@ async def test_a_cancelled_clone_leaves_nothing(lab: Lab) -> None:
         await task
     assert (await server.poll()).status is ServerStatus.ABSENT
     assert server.read_incarnation() is None
-    side = lab.data_dir("b").with_name("data.holdfast")
-    assert not (side / "staging").exists()
-    assert not [p for p in psutil.process_iter() if _works_in(p, str(side))]
+    agent_dir = lab.data_dir("b").with_name("data.holdfast")
+    assert not (agent_dir / "staging").exists()
+    assert not [p for p in psutil.process_iter() if _works_in(p, str(agent_dir))]
     member = Member("b", new_incarnation())
-    await server.clone(lab.upstream("a"), member, nothing)
+    await server.clone(lab.upstream("a"), member, ignore_progress)
     assert server.read_incarnation() == member.incarnation
 
 
-async def test_what_a_killed_agent_left_beside_a_server_that_runs_is_removed(lab: Lab) -> None:
-    """A whole copy, perhaps: the old directory was replaced and not yet removed, or the node went on without it."""
+async def test_adoption_removes_leftover_staging_and_retired_directories(lab: Lab) -> None:
+    """A killed agent can leave a full copy behind: a replaced data directory or an unused clone."""
     await lab.primary("a")
-    side = lab.data_dir("a").with_name("data.holdfast")
+    agent_dir = lab.data_dir("a").with_name("data.holdfast")
     for leftover in ("retired", "staging"):
-        (side / leftover / "base").mkdir(parents=True)
+        (agent_dir / leftover / "base").mkdir(parents=True)
     agent = lab.server("a")
     assert await agent.adopt()
     async with asyncio.timeout(DEADLINE_S):
-        while (side / "retired").exists() or (side / "staging").exists():  # noqa: ASYNC110 - beside everything else
+        while (agent_dir / "retired").exists() or (agent_dir / "staging").exists():  # noqa: ASYNC110 - removed in the background
             await asyncio.sleep(0.01)
     assert (await agent.poll()).status is ServerStatus.PRIMARY
 
@@ -267,7 +265,7 @@ def _works_in(process: psutil.Process, directory: str) -> bool:
         return False
 
 
-async def test_an_interrupted_initialize_leaves_nothing(lab: Lab) -> None:
+async def test_cancelled_initialize_leaves_no_files(lab: Lab) -> None:
     server = lab.server("a")
     task = asyncio.create_task(server.initialize())
     staging = lab.data_dir("a").with_name("data.holdfast") / "staging"
@@ -280,7 +278,7 @@ async def test_an_interrupted_initialize_leaves_nothing(lab: Lab) -> None:
     assert not staging.exists()
 
 
-async def test_a_directory_with_content_is_not_initialized(lab: Lab) -> None:
+async def test_initialize_rejects_nonempty_directory(lab: Lab) -> None:
     server = lab.server("a")
     lab.data_dir("a").mkdir(parents=True)
     (lab.data_dir("a") / "precious").touch()
@@ -290,7 +288,7 @@ async def test_a_directory_with_content_is_not_initialized(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("rows", [10, 5000])
-async def test_end_of_log_is_what_the_server_had_flushed(lab: Lab, rows: int) -> None:
+async def test_end_of_wal_includes_flushed_wal(lab: Lab, rows: int) -> None:
     primary = await lab.primary("a")
     await lab.execute("a", f"CREATE TABLE t AS SELECT repeat('x', 500), i FROM generate_series(1, {rows}) AS i")
     flushed = await primary.read_flush_lsn()
@@ -298,7 +296,7 @@ async def test_end_of_log_is_what_the_server_had_flushed(lab: Lab, rows: int) ->
     assert await primary.find_end_of_wal() >= WalPosition(1, flushed)
 
 
-async def test_end_of_log_at_the_end_of_a_segment(lab: Lab) -> None:
+async def test_end_of_wal_is_found_at_segment_boundary(lab: Lab) -> None:
     primary = await lab.primary("a")
     ((switched,),) = await lab.execute("a", "SELECT pg_switch_wal()::text")
     assert switched
@@ -312,8 +310,8 @@ async def test_end_of_log_at_the_end_of_a_segment(lab: Lab) -> None:
     assert view.position == end
 
 
-async def test_end_of_log_and_a_standby_agree_after_a_crash_under_load(lab: Lab) -> None:
-    """Whatever was half written when it was killed: the end is where a start finds it."""
+async def test_end_of_wal_matches_recovery_after_crash_under_load(lab: Lab) -> None:
+    """A partially written record must not make the two positions differ."""
     primary = await lab.primary("a")
     stop = asyncio.Event()
 
@@ -330,8 +328,8 @@ async def test_end_of_log_and_a_standby_agree_after_a_crash_under_load(lab: Lab)
     assert view.position == end
 
 
-async def test_what_is_beyond_the_fork_is_copied_and_listed_before_it_is_taken_back(lab: Lab) -> None:
-    """Inserts, updates, deletes, subtransactions, prepared transactions, several tables: each listed exactly."""
+async def test_rewind_preserves_and_lists_divergent_transactions(lab: Lab) -> None:
+    """Covers inserts, updates, deletes, subtransactions, prepared transactions and multiple tables."""
     two_phases = {**PARAMETERS, "max_prepared_transactions": "5"}
     lab.settings_of("b", parameters=two_phases)
     old = await lab.primary("a", parameters=two_phases)
@@ -367,7 +365,7 @@ async def test_what_is_beyond_the_fork_is_copied_and_listed_before_it_is_taken_b
         await session.execute(statement.encode())
     await lab.replace(old, new)
     end = await old.find_end_of_wal()
-    lost = await old.rewind(lab.upstream("b"), end, nothing)
+    lost = await old.rewind(lab.upstream("b"), end, ignore_progress)
     assert isinstance(lost, LostTransactionReport)
     assert (lost.divergence_lsn, lost.end_lsn) == ((await new.read_timeline_history(2))[0].switch_lsn, end.lsn)
     names = {"postgres.public.t": "t", "postgres.public.u": "u"}
@@ -383,8 +381,8 @@ async def test_what_is_beyond_the_fork_is_copied_and_listed_before_it_is_taken_b
     assert read_lost_transaction_reports(evidence.parents[1]) == [lost]
 
 
-async def test_a_record_that_is_printed_in_a_very_long_line_is_listed_like_any_other(lab: Lab) -> None:
-    """pg_waldump prints all of a message's bytes, three characters for each."""
+async def test_lost_transactions_are_listed_despite_very_long_waldump_line(lab: Lab) -> None:
+    """pg_waldump prints three characters for each byte of a logical message."""
     old = await lab.primary("a")
     new, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t AS SELECT 1 AS i")
@@ -393,19 +391,19 @@ async def test_a_record_that_is_printed_in_a_very_long_line_is_listed_like_any_o
     await lab.execute("a", "SELECT pg_logical_emit_message(false, 'long', repeat('x', 4000000))")
     await lab.execute("a", "INSERT INTO t VALUES (2)")
     await lab.replace(old, new)
-    lost = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    lost = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
     assert isinstance(lost, LostTransactionReport)
     assert [t.relations for t in lost.client_transactions] == [{"postgres.public.t": TupleCounts(inserted=1)}]
     assert lost.read_error == ""
 
 
-async def test_a_tablespace_that_is_not_empty_is_named(lab: Lab) -> None:
-    """Which server's files are in it nobody can tell, so that nothing of it is removed."""
+async def test_clone_rejects_nonempty_tablespace_directory(lab: Lab) -> None:
+    """The files may belong to another server, so none may be removed."""
     primary = await lab.primary("a")
     space = lab.data_dir("a").parent / "space"
     make_directory(space, primary.instance.user)
     await (await lab.connect("a")).execute(f"CREATE TABLESPACE elsewhere LOCATION '{space}'".encode())
     standby = lab.server("b")
     with pytest.raises(HostEnvironmentError, match=rf'"{space}" exists but is not empty.* tablespace.* empty it'):
-        await standby.clone(lab.upstream("a"), Member("b", new_incarnation()), nothing)
+        await standby.clone(lab.upstream("a"), Member("b", new_incarnation()), ignore_progress)
     assert list(space.iterdir())

@@ -1,4 +1,4 @@
-"""Holdfast's own roles can log in with the passwords of its files, whoever has changed them."""
+"""Restoring login for Holdfast's roles, using the passwords in its password files."""
 
 from __future__ import annotations
 
@@ -32,89 +32,91 @@ pytestmark = pytest.mark.live
         "ALTER ROLE {} CONNECTION LIMIT 0",
     ],
 )
-async def test_whoever_is_locked_out_is_let_in_again(lab: Lab, change: str) -> None:
+async def test_locked_out_roles_are_restored(lab: Lab, change: str) -> None:
     primary = await lab.primary("a")
     assert await primary.restore_roles(is_primary=True) == ()
-    somebody = await lab.connect("a")
+    admin = await lab.connect("a")
     for role in (SUPERUSER, REPLICATION_ROLE):
-        await somebody.execute(change.format(role).encode())
+        await admin.execute(change.format(role).encode())
     assert sorted(await primary.restore_roles(is_primary=True)) == [REPLICATION_ROLE, SUPERUSER]
     assert await primary.restore_roles(is_primary=True) == ()
     for role in (SUPERUSER, REPLICATION_ROLE):
         settings = lab.settings_of("a")
-        way = make_conninfo(host=settings.host, port=settings.port, user=role, password=PASSWORD, dbname="postgres")
-        async with await psycopg.AsyncConnection.connect(way) as connection:
+        conninfo = make_conninfo(
+            host=settings.host, port=settings.port, user=role, password=PASSWORD, dbname="postgres"
+        )
+        async with await psycopg.AsyncConnection.connect(conninfo) as connection:
             assert connection.info.user == role
     assert "SCRAM-SHA-256$" not in lab.server_log("a")
 
 
-async def test_a_standby_has_the_roles_of_its_primary(lab: Lab) -> None:
+async def test_restore_roles_changes_nothing_on_standby(lab: Lab) -> None:
     await lab.primary("a")
     standby, _ = await lab.standby("b")
     assert await standby.restore_roles(is_primary=False) == ()
 
 
-async def locked_out(lab: Lab, node: str) -> Server:
-    """A new agent beside a server whose superuser has another password than its file."""
-    async with await lab.connect(node) as somebody:
-        await somebody.execute("ALTER ROLE postgres PASSWORD 'another one'")
+async def make_locked_out_agent(lab: Lab, node: str) -> Server:
+    """Change the superuser's password and return a new agent that cannot log in."""
+    async with await lab.connect(node) as admin:
+        await admin.execute("ALTER ROLE postgres PASSWORD 'another one'")
     agent = lab.server(node)
     assert await agent.adopt()
     assert (await agent.poll()).status is ServerStatus.UNRESPONSIVE
     return agent
 
 
-async def test_an_agent_that_has_no_session_gets_in_all_the_same(lab: Lab) -> None:
+async def test_agent_without_session_regains_access(lab: Lab) -> None:
     await lab.primary("a")
-    administrators = lab.data_dir("a") / "pg_ident.conf"
-    administrators.write_text("theirs someone postgres\n")
-    agent = await locked_out(lab, "a")
-    assert await agent.restore_roles(is_primary=False) == ()  # it cannot know yet that it leads
+    ident_file = lab.data_dir("a") / "pg_ident.conf"
+    ident_file.write_text("theirs someone postgres\n")
+    agent = await make_locked_out_agent(lab, "a")
+    assert await agent.restore_roles(is_primary=False) == ()  # the agent does not know the server's role yet
     assert (await agent.poll()).status is ServerStatus.PRIMARY
     assert await agent.restore_roles(is_primary=True) == (SUPERUSER,)
     assert "peer" not in (lab.data_dir("a") / "pg_hba.conf").read_text()
-    assert "theirs someone postgres" in administrators.read_text()
+    assert "theirs someone postgres" in ident_file.read_text()
     assert await agent.accepts_connections(1000)
 
 
-async def test_a_password_changed_in_its_file_counts_in_sessions_that_are_opened_again(lab: Lab) -> None:
+async def test_changed_password_file_is_used_on_reconnect(lab: Lab) -> None:
     primary = await lab.primary("a")
     secret = lab.settings_of("a").superuser_password_file
     secret.write_text("a new one\n")
     assert SUPERUSER in await primary.restore_roles(is_primary=True)
-    somebody = await lab.connect("a", password="a new one")
-    await somebody.execute(
+    admin = await lab.connect("a", password="a new one")
+    await admin.execute(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'holdfast_agent'"
     )
     assert (await primary.poll()).status is ServerStatus.PRIMARY
 
 
-async def test_a_full_disk_keeps_the_agent_out_only_as_long(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_agent_regains_access_once_disk_has_space(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     await lab.primary("a")
-    agent = await locked_out(lab, "a")
+    agent = await make_locked_out_agent(lab, "a")
 
     def full(path: Path, *_: object) -> bool:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 
-    with monkeypatch.context() as meanwhile:
-        meanwhile.setattr(config, "write_if_changed", full)
+    with monkeypatch.context() as patch:
+        patch.setattr(config, "write_if_changed", full)
         with pytest.raises(PostgresError, match="No space left"):
             await agent.restore_roles(is_primary=False)
     assert await agent.restore_roles(is_primary=False) == ()
     assert (await agent.poll()).status is ServerStatus.PRIMARY
 
 
-async def test_a_line_that_postgresql_does_not_read_is_asked_about_once(lab: Lab) -> None:
+async def test_invalid_ident_file_fails_after_few_login_attempts(lab: Lab) -> None:
     await lab.primary("a")
     (lab.data_dir("a") / "pg_ident.conf").write_text("half a-line\n")
-    agent = await locked_out(lab, "a")
+    agent = await make_locked_out_agent(lab, "a")
     before = lab.server_log("a").count("FATAL")
     with pytest.raises(AgentAuthenticationError, match="check the server log"):
         await agent.restore_roles(is_primary=False)
     assert lab.server_log("a").count("FATAL") - before <= 4
 
 
-async def test_a_password_that_is_no_text_is_named(lab: Lab) -> None:
+async def test_non_utf8_password_file_is_rejected(lab: Lab) -> None:
     primary = await lab.primary("a")
     lab.settings_of("a").superuser_password_file.write_bytes("müde".encode("latin-1"))
     with pytest.raises(ConfigurationError, match=r"superuser_password_file.*is not UTF-8"):

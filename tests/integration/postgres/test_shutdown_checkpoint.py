@@ -1,4 +1,4 @@
-"""The end of a cleanly stopped log, read from the files of real servers: what is read is right, or nothing is."""
+"""Reading the end of WAL from the shutdown checkpoint, which must yield either the exact LSN or no result."""
 
 from __future__ import annotations
 
@@ -30,22 +30,26 @@ DO $$ BEGIN
   END LOOP;
 END $$
 """
-"""Leaves less of the page than a shutdown checkpoint takes."""
+"""SQL that leaves too little space on the current WAL page for a shutdown checkpoint."""
 
 
-async def stopped_cleanly(lab: Lab) -> CleanShutdown:
-    """A primary whose log ends with a shutdown checkpoint on one page, with room behind it."""
+async def stop_cleanly(lab: Lab) -> CleanShutdown:
+    """Stop a primary so that its shutdown checkpoint lies within one page, with free space after it."""
     primary = await lab.primary("a")
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000)")
     await lab.execute("a", "CHECKPOINT")
     await primary.stop("fast", 30_000)
-    found = read_clean_shutdown(lab.data_dir("a"))
-    assert found is not None
-    return found
+    shutdown = read_clean_shutdown(lab.data_dir("a"))
+    assert shutdown is not None
+    return shutdown
 
 
-def segment_of(lab: Lab, found: CleanShutdown) -> Path:
-    return lab.data_dir("a") / "pg_wal" / format_segment_name(found.timeline, found.checkpoint, found.segment_bytes)
+def segment_of(lab: Lab, shutdown: CleanShutdown) -> Path:
+    return (
+        lab.data_dir("a")
+        / "pg_wal"
+        / format_segment_name(shutdown.timeline, shutdown.checkpoint, shutdown.segment_bytes)
+    )
 
 
 def write_at(path: Path, offset: int, data: bytes) -> None:
@@ -54,92 +58,92 @@ def write_at(path: Path, offset: int, data: bytes) -> None:
         file.write(data)
 
 
-async def test_it_is_what_a_standby_has_received_and_what_the_log_itself_says(lab: Lab) -> None:
+async def test_shutdown_lsn_matches_standby_and_pg_waldump(lab: Lab) -> None:
     primary = await lab.primary("a")
     standby, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000)")
     await primary.stop("fast", 30_000)
-    found = read_clean_shutdown(lab.data_dir("a"))
-    assert found is not None
-    end = WalPosition(1, found.end)
+    shutdown = read_clean_shutdown(lab.data_dir("a"))
+    assert shutdown is not None
+    end = WalPosition(1, shutdown.end)
     assert await primary.find_end_of_wal() == end
     view = await lab.until(standby, lambda v: v.position is not None and v.position >= end)
     assert view.position == end
-    # A newer history file: now the log is read by pg_waldump, and says the same.
-    (lab.data_dir("a") / "pg_wal" / "00000002.history").write_text("1\t0/1000000\ttold by nobody\n")
+    # A newer history file forces the fallback to pg_waldump.
+    (lab.data_dir("a") / "pg_wal" / "00000002.history").write_text("1\t0/1000000\ttest history\n")
     assert await primary.find_end_of_wal() == end
 
 
-async def test_a_start_goes_on_exactly_there(lab: Lab) -> None:
-    found = await stopped_cleanly(lab)
-    again = lab.server("a")
-    await again.start(standby=True)
-    view = await lab.until(again, lambda v: v.status is ServerStatus.STANDBY)
-    assert view.position == WalPosition(1, found.end)
+async def test_restart_resumes_at_shutdown_lsn(lab: Lab) -> None:
+    shutdown = await stop_cleanly(lab)
+    restarted = lab.server("a")
+    await restarted.start(standby=True)
+    view = await lab.until(restarted, lambda v: v.status is ServerStatus.STANDBY)
+    assert view.position == WalPosition(1, shutdown.end)
 
 
-async def test_a_checkpoint_that_crosses_a_page_is_left_to_pg_waldump(lab: Lab) -> None:
+async def test_checkpoint_crossing_page_falls_back_to_pg_waldump(lab: Lab) -> None:
     primary = await lab.primary("a")
-    for _ in range(10):  # a server's own records may come between
+    for _ in range(10):  # background WAL records may shift the checkpoint
         await lab.execute("a", FILL_PAGE)
         await primary.stop("fast", 30_000)
-        found, end = read_clean_shutdown(lab.data_dir("a")), await primary.find_end_of_wal()
+        shutdown, end = read_clean_shutdown(lab.data_dir("a")), await primary.find_end_of_wal()
         begins = (await read_control(lab.installation, lab.data_dir("a"), None)).redo
         if begins // PAGE_BYTES < (end.lsn - 1) // PAGE_BYTES:
-            assert found is None
+            assert shutdown is None
             break
-        assert found is None or end == WalPosition(1, found.end)
+        assert shutdown is None or end == WalPosition(1, shutdown.end)
         await primary.start(standby=False)
         await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
     else:
         pytest.fail("no checkpoint crossed a page")
-    again = lab.server("a")
-    await again.start(standby=True)
-    assert (await lab.until(again, lambda v: v.status is ServerStatus.STANDBY)).position == end
+    restarted = lab.server("a")
+    await restarted.start(standby=True)
+    assert (await lab.until(restarted, lambda v: v.status is ServerStatus.STANDBY)).position == end
 
 
-async def test_a_record_that_is_torn_or_another_one_is_not_believed(lab: Lab) -> None:
-    found = await stopped_cleanly(lab)
-    segment, offset = segment_of(lab, found), found.checkpoint % found.segment_bytes
-    sound = segment.read_bytes()[offset : offset + 64]
+async def test_corrupt_checkpoint_record_is_rejected(lab: Lab) -> None:
+    shutdown = await stop_cleanly(lab)
+    segment, offset = segment_of(lab, shutdown), shutdown.checkpoint % shutdown.segment_bytes
+    original = segment.read_bytes()[offset : offset + 64]
     for at in (0, 4, 8, 16, 17, 20, 26, 34, 60):
-        write_at(segment, offset + at, bytes([sound[at] ^ 0x10]))
+        write_at(segment, offset + at, bytes([original[at] ^ 0x10]))
         assert read_clean_shutdown(lab.data_dir("a")) is None, at
-        write_at(segment, offset + at, sound[at : at + 1])
-    assert read_clean_shutdown(lab.data_dir("a")) == found
+        write_at(segment, offset + at, original[at : at + 1])
+    assert read_clean_shutdown(lab.data_dir("a")) == shutdown
 
 
-async def test_a_record_that_follows_is_not_passed_over(lab: Lab) -> None:
-    """As a start leaves it that is killed before the control file says that it started."""
-    found = await stopped_cleanly(lab)
-    segment, offset = segment_of(lab, found), found.end % found.segment_bytes
-    write_at(segment, offset, struct.pack("=IIQ", 50, 0, found.checkpoint))
+async def test_checkpoint_followed_by_record_is_rejected(lab: Lab) -> None:
+    """This happens if a starting server is killed before it updates the control file."""
+    shutdown = await stop_cleanly(lab)
+    segment, offset = segment_of(lab, shutdown), shutdown.end % shutdown.segment_bytes
+    write_at(segment, offset, struct.pack("=IIQ", 50, 0, shutdown.checkpoint))
     assert read_clean_shutdown(lab.data_dir("a")) is None
-    write_at(segment, offset, struct.pack("=IIQ", 50, 0, found.checkpoint - 8))  # left over from a recycled file
-    assert read_clean_shutdown(lab.data_dir("a")) == found
+    write_at(segment, offset, struct.pack("=IIQ", 50, 0, shutdown.checkpoint - 8))  # stale data in a recycled segment
+    assert read_clean_shutdown(lab.data_dir("a")) == shutdown
 
 
-async def test_files_that_are_missing_or_cut_tell_nothing(lab: Lab) -> None:
-    found = await stopped_cleanly(lab)
-    segment, control = segment_of(lab, found), lab.data_dir("a") / "global" / "pg_control"
-    content, told = segment.read_bytes(), control.read_bytes()
-    for size in (0, found.segment_bytes - 1, found.checkpoint % found.segment_bytes + 10):
+async def test_missing_or_truncated_files_yield_no_result(lab: Lab) -> None:
+    shutdown = await stop_cleanly(lab)
+    segment, control = segment_of(lab, shutdown), lab.data_dir("a") / "global" / "pg_control"
+    content, control_data = segment.read_bytes(), control.read_bytes()
+    for size in (0, shutdown.segment_bytes - 1, shutdown.checkpoint % shutdown.segment_bytes + 10):
         segment.write_bytes(content[:size])
         assert read_clean_shutdown(lab.data_dir("a")) is None
     segment.unlink()
     assert read_clean_shutdown(lab.data_dir("a")) is None
     segment.write_bytes(content)
-    control.write_bytes(told[:40])
+    control.write_bytes(control_data[:40])
     assert read_clean_shutdown(lab.data_dir("a")) is None
-    control.write_bytes(told)
-    assert read_clean_shutdown(lab.data_dir("a")) == found
+    control.write_bytes(control_data)
+    assert read_clean_shutdown(lab.data_dir("a")) == shutdown
 
 
-async def test_only_a_primary_that_stopped_in_good_order_has_one(lab: Lab) -> None:
+async def test_only_cleanly_stopped_primary_has_shutdown_checkpoint(lab: Lab) -> None:
     primary = await lab.primary("a")
     standby, _ = await lab.standby("b")
     control = lab.data_dir("a") / "global" / "pg_control"
-    assert read_clean_shutdown(lab.data_dir("a")) is None  # it runs
+    assert read_clean_shutdown(lab.data_dir("a")) is None  # still running
     await standby.stop("fast", 30_000)
     assert read_clean_shutdown(lab.data_dir("b")) is None
     await primary.stop("immediate", 30_000)
@@ -152,38 +156,38 @@ async def test_only_a_primary_that_stopped_in_good_order_has_one(lab: Lab) -> No
     assert read_clean_shutdown(lab.data_dir("a")) is not None
 
 
-async def test_a_fast_stop_leaves_no_process(lab: Lab) -> None:
-    """It is believed when the postmaster says so itself: a search costs time while clients wait."""
+async def test_fast_stop_leaves_no_process(lab: Lab) -> None:
+    """The agent relies on this to skip a process scan while clients are waiting."""
     primary = await lab.primary("a")
     session = await lab.connect("a")
     await session.execute("BEGIN")
     await primary.stop("fast", 30_000)
     left = {p.pid: p for p in find_server_processes(lab.data_dir("a"))}
-    # The postmaster does not wait for the one that writes the log: it ends once nobody can say anything any more.
-    assert {title for title in map(title_of, left.values()) if title} <= {"postgres: a: logger"}
-    _, still_there = psutil.wait_procs(left.values(), timeout=DEADLINE_S)
-    assert still_there == []
+    # The postmaster does not wait for the logging collector, which exits when its pipe is closed.
+    assert {title for title in map(read_process_title, left.values()) if title} <= {"postgres: a: logger"}
+    _, alive = psutil.wait_procs(left.values(), timeout=DEADLINE_S)
+    assert alive == []
     assert primary.exited.is_set()
 
 
-def title_of(process: psutil.Process) -> str | None:
-    """What a process calls itself; None if it has ended meanwhile."""
+def read_process_title(process: psutil.Process) -> str | None:
+    """Return the process title, or None if the process has exited."""
     try:
         return " ".join(process.cmdline()).strip() or None
     except psutil.NoSuchProcess:
         return None
 
 
-async def test_files_made_ahead_do_not_hide_the_log(lab: Lab) -> None:
-    """``pg_waldump`` learns the size of segments from the first file that the directory happens to list."""
+async def test_end_of_wal_is_found_despite_preallocated_segments(lab: Lab) -> None:
+    """``pg_waldump`` takes the segment size from the first file in the directory listing."""
     primary = await lab.primary("a")
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000)")
     await primary.stop("immediate", 30_000)
     end = await primary.find_end_of_wal()
     assert end is not None
     control = await read_control(lab.installation, lab.data_dir("a"), None)
-    made_ahead = [end.lsn + n * control.segment_bytes for n in range(1, 40)]
-    for lsn in made_ahead:
+    preallocated = [end.lsn + n * control.segment_bytes for n in range(1, 40)]
+    for lsn in preallocated:
         path = lab.data_dir("a") / "pg_wal" / format_segment_name(end.timeline, lsn, control.segment_bytes)
         with path.open("wb") as file:
             file.truncate(control.segment_bytes)

@@ -1,4 +1,4 @@
-"""Each node streams through a slot of its own: log is kept for it, and one connection of it is let in."""
+"""Per-node replication slots, which retain WAL and limit each standby to one connection."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SENDERS = "SELECT pid FROM pg_stat_replication WHERE application_name LIKE 'b\\_
 REFUSED = 'replication slot "holdfast_b" is active for PID'
 
 
-async def test_slots_are_made_advanced_and_dropped(lab: Lab) -> None:
+async def test_slots_are_created_advanced_and_dropped(lab: Lab) -> None:
     primary = await lab.primary()
     standby, _ = await lab.standby("b")
     for server in (primary, standby):
@@ -55,7 +55,7 @@ async def test_slots_are_made_advanced_and_dropped(lab: Lab) -> None:
     await lab.until_rows("a", f"SELECT 1 FROM ({of_replica}) s (lsn) WHERE lsn::pg_lsn >= '{flushed}'")
 
 
-async def test_nobody_streams_without_a_slot(lab: Lab) -> None:
+async def test_standby_cannot_stream_without_slot(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await standby.stop_streaming()
@@ -63,14 +63,14 @@ async def test_nobody_streams_without_a_slot(lab: Lab) -> None:
     await primary.ensure_slots([])
     await standby.follow(lab.upstream("a"), member)
     await lab.until_log("b", 'replication slot "holdfast_b" does not exist')
-    assert await lab.execute("a", f"{SENDERS} AND state = 'streaming'") == []  # one is there while it is refused
+    assert await lab.execute("a", f"{SENDERS} AND state = 'streaming'") == []  # a refused walsender is listed briefly
     await primary.ensure_slots(["b"])
     await lab.until(standby, lambda v: v.streaming)
     assert list(await primary.list_walsenders()) == ["b"]
 
 
-async def test_a_standby_of_an_older_agent_is_seen_to_stream_through_no_slot(lab: Lab) -> None:
-    """And following, by an agent that has taken it over with its server running, brings it to its slot."""
+async def test_follow_moves_adopted_slotless_standby_to_its_slot(lab: Lab) -> None:
+    """Older agents configured no slot."""
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     conf = lab.settings_of("b").data_dir / "holdfast.conf"
@@ -86,7 +86,7 @@ async def test_a_standby_of_an_older_agent_is_seen_to_stream_through_no_slot(lab
     assert list(await primary.list_walsenders()) == ["b"]
 
 
-async def test_a_slot_that_was_lost_is_made_anew(lab: Lab) -> None:
+async def test_invalidated_slot_is_recreated(lab: Lab) -> None:
     small = {"max_slot_wal_keep_size": "1MB", "wal_keep_size": "0", "max_wal_size": "32MB", "shared_buffers": "16MB"}
     primary = await lab.primary(parameters=small)
     standby, _ = await lab.standby("b")
@@ -105,8 +105,8 @@ async def test_a_slot_that_was_lost_is_made_anew(lab: Lab) -> None:
 
 
 @dataclass
-class Broken:
-    """A standby that has lost its connection, of which the primary does not know."""
+class HalfOpenConnection:
+    """A standby whose connection was lost without the primary noticing."""
 
     primary: Server
     standby: Server
@@ -114,7 +114,7 @@ class Broken:
 
 
 @pytest.fixture
-async def broken(lab: Lab) -> AsyncIterator[Broken]:
+async def half_open(lab: Lab) -> AsyncIterator[HalfOpenConnection]:
     primary = await lab.primary()
     standby = lab.server("b")
     member = Member("b", new_incarnation())
@@ -125,72 +125,74 @@ async def broken(lab: Lab) -> AsyncIterator[Broken]:
         await lab.until_rows("a", f"{SENDERS} AND state = 'streaming'")
         relay.sever()
         await lab.until_log("b", REFUSED)
-        yield Broken(primary, standby, member)
+        yield HalfOpenConnection(primary, standby, member)
 
 
-async def test_a_broken_connection_is_given_up_in_time(lab: Lab, broken: Broken) -> None:
-    """The walsender gives it up as soon as a walreceiver would, whatever the primary's own setting is."""
+async def test_half_open_connection_times_out(lab: Lab, half_open: HalfOpenConnection) -> None:
+    """The standby's own walsender timeout applies, regardless of the primary's setting."""
     assert await lab.execute("a", "SHOW wal_sender_timeout") == [("10s",)]
-    (before,) = (await broken.primary.list_walsenders()).values()
-    await lab.until(broken.standby, lambda v: v.streaming)
-    (after,) = (await broken.primary.list_walsenders()).values()
+    (before,) = (await half_open.primary.list_walsenders()).values()
+    await lab.until(half_open.standby, lambda v: v.streaming)
+    (after,) = (await half_open.primary.list_walsenders()).values()
     assert after.pid != before.pid
 
 
-async def test_a_walsender_whose_output_nobody_takes_can_be_ended(lab: Lab, broken: Broken) -> None:
-    (stuck,) = (await broken.primary.list_walsenders()).values()
+async def test_walsender_blocked_on_output_can_be_terminated(lab: Lab, half_open: HalfOpenConnection) -> None:
+    (stuck,) = (await half_open.primary.list_walsenders()).values()
     await lab.execute("a", "CREATE TABLE t AS SELECT repeat('x', 100) FROM generate_series(1, 200000)")
     ended = 0
-    while (await broken.primary.list_walsenders()).get("b", stuck).pid == stuck.pid:
+    while (await half_open.primary.list_walsenders()).get("b", stuck).pid == stuck.pid:
         assert ended < 20
-        await broken.primary.terminate_walsender("b", stuck)
+        await half_open.primary.terminate_walsender("b", stuck)
         ended += 1
         await asyncio.sleep(0.05)
-    await lab.until(broken.standby, lambda v: v.streaming)
+    await lab.until(half_open.standby, lambda v: v.streaming)
 
 
 @contextlib.asynccontextmanager
-async def kept(broken: Broken, **known: object) -> AsyncIterator[EventLog]:
-    """The keeper of the primary's slots at work, and its journal; ``known`` is what the agent observes beside."""
+async def run_slot_manager(half_open: HalfOpenConnection, **observed: object) -> AsyncIterator[EventLog]:
+    """Run the primary's slot manager and yield its event log. ``observed`` overrides fields of the observation."""
     timeouts = Timeouts(heartbeat_interval_ms=400)
-    store = MemoryDcs("main")
-    journal = EventLog(store, "a", timeouts)
+    dcs = MemoryDcs("main")
+    event_log = EventLog(dcs, "a", timeouts)
     peers = PeerMonitor("a", timeouts, HttpPeerClient(timeouts, "token"), dict, lambda: None)
     nodes = replace(register(), voters=("a", "b"))
-    leader = observation(Member("a", "00000001"), server=await broken.primary.poll(), cluster_state=nodes, **known)
-    keeper = SlotManager(broken.primary, timeouts, peers, journal, lambda: leader)
-    await keeper.ensure(leader)
+    leader = observation(
+        Member("a", "00000001"), server=await half_open.primary.poll(), cluster_state=nodes, **observed
+    )
+    manager = SlotManager(half_open.primary, timeouts, peers, event_log, lambda: leader)
+    await manager.ensure(leader)
 
-    async def ask() -> None:
+    async def poll_standby() -> None:
         while True:
-            view = await broken.standby.poll()
-            said = {"status": view.status, "streaming": view.streaming}
-            peers.states["b"] = peer(broken.member, monotonic_ms(), **said)
+            view = await half_open.standby.poll()
+            fields = {"status": view.status, "streaming": view.streaming}
+            peers.states["b"] = peer(half_open.member, monotonic_ms(), **fields)
             await asyncio.sleep(0.1)
 
     try:
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-            tasks = [group.create_task(keeper.run()), group.create_task(ask())]
-            yield journal
+            tasks = [group.create_task(manager.run()), group.create_task(poll_standby())]
+            yield event_log
             for task in tasks:
                 task.cancel()
     finally:
         await peers.close()
-        await store.close()
+        await dcs.close()
 
 
-async def test_the_keeper_ends_what_its_standby_has_given_up(lab: Lab, broken: Broken) -> None:
-    (stale,) = (await broken.primary.list_walsenders()).values()
-    async with kept(broken) as journal:
-        await lab.until(broken.standby, lambda v: v.streaming)
-    (fresh,) = (await broken.primary.list_walsenders()).values()
+async def test_slot_manager_terminates_stale_walsender(lab: Lab, half_open: HalfOpenConnection) -> None:
+    (stale,) = (await half_open.primary.list_walsenders()).values()
+    async with run_slot_manager(half_open) as event_log:
+        await lab.until(half_open.standby, lambda v: v.streaming)
+    (fresh,) = (await half_open.primary.list_walsenders()).values()
     assert fresh.pid != stale.pid
-    assert [(e.kind, e.detail["node"]) for e in journal.recent] == [("walsender.ended", "b")]
+    assert [(e.kind, e.detail["node"]) for e in event_log.recent] == [("walsender.ended", "b")]
     assert "terminating connection due to administrator command" in lab.server_log("a")
 
 
 async def stop_walsender(primary: Server) -> None:
-    """Stop the one that holds the slot: of a broken connection it ends by itself after a while, and another comes."""
+    """Suspend the walsender that holds the slot, repeating if a timeout has replaced it in the meantime."""
     stopped: set[int] = set()
     async with asyncio.timeout(60):
         while (
@@ -200,20 +202,20 @@ async def stop_walsender(primary: Server) -> None:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGSTOP)
             stopped |= holding
-            await asyncio.sleep(0.01)  # the server's view is read, not watched
+            await asyncio.sleep(0.01)
 
 
-async def test_one_that_stands_still_is_killed_only_while_every_commit_waits_for_it(lab: Lab, broken: Broken) -> None:
-    """For its server ends with it; another primary, or this one anew, is better than none that acknowledges."""
-    await stop_walsender(broken.primary)
-    async with kept(broken) as journal:
-        while len(journal.recent) < 6:  # noqa: ASYNC110 - told again and again, for longer than it takes to be killed
+async def test_hung_walsender_is_killed_only_when_commits_are_stalled(lab: Lab, half_open: HalfOpenConnection) -> None:
+    """Killing a walsender crashes the server, which is justified only if it cannot acknowledge commits anyway."""
+    await stop_walsender(half_open.primary)
+    async with run_slot_manager(half_open) as event_log:
+        while len(event_log.recent) < 6:  # noqa: ASYNC110 - outlasts the delay before a kill
             await asyncio.sleep(0.1)
-    assert {e.kind for e in journal.recent} == {"walsender.ended"}
-    assert not broken.primary.exited.is_set()
+    assert {e.kind for e in event_log.recent} == {"walsender.ended"}
+    assert not half_open.primary.exited.is_set()
     waiting = HealthStatus(
-        Member("a", "00000001"), 1, HealthState.REPLICATION_STALLED, "none confirms", "health.replication-stall"
+        Member("a", "00000001"), 1, HealthState.REPLICATION_STALLED, "no standby confirms", "health.replication-stall"
     )
-    async with kept(broken, health_status=waiting) as journal:
-        await broken.primary.exited.wait()
-    assert journal.recent[-1].kind == "walsender.killed"
+    async with run_slot_manager(half_open, health_status=waiting) as event_log:
+        await half_open.primary.exited.wait()
+    assert event_log.recent[-1].kind == "walsender.killed"

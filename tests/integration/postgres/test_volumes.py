@@ -15,7 +15,7 @@ from holdfast.postgres import foreign_files, volumes
 from holdfast.postgres.layout import WORK_DIR
 from holdfast.postgres.server import Server
 from holdfast.system.files import make_directory
-from tests.support.postgres.lab import Lab, new_incarnation, nothing
+from tests.support.postgres.lab import Lab, ignore_progress, new_incarnation
 
 pytestmark = pytest.mark.live
 
@@ -35,7 +35,7 @@ async def start_pair(lab: Lab) -> tuple[Server, Server, str]:
 
 
 async def clone(lab: Lab, server: Server) -> None:
-    await server.clone(lab.upstream("a"), Member("b", new_incarnation()), nothing)
+    await server.clone(lab.upstream("a"), Member("b", new_incarnation()), ignore_progress)
 
 
 def add_files(lab: Lab, *names: str) -> list[Path]:
@@ -97,7 +97,7 @@ async def test_rewind_keeps_links_and_foreign_files_despite_permissions_and_conn
     unreadable.chmod(0)
     await lab.make_slots("a")
     assert await primary.repairs.check_files() == [unreadable]
-    await standby.rewind(lab.upstream("a"), await standby.find_end_of_wal(), nothing)
+    await standby.rewind(lab.upstream("a"), await standby.find_end_of_wal(), ignore_progress)
     assert not standby.instance.layout.tool_passfile.exists()
     await assert_intact(lab, standby, oid, files)
     await primary.repairs.check_files()

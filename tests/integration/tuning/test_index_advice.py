@@ -1,4 +1,4 @@
-"""Which index a real server's plans lead to, and with whose rights they are made."""
+"""Index suggestions from real query plans, and the privileges used for planning."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ ANALYZE shop."Order"
 """
 
 
-async def shop(lab: Lab) -> Server:
+async def start_shop(lab: Lab) -> Server:
     primary = await lab.primary("a")
     await lab.execute("a", SHOP)
     return primary
 
 
-async def suggested(server: Server, text: str, user: str = "shop") -> IndexProposal | None:
+async def suggest(server: Server, text: str, user: str = "shop") -> IndexProposal | None:
     return await suggest_index(server.instance, "postgres", user, text)
 
 
-def test_one_statement_is_prepared_and_nothing_else() -> None:
+def test_prepare_accepts_only_single_plannable_statement() -> None:
     assert build_prepare_statement("SELECT 1 -- one;") == "PREPARE holdfast_planned AS (\nSELECT 1 -- one;\n)"
     assert "WITH holdfast_planned AS (\n DELETE FROM ä" in build_prepare_statement("/* a */; DELETE FROM ä;")
     for text in ("", "VACUUM", "SELECT 1; SELECT 2", "SELECT 1); SELECT 2; (SELECT 3", "EXPLAIN ANALYZE SELECT 1"):
@@ -40,8 +40,8 @@ def test_one_statement_is_prepared_and_nothing_else() -> None:
             build_prepare_statement(text)
 
 
-async def test_what_reads_a_whole_table_for_few_rows_gets_an_index(lab: Lab) -> None:
-    primary = await shop(lab)
+async def test_index_is_suggested_for_selective_sequential_scan(lab: Lab) -> None:
+    primary = await start_shop(lab)
     for text in (
         """SELECT * FROM "Order" WHERE "customer no" = 17 -- and a comment""",
         """SELECT count(*) FROM "Order" o WHERE state = $2 AND "customer no" = $1;""",
@@ -49,27 +49,28 @@ async def test_what_reads_a_whole_table_for_few_rows_gets_an_index(lab: Lab) -> 
         """UPDATE "Order" SET state = 'done' WHERE "customer no" = $1""",
         """DELETE FROM "Order" WHERE "customer no" = 17 RETURNING id""",
     ):
-        found = await suggested(primary, text)
-        assert found is not None, text
-        assert (found.schema, found.table, found.columns) == ("shop", "Order", ("customer no",))
-        assert found.cost_ratio > 20
-    assert await suggested(primary, """SELECT * FROM "Order" WHERE id = 17 OR state = 'x'""") is None
-    assert await suggested(primary, """SELECT * FROM "Order" WHERE id = 17""") is None
+        proposal = await suggest(primary, text)
+        assert proposal is not None, text
+        assert (proposal.schema, proposal.table, proposal.columns) == ("shop", "Order", ("customer no",))
+        assert proposal.cost_ratio > 20
+    assert await suggest(primary, """SELECT * FROM "Order" WHERE id = 17 OR state = 'x'""") is None
+    assert await suggest(primary, """SELECT * FROM "Order" WHERE id = 17""") is None
     assert await lab.execute("a", "SELECT count(*) FROM shop.\"Order\" WHERE state = 'open'") == [(100000,)]
 
 
-async def test_names_are_looked_for_where_the_sender_has_them(lab: Lab) -> None:
-    primary = await shop(lab)
+async def test_planning_uses_search_path_of_client_role(lab: Lab) -> None:
+    primary = await start_shop(lab)
     await lab.execute(
-        "a", 'ALTER SCHEMA shop RENAME TO "the shop"; ALTER ROLE shop SET search_path = "the shop", public'
+        "a",
+        'ALTER SCHEMA shop RENAME TO "the shop"; ALTER ROLE shop SET search_path = "the shop", public',
     )
-    found = await suggested(primary, """SELECT * FROM "Order" WHERE "customer no" = 17""")
-    assert found is not None
-    assert found.schema == "the shop"
+    proposal = await suggest(primary, """SELECT * FROM "Order" WHERE "customer no" = 17""")
+    assert proposal is not None
+    assert proposal.schema == "the shop"
 
 
-async def test_a_plan_is_made_with_the_rights_of_who_sent_the_statement(lab: Lab) -> None:
-    primary = await shop(lab)
+async def test_planning_uses_privileges_of_client_role(lab: Lab) -> None:
+    primary = await start_shop(lab)
     await lab.execute("a", "CREATE TABLE public.secrets AS SELECT 1 AS id")
     await lab.execute(
         "a",
@@ -94,45 +95,45 @@ async def test_a_plan_is_made_with_the_rights_of_who_sent_the_statement(lab: Lab
         "SELECT * FROM public.secrets",
     ):
         with pytest.raises(PlanUnavailableError, match="42501"):
-            await suggested(primary, text)
+            await suggest(primary, text)
 
 
-async def test_nothing_that_a_client_sends_is_more_than_not_planned(lab: Lab) -> None:
-    primary = await shop(lab)
+async def test_malformed_statements_raise_only_plan_unavailable(lab: Lab) -> None:
+    primary = await start_shop(lab)
     await lab.execute("a", "CREATE DATABASE old ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0")
     with pytest.raises(PlanUnavailableError):
         await suggest_index(primary.instance, "old", "postgres", "SELECT '€'")
     nested = f"{'(SELECT * FROM ' * 25}(VALUES (1)) v{') v' * 25}"
-    assert await suggested(primary, f"SELECT * FROM {nested}") is None
+    assert await suggest(primary, f"SELECT * FROM {nested}") is None
     many = "SELECT " + ", ".join("(SELECT 1 FROM pg_class WHERE relname = '')" for _ in range(15))
     with pytest.raises(PlanUnavailableError, match="statement text is truncated"):
-        await suggested(primary, many + many[6:].replace("''", "'x'") * 3)
+        await suggest(primary, many + many[6:].replace("''", "'x'") * 3)
     for text in ("SELECT * FROM nowhere", "SELECT '", 'SELECT "', "SELECT $", "SELECT ((", "((", "\x00", "WITH"):
         with pytest.raises(PlanUnavailableError):
-            await suggested(primary, text)
+            await suggest(primary, text)
 
 
-async def test_no_value_comes_into_the_log_of_the_server(lab: Lab) -> None:
-    primary = await shop(lab)
+async def test_literals_do_not_appear_in_errors_or_server_log(lab: Lab) -> None:
+    primary = await start_shop(lab)
     await lab.execute("a", "ALTER SYSTEM SET log_statement = 'all'")
     await lab.execute("a", "SELECT pg_reload_conf()")
     with pytest.raises(PlanUnavailableError) as refusal:
-        await suggested(primary, """SELECT * FROM "Order" WHERE "customer no" = 'my password'""")
+        await suggest(primary, """SELECT * FROM "Order" WHERE "customer no" = 'my password'""")
     assert "password" not in str(refusal.value)
-    assert await suggested(primary, """SELECT * FROM "Order" WHERE "customer no" = 1 AND state = 'my password'""")
+    assert await suggest(primary, """SELECT * FROM "Order" WHERE "customer no" = 1 AND state = 'my password'""")
     await lab.execute("a", "SELECT 'the last'")
     await lab.until_log("a", "the last")
     assert "my password" not in lab.server_log("a")
 
 
-async def test_the_planner_itself_is_asked_where_hypopg_is_there(lab: Lab) -> None:
-    primary = await shop(lab)
+async def test_suggestion_is_verified_when_hypopg_is_installed(lab: Lab) -> None:
+    primary = await start_shop(lab)
     if not await lab.execute("a", "SELECT 1 FROM pg_available_extensions WHERE name = 'hypopg'"):
         pytest.skip("this PostgreSQL has no hypopg")
     text = """SELECT * FROM "Order" WHERE "customer no" = $1"""
-    before = await suggested(primary, text)
+    before = await suggest(primary, text)
     await lab.execute("a", 'CREATE SCHEMA "Tools"; CREATE EXTENSION hypopg SCHEMA "Tools"')
-    after = await suggested(primary, text)
+    after = await suggest(primary, text)
     assert before is not None
     assert after is not None
     assert (before.is_verified, after.is_verified) == (False, True)

@@ -1,4 +1,4 @@
-"""Builds on a real server: beside writers, in nobody's way, and gone without a trace when they do not end."""
+"""Concurrent index builds on a real server: effect on writers, and cleanup after failure."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from tests.support.project_files import ROOT
 pytestmark = pytest.mark.live
 
 DATABASE = 'a "b" / c'
-WANTED = IndexProposal(DATABASE, "public", 'The "Order"', ("customer no", "at"), 100, 1, 0)
-NAME = build_index_name(WANTED)
+PROPOSAL = IndexProposal(DATABASE, "public", 'The "Order"', ("customer no", "at"), 100, 1, 0)
+NAME = build_index_name(PROPOSAL)
 
 
 @pytest.fixture
 async def shop(lab: Lab) -> AsyncIterator[IndexBuilder]:
     await lab.primary("a")
     await lab.execute("a", 'CREATE DATABASE "a ""b"" / c"')
-    async with IndexBuilder.open(superuser(lab), DATABASE) as workshop, await client(lab) as connection:
+    async with IndexBuilder.open(superuser(lab), DATABASE) as builder, await client(lab) as connection:
         await connection.execute('CREATE TABLE "The ""Order""" (id serial, "customer no" int, at int)')
         await connection.execute('INSERT INTO "The ""Order""" SELECT i, i, i FROM generate_series(1, 1000) i')
-        yield workshop
+        yield builder
 
 
 def superuser(lab: Lab) -> str:
@@ -48,21 +48,21 @@ async def client(lab: Lab) -> psycopg.AsyncConnection[tuple[object, ...]]:
     )
 
 
-async def is_there(shop: IndexBuilder) -> bool:
+async def has_index(shop: IndexBuilder) -> bool:
     table = await shop.describe_table("public", 'The "Order"')
     assert table is not None
-    return is_covered(table, WANTED.columns)
+    return is_covered(table, PROPOSAL.columns)
 
 
-class Seen:
-    """What is told of a build."""
+class ProgressRecorder:
+    """Progress callback that lets a test wait for a build phase."""
 
     def __init__(self) -> None:
         self.phase = ""
         self._changed = asyncio.Event()
 
-    def __call__(self, look: IndexBuildProgress) -> None:
-        self.phase = look.phase
+    def __call__(self, progress: IndexBuildProgress) -> None:
+        self.phase = progress.phase
         self._changed.set()
 
     async def until(self, phase: str) -> None:
@@ -72,26 +72,24 @@ class Seen:
                 await self._changed.wait()
 
 
-async def test_an_index_is_built_with_names_as_they_are(shop: IndexBuilder) -> None:
+async def test_build_handles_names_that_need_quoting(shop: IndexBuilder) -> None:
     assert DATABASE in await shop.list_databases()
-    assert not await is_there(shop)
-    await shop.build(WANTED, NAME, lambda look: None)
-    assert await is_there(shop)
+    assert not await has_index(shop)
+    await shop.build(PROPOSAL, NAME, lambda progress: None)
+    assert await has_index(shop)
     assert await shop.list_invalid_indexes() == []
     with pytest.raises(PostgresError, match="already exists"):
-        await shop.build(WANTED, NAME, lambda look: None)
-    assert await is_there(shop)
+        await shop.build(PROPOSAL, NAME, lambda progress: None)
+    assert await has_index(shop)
 
 
-async def test_writers_go_on_while_a_build_waits_for_an_old_transaction_and_its_end_leaves_nothing(
-    shop: IndexBuilder, lab: Lab
-) -> None:
+async def test_waiting_build_allows_writes_and_cleans_up_when_cancelled(shop: IndexBuilder, lab: Lab) -> None:
     async with await client(lab) as old, await client(lab) as writer:
         await old.execute("BEGIN")
         await old.execute('INSERT INTO "The ""Order""" (at) VALUES (1)')
-        seen = Seen()
-        building = asyncio.create_task(shop.build(WANTED, NAME, seen))
-        await seen.until("waiting for writers")
+        recorder = ProgressRecorder()
+        building = asyncio.create_task(shop.build(PROPOSAL, NAME, recorder))
+        await recorder.until("waiting for writers")
         await writer.execute("SET lock_timeout = '100ms'")
         await writer.execute('INSERT INTO "The ""Order""" (at) VALUES (2)')
         building.cancel()
@@ -99,17 +97,19 @@ async def test_writers_go_on_while_a_build_waits_for_an_old_transaction_and_its_
         with pytest.raises(asyncio.CancelledError):
             await building
     async with await client(lab) as connection:
-        found = await (await connection.execute("SELECT relname FROM pg_class WHERE relname = %s", (NAME,))).fetchall()
-    assert found == []
+        leftovers = await (
+            await connection.execute("SELECT relname FROM pg_class WHERE relname = %s", (NAME,))
+        ).fetchall()
+    assert leftovers == []
 
 
-async def test_a_build_gives_way_to_who_would_have_writers_queue_behind_him(shop: IndexBuilder, lab: Lab) -> None:
+async def test_build_yields_to_ddl_that_would_block_writers(shop: IndexBuilder, lab: Lab) -> None:
     async with await client(lab) as old, await client(lab) as alters, await client(lab) as writer:
         await old.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         await old.execute("SELECT count(*) FROM pg_class")
-        seen = Seen()
-        building = asyncio.create_task(shop.build(WANTED, NAME, seen))
-        await seen.until("waiting for old snapshots")
+        recorder = ProgressRecorder()
+        building = asyncio.create_task(shop.build(PROPOSAL, NAME, recorder))
+        await recorder.until("waiting for old snapshots")
         altering = asyncio.create_task(alters.execute('ALTER TABLE "The ""Order""" ADD COLUMN more int'))
         with pytest.raises(BuildYieldedError):
             async with asyncio.timeout(DEADLINE_S):
@@ -117,24 +117,24 @@ async def test_a_build_gives_way_to_who_would_have_writers_queue_behind_him(shop
         await altering
         await writer.execute('INSERT INTO "The ""Order""" (at) VALUES (2)')
         await old.execute("COMMIT")
-    assert not await is_there(shop)
+    assert not await has_index(shop)
     assert await shop.list_invalid_indexes() == []
 
 
 COMMAND = """
 import asyncio, sys
 from holdfast.tuning.advisor.index_builder import IndexBuilder
-from tests.integration.tuning.test_index_builder import DATABASE, NAME, WANTED
+from tests.integration.tuning.test_index_builder import DATABASE, NAME, PROPOSAL
 
 async def build() -> None:
-    async with IndexBuilder.open(sys.stdin.readline(), DATABASE) as workshop:
-        await workshop.build(WANTED, NAME, lambda look: print(look.phase, flush=True))
+    async with IndexBuilder.open(sys.stdin.readline(), DATABASE) as builder:
+        await builder.build(PROPOSAL, NAME, lambda progress: print(progress.phase, flush=True))
 
 asyncio.run(build())
 """
 
 
-async def test_a_server_whose_builder_was_killed_builds_no_more(shop: IndexBuilder, lab: Lab) -> None:
+async def test_server_aborts_build_when_builder_is_killed(shop: IndexBuilder, lab: Lab) -> None:
     async with await client(lab) as old:
         await old.execute("BEGIN")
         await old.execute('INSERT INTO "The ""Order""" (at) VALUES (1)')
@@ -147,18 +147,18 @@ async def test_a_server_whose_builder_was_killed_builds_no_more(shop: IndexBuild
         async with asyncio.timeout(DEADLINE_S):
             while b"waiting for writers" not in await builder.stdout.readline():
                 pass
-            assert await shop.list_invalid_indexes() == []  # somebody works on it
+            assert await shop.list_invalid_indexes() == []  # the build is still in progress
             builder.kill()
             await builder.wait()
-            while not (found := await shop.list_invalid_indexes()):  # noqa: ASYNC110
-                await asyncio.sleep(0.1)  # the server looks for its client every two seconds
+            while not (leftovers := await shop.list_invalid_indexes()):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)  # the server checks the client connection every two seconds
         await old.execute("COMMIT")
-    assert [left.name for left in found] == [NAME]
-    await shop.drop(found[0])
+    assert [left.name for left in leftovers] == [NAME]
+    await shop.drop(leftovers[0])
     assert await shop.list_invalid_indexes() == []
 
 
-async def test_what_a_lost_build_left_is_found_and_removed_and_nothing_else(shop: IndexBuilder, lab: Lab) -> None:
+async def test_only_own_invalid_indexes_are_listed_and_dropped(shop: IndexBuilder, lab: Lab) -> None:
     async with await client(lab) as connection:
         await connection.execute('INSERT INTO "The ""Order""" ("customer no", at) VALUES (1, 1)')
         for name in (NAME, "of_others"):

@@ -1,4 +1,4 @@
-"""What is hot on a primary, what a standby lacks of it, and how it gets that."""
+"""Listing a primary's hot blocks and prewarming a standby with them."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ SELECT count(*) FROM pg_buffercache
 """
 
 
-async def both(lab: Lab) -> tuple[Server, Server]:
-    """A primary that uses a table of 4 MB, and a standby that was started when it was there."""
+async def start_pair(lab: Lab) -> tuple[Server, Server]:
+    """Return a primary with a 4 MB table in shared buffers, and a restarted standby with a cold cache."""
     primary = await lab.primary("a")
     await lab.execute("a", 'CREATE SCHEMA "100%"')
     await lab.execute("a", 'CREATE EXTENSION pg_buffercache WITH SCHEMA "100%"')
@@ -35,8 +35,8 @@ async def both(lab: Lab) -> tuple[Server, Server]:
     return primary, standby
 
 
-async def test_a_standby_gets_what_is_hot_on_the_primary(lab: Lab) -> None:
-    primary, standby = await both(lab)
+async def test_prewarm_loads_hot_blocks_of_primary_on_standby(lab: Lab) -> None:
+    primary, standby = await start_pair(lab)
     source, target = BufferCache(primary.instance), BufferCache(standby.instance)
     assert await source.list_hot_blocks(1 << 20) == ""
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
@@ -47,18 +47,18 @@ async def test_a_standby_gets_what_is_hot_on_the_primary(lab: Lab) -> None:
         await target.prewarm((await target.plan_prewarm(hot)).batches[0])
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
     await lab.until_equal(primary, standby)
-    lacking = await target.plan_prewarm(hot)
-    assert lacking.hot_blocks >= lacking.blocks >= 500
-    assert max(portion.blocks for portion in lacking.batches) < BATCH_BLOCKS + 64
-    assert sum([await target.prewarm(portion) for portion in lacking.batches]) == lacking.blocks
+    plan = await target.plan_prewarm(hot)
+    assert plan.hot_blocks >= plan.blocks >= 500
+    assert max(batch.blocks for batch in plan.batches) < BATCH_BLOCKS + 64
+    assert sum([await target.prewarm(batch) for batch in plan.batches]) == plan.blocks
     assert (await target.plan_prewarm(hot)).blocks == 0
     await target.close_sessions()
     cached = CACHED.format("used").replace("FROM pg_buffercache", 'FROM "100%".pg_buffercache')
     assert await lab.execute("b", cached) == await lab.execute("a", cached) == [(500,)]
 
 
-async def test_a_list_is_bounded_and_outlives_what_it_names(lab: Lab) -> None:
-    primary, standby = await both(lab)
+async def test_hot_block_list_is_bounded_and_tolerates_dropped_blocks(lab: Lab) -> None:
+    primary, standby = await start_pair(lab)
     source, target = BufferCache(primary.instance), BufferCache(standby.instance)
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
     few, hot = await source.list_hot_blocks(200), await source.list_hot_blocks(1 << 20)
@@ -68,7 +68,7 @@ async def test_a_list_is_bounded_and_outlives_what_it_names(lab: Lab) -> None:
     await lab.execute("a", "DELETE FROM used WHERE id > 100")
     await lab.execute("a", "VACUUM used")
     await lab.until_equal(primary, standby)
-    lacking = await target.plan_prewarm(hot)
-    there = sum([await target.prewarm(portion) for portion in lacking.batches])
-    assert there < lacking.blocks
+    plan = await target.plan_prewarm(hot)
+    loaded = sum([await target.prewarm(batch) for batch in plan.batches])
+    assert loaded < plan.blocks
     assert (await target.plan_prewarm("")).hot_blocks == 0

@@ -1,52 +1,52 @@
-"""Commits as the contracts make them: rows in sessions of their own, acknowledged or waiting."""
+"""Helpers that commit rows in separate sessions and observe the wait for synchronous replication."""
 
 from __future__ import annotations
 
 import asyncio
 
 from holdfast.model.cluster_state import Member, Quorum
-from tests.support.postgres.environments import Place, Write
+from tests.support.postgres.environments import Environment, Write
 from tests.support.postgres.lab import DEADLINE_S
 
-STRANGER = Quorum(frozenset({Member("z", "0000000f")}), 1)
+UNKNOWN_STANDBY = Quorum(frozenset({Member("z", "0000000f")}), 1)
 
 
-async def write(place: Place, node: str) -> tuple[int, Write]:
-    """Begin to commit a row in a new session."""
-    number = place.next_number()
-    return number, (await place.session(node))(number)
+async def write(env: Environment, node: str) -> tuple[int, Write]:
+    """Start committing a row in a new session. Return the row's number and the pending commit."""
+    number = env.next_number()
+    return number, (await env.session(node))(number)
 
 
-async def write_that_waits(place: Place, node: str) -> tuple[int, Write]:
-    """Begin to commit a row that waits for standbys.
+async def start_waiting_commit(env: Environment, node: str) -> tuple[int, Write]:
+    """Start a commit that waits for synchronous standbys.
 
-    A reload gets to the checkpointer when it does: a commit that is begun before may still be released by no names.
+    Retries, because commits do not wait until the checkpointer has processed the configuration reload.
     """
     while True:
-        number, commit = await write(place, node)
-        if await place.waits(node, commit):
+        number, commit = await write(env, node)
+        if await env.waits(node, commit):
             return number, commit
 
 
-async def acknowledged(place: Place, node: str) -> int:
-    """Commit a row."""
-    number, commit = await write(place, node)
-    assert await is_released(place, node, commit)
+async def commit_row(env: Environment, node: str) -> int:
+    """Commit a row, assert that it is acknowledged, and return its number."""
+    number, commit = await write(env, node)
+    assert await is_released(env, node, commit)
     return number
 
 
-async def is_released(place: Place, node: str, commit: Write) -> bool:
-    """Whether standbys release a commit.
+async def is_released(env: Environment, node: str, commit: Write) -> bool:
+    """Wait for the commit to finish and return True if it was acknowledged.
 
-    It is their next word that does, once their walsender has read the names: a heartbeat makes them speak.
+    After a reload, a walsender releases waiters only on the standby's next reply. Heartbeats trigger that reply.
     """
     async with asyncio.timeout(DEADLINE_S):
         while not commit.is_done():
-            await place.faces[node].write_heartbeat(place.epoch)
+            await env.servers[node].write_heartbeat(env.epoch)
     return await commit.acknowledged()
 
 
-async def counted(place: Place, node: str, *standbys: str) -> None:
-    """Until the walsenders have read the names, so that these standbys are counted, and no others."""
-    wanted = {place.members[standby] for standby in standbys}
-    await place.until(node, lambda view: {r.member for r in view.replicas if r.is_sync_candidate} == wanted)
+async def wait_for_sync_candidates(env: Environment, node: str, *standbys: str) -> None:
+    """Wait until exactly these standbys are candidates for synchronous replication."""
+    wanted = {env.members[standby] for standby in standbys}
+    await env.until(node, lambda view: {r.member for r in view.replicas if r.is_sync_candidate} == wanted)

@@ -1,4 +1,4 @@
-"""A connection between two servers on which the standby's words can be held back, and outlive the standby's end."""
+"""TCP relay that delays a standby's feedback, even beyond the standby's disconnection."""
 
 from __future__ import annotations
 
@@ -7,30 +7,28 @@ import contextlib
 
 
 class HoldingRelay:
-    """Carries connections to a port; what comes from whoever has connected waits while it is held."""
+    """Relay to a port that buffers data from the connecting side between `hold` and `release`."""
 
     def __init__(self, host: str, port: int) -> None:
         self._target = (host, port)
-        self._goes_on = asyncio.Event()
-        self._goes_on.set()
+        self._released = asyncio.Event()
+        self._released.set()
         self._connections: list[asyncio.Task[None]] = []
         self._server: asyncio.Server | None = None
 
     async def start(self) -> int:
-        """Listen; returns the port."""
+        """Start listening and return the port."""
         self._server = await asyncio.start_server(self._accept, self._target[0], 0)
         return int(self._server.sockets[0].getsockname()[1])
 
     def hold(self) -> None:
-        """Keep back what is sent from now on, its end included."""
-        self._goes_on.clear()
+        """Delay all further data, including the end of the stream."""
+        self._released.clear()
 
-    def let_go(self) -> None:
-        """What was held back arrives."""
-        self._goes_on.set()
+    def release(self) -> None:
+        self._released.set()
 
     async def close(self) -> None:
-        """End every connection."""
         if self._server is not None:
             self._server.close()
         for connection in self._connections:
@@ -42,27 +40,27 @@ class HoldingRelay:
 
     async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            there_reader, there = await asyncio.open_connection(*self._target)
+            upstream_reader, upstream_writer = await asyncio.open_connection(*self._target)
         except OSError:
             writer.close()
             return
-        down = asyncio.ensure_future(_pump(there_reader, writer, None))
+        down = asyncio.ensure_future(_pump(upstream_reader, writer, None))
         try:
-            await _pump(reader, there, self._goes_on)
+            await _pump(reader, upstream_writer, self._released)
         finally:
-            there.close()
+            upstream_writer.close()
             down.cancel()
             writer.close()
 
 
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, goes_on: asyncio.Event | None) -> None:
+async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, released: asyncio.Event | None) -> None:
     with contextlib.suppress(ConnectionError):
         while data := await reader.read(65536):
-            if goes_on is not None:
-                await goes_on.wait()
+            if released is not None:
+                await released.wait()
             writer.write(data)
             await writer.drain()
-    if goes_on is not None:
-        await goes_on.wait()
+    if released is not None:
+        await released.wait()
     else:
         writer.close()

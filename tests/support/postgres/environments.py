@@ -1,7 +1,6 @@
-"""Where a contract is tried: the simulator's model of PostgreSQL, and the real one, behind one face.
+"""Common interface to the simulated and real servers on which contracts run.
 
-A place keeps three servers, a, b and c. Whoever leads, and what the contract before has left, it knows; `Place.trio`
-makes them whole again.
+An environment has three servers, a, b and c, and tracks the leader and the epoch from one contract to the next.
 """
 
 from __future__ import annotations
@@ -18,93 +17,91 @@ from holdfast.sim.server import SimulatedServer
 from tests.support.postgres.lab import DEADLINE_S, new_incarnation
 
 NODES = ("a", "b", "c")
-Face = Server | SimulatedServer
+AnyServer = Server | SimulatedServer
 
 
 class Write(ABC):
-    """A commit under way in a session of its own."""
+    """A commit in progress in a separate session."""
 
     @abstractmethod
     def is_done(self) -> bool:
-        """Whether the client has heard."""
+        """Return True if the client has received a response."""
 
     @abstractmethod
     async def acknowledged(self) -> bool:
-        """Wait for the client's answer: whether it is a success without a warning."""
+        """Wait for the response and return True if it is a success without a warning."""
 
     @abstractmethod
     async def cancel(self) -> None:
-        """Cancel the wait, as a client or an administrator can."""
+        """Cancel the wait for synchronous replication."""
 
 
-class Line(ABC):
-    """A standby's way to its upstream: what the standby says can be held back, and arrives late."""
+class FeedbackLink(ABC):
+    """A replication connection on which the standby's feedback can be delayed."""
 
     @abstractmethod
     def hold(self) -> None:
-        """Keep back what the standby says from now on, its end included."""
+        """Delay all further feedback, including the end of the connection."""
 
     @abstractmethod
-    def let_go(self) -> None:
-        """What was held back arrives."""
+    def release(self) -> None:
+        """Deliver the delayed feedback."""
 
 
-class Place(ABC):
-    """Three servers and what can be done to them."""
+class Environment(ABC):
+    """Three servers and the operations that contracts perform on them."""
 
     def __init__(self) -> None:
-        self.faces: dict[str, Face] = {}
+        self.servers: dict[str, AnyServer] = {}
         self.members: dict[str, Member] = {}
         self.leader = ""
         self.epoch = 0
         self._number = 0
 
-    # ---- what a contract begins with --------------------------------------------------------------------------
-
-    async def trio(self) -> tuple[str, str, str]:
-        """Leader and two standbys that stream and have everything; commits are local."""
+    async def prepare_cluster(self) -> tuple[str, str, str]:
+        """Return the leader and two caught-up standbys, with asynchronous replication. Create them on first use."""
         if not self.leader:
             await self._make("a")
             for node in ("b", "c"):
                 await self._copy(node, "a")
         first, second = (node for node in NODES if node != self.leader)
-        await self.faces[self.leader].set_quorum(NO_QUORUM)
+        await self.servers[self.leader].set_quorum(NO_QUORUM)
         for node in (first, second):
-            await self.caught_up(node)
+            await self.wait_for_catchup(node)
         return self.leader, first, second
 
     async def _make(self, node: str) -> None:
-        face = self.faces[node] = self._face(node)
+        server = self.servers[node] = self._create_server(node)
         await self._initialize(node)
         self.members[node] = Member(node, new_incarnation())
-        await face.set_incarnation(self.members[node].incarnation)
-        await face.start(standby=False)
+        await server.set_incarnation(self.members[node].incarnation)
+        await server.start(standby=False)
         await self.until(node, lambda view: view.status is ServerStatus.PRIMARY)
-        await face.set_quorum(NO_QUORUM)
-        await face.write_epoch_record(1)
+        await server.set_quorum(NO_QUORUM)
+        await server.write_epoch_record(1)
         self.leader, self.epoch = node, 1
 
     async def _copy(self, node: str, source: str) -> None:
-        self.faces[node] = self._face(node)
+        self.servers[node] = self._create_server(node)
         self.members[node] = Member(node, new_incarnation())
         await self._fill(node, source)
         await self.join(node)
 
     async def join(self, node: str) -> None:
-        """Start a stopped server as a standby of the leader; returns when it streams."""
-        await self.faces[node].start(standby=True)
+        """Start a stopped server as a standby of the leader and wait until it streams."""
+        await self.servers[node].start(standby=True)
         await self.until(node, lambda view: view.status is ServerStatus.STANDBY)
         await self.follow(node)
 
     async def follow(self, node: str, upstream: str | None = None) -> None:
-        """Let a running standby follow the leader, or another; returns when it streams."""
-        await self.faces[upstream or self.leader].ensure_slots(NODES)
-        await self.faces[node].follow(self.upstream(upstream or self.leader), self.members[node])
+        """Point a running standby at `upstream` (default: the leader) and wait until it streams."""
+        await self.servers[upstream or self.leader].ensure_slots(NODES)
+        await self.servers[node].follow(self.upstream(upstream or self.leader), self.members[node])
         await self.until(node, lambda view: view.streaming)
 
-    async def caught_up(self, node: str) -> None:
-        """Until a standby, and the leader's walsender of it, have all that the leader has flushed."""
-        end, member = await self.faces[self.leader].read_flush_lsn(), self.members[node]
+    async def wait_for_catchup(self, node: str) -> None:
+        """Wait until the standby has replayed and confirmed all WAL that the leader has flushed."""
+        end, member = await self.servers[self.leader].read_flush_lsn(), self.members[node]
         await self.until(node, lambda v: v.streaming and v.replay_lsn is not None and v.replay_lsn >= end)
         await self.until(
             self.leader,
@@ -113,91 +110,86 @@ class Place(ABC):
             ),
         )
 
-    async def until(self, node: str, wanted: Callable[[ServerView], bool]) -> ServerView:
-        """Look until the view is as wanted."""
+    async def until(self, node: str, predicate: Callable[[ServerView], bool]) -> ServerView:
+        """Poll the server until its view satisfies the predicate."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
-                if wanted(view := await self.faces[node].poll()):
+                if predicate(view := await self.servers[node].poll()):
                     return view
                 await asyncio.sleep(0.005)
 
     def next_number(self) -> int:
-        """A row that nobody has written yet."""
+        """Return an unused row number."""
         self._number += 1
         return self._number
 
-    # ---- what differs -----------------------------------------------------------------------------------------
-
     @abstractmethod
     def run(self, contract: Coroutine[Any, Any, None]) -> None:
-        """Run a contract to its end."""
+        """Run a contract to completion."""
 
     @abstractmethod
     def upstream(self, node: str) -> Upstream:
-        """How a server is reached."""
+        """Return the server's replication address."""
 
     @abstractmethod
     async def session(self, node: str) -> Callable[[int], Write]:
-        """A session that is open from now on; it writes a row by its number. It lives through a promotion."""
+        """Open a session that survives promotion, and return a function that inserts a row through it."""
 
     @abstractmethod
     async def waits(self, node: str, write: Write) -> bool:
-        """Until the commit waits for standbys; False if it has ended without."""
+        """Return True once the commit waits for standbys, or False if it finishes without waiting."""
 
     @abstractmethod
     async def rows(self, node: str) -> set[int]:
-        """What a session there sees."""
+        """Return the rows that are visible on the server."""
 
     @abstractmethod
-    async def pause_replay(self, node: str) -> None:
-        """Somebody pauses replay."""
+    async def pause_replay(self, node: str) -> None: ...
 
     @abstractmethod
-    async def resume_replay(self, node: str) -> None:
-        """Somebody resumes it."""
+    async def resume_replay(self, node: str) -> None: ...
 
     @abstractmethod
     async def slow_replay(self, node: str) -> None:
-        """Replay stands still at the next commit, for as long as it takes."""
+        """Delay replay of the next commit until `restore_replay_speed` is called."""
 
     @abstractmethod
-    async def hurry_replay(self, node: str) -> None:
-        """Replay is as fast as usual again."""
+    async def restore_replay_speed(self, node: str) -> None: ...
 
     @abstractmethod
     def freeze(self, node: str) -> None:
-        """Stop every process of the server."""
+        """Suspend every process of the server."""
 
     @abstractmethod
     def thaw(self, node: str) -> None:
-        """Let them go on."""
+        """Resume the suspended processes."""
 
     @abstractmethod
-    async def follow_by_line(self, node: str) -> Line:
-        """Let a detached standby follow the leader in such a way that what it says can be held back; it streams."""
+    async def follow_with_link(self, node: str) -> FeedbackLink:
+        """Make a detached standby stream from the leader over a link on which feedback can be delayed."""
 
     @abstractmethod
     async def reload_without_upstream(self, node: str) -> None:
-        """Empty ``primary_conninfo`` and reload: less than a detach does."""
+        """Clear ``primary_conninfo`` and reload, without terminating the walreceiver."""
 
     @abstractmethod
     async def receiver(self, node: str) -> object:
-        """What tells one connection of a walreceiver from another."""
+        """Return a value that identifies the walreceiver's current connection."""
 
     @abstractmethod
-    async def was_refused(self, node: str, times: int) -> None:
-        """Until a standby has been turned away that often: its log goes beyond the fork, or its slot is taken."""
+    async def wait_for_refusals(self, node: str, times: int) -> None:
+        """Wait until the standby was refused `times` times, because of divergent WAL or an active slot."""
 
     @abstractmethod
-    def refusals(self, node: str) -> int:
-        """How often it has been."""
+    def count_refusals(self, node: str) -> int:
+        """Return how often the standby's upstream has refused it."""
 
     @abstractmethod
-    def _face(self, node: str) -> Face: ...
+    def _create_server(self, node: str) -> AnyServer: ...
 
     @abstractmethod
     async def _initialize(self, node: str) -> None: ...
 
     @abstractmethod
     async def _fill(self, node: str, source: str) -> None:
-        """Make a stopped directory that a new standby begins with."""
+        """Create the data directory of a new standby."""

@@ -1,4 +1,4 @@
-"""Laboratories for the oldest and the newest PostgreSQL that this machine has."""
+"""Fixtures that provide a `Lab` for the oldest and the newest installed PostgreSQL."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def installation(request: pytest.FixtureRequest) -> Installation:
 
 @pytest.fixture(scope="session")
 def template(installation: Installation) -> Iterator[Path]:
-    """A data directory, made once for each version."""
+    """Initialize one template data directory per version."""
     lab = Lab(installation)
 
     async def make() -> None:

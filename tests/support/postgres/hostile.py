@@ -111,7 +111,7 @@ CREATE TRIGGER attached AFTER INSERT ON public.granted FOR EACH ROW EXECUTE FUNC
 
 
 class HostileDatabase:
-    """The database on one cluster. ``directory`` is created; the trap and psql commands leave their evidence there."""
+    """The hostile database on one cluster. The trap and injected psql commands leave evidence in ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -140,7 +140,7 @@ class HostileDatabase:
 
     def take_evidence(self) -> list[str]:
         """Return and remove the names of the files that the owner's code or names managed to create."""
-        found = sorted(self.directory.iterdir())
-        for path in found:
+        paths = sorted(self.directory.iterdir())
+        for path in paths:
             path.unlink()
-        return [path.name for path in found]
+        return [path.name for path in paths]

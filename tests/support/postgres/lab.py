@@ -1,4 +1,4 @@
-"""A small laboratory of real servers in a directory of its own; what it started is gone when it closes."""
+"""Real PostgreSQL servers in a temporary directory, for integration tests."""
 
 from __future__ import annotations
 
@@ -37,12 +37,11 @@ def new_incarnation() -> str:
     return f"{next(_incarnations):08x}"
 
 
-def nothing(step: str, fraction: float | None) -> None:
-    """For whom progress does not matter."""
+def ignore_progress(step: str, fraction: float | None) -> None: ...
 
 
 class Lab:
-    """Servers of one version below one directory that the unprivileged user can search."""
+    """Servers of one version, in a directory accessible to the unprivileged user. `close` removes them."""
 
     def __init__(self, installation: Installation, template: Path | None = None) -> None:
         self.installation = installation
@@ -56,8 +55,8 @@ class Lab:
         self.servers: list[Server] = []
         self._connections: list[psycopg.AsyncConnection[tuple[Any, ...]]] = []
 
-    def settings_of(self, node: str, **more: Any) -> PostgresSettings:
-        if node not in self.settings or more:
+    def settings_of(self, node: str, **overrides: Any) -> PostgresSettings:
+        if node not in self.settings or overrides:
             defaults = {
                 "data_dir": self.root / node / "data",
                 "port": self.settings[node].port if node in self.settings else free_port(),
@@ -66,11 +65,11 @@ class Lab:
                 "replication_password_file": self._secret,
                 "parameters": PARAMETERS,
             }
-            self.settings[node] = PostgresSettings(**{**defaults, **more})
+            self.settings[node] = PostgresSettings(**{**defaults, **overrides})
         return self.settings[node]
 
-    def server(self, node: str, timeouts: Timeouts | None = None, **more: Any) -> Server:
-        settings = self.settings_of(node, **more)
+    def server(self, node: str, timeouts: Timeouts | None = None, **overrides: Any) -> Server:
+        settings = self.settings_of(node, **overrides)
         server = Server(
             settings,
             node,
@@ -89,9 +88,9 @@ class Lab:
     def data_dir(self, node: str) -> Path:
         return self.settings_of(node).data_dir
 
-    async def primary(self, node: str = "a", quorum: Quorum | None = NO_QUORUM, **more: Any) -> Server:
-        """A running primary of epoch 1."""
-        server = self.server(node, **more)
+    async def primary(self, node: str = "a", quorum: Quorum | None = NO_QUORUM, **overrides: Any) -> Server:
+        """Start a primary in epoch 1."""
+        server = self.server(node, **overrides)
         await self.make(node, server)
         await server.set_incarnation(new_incarnation())
         await server.start(standby=False)
@@ -100,12 +99,12 @@ class Lab:
         await server.write_epoch_record(1)
         return server
 
-    async def standby(self, node: str, of: str = "a", **more: Any) -> tuple[Server, Member]:
-        """A standby that streams from ``of``. Any copy of the template can: the primary still has all its log."""
-        server = self.server(node, **more)
+    async def standby(self, node: str, of: str = "a", **overrides: Any) -> tuple[Server, Member]:
+        """Start a standby of ``of``. A copy of the template suffices, because the primary still has all its WAL."""
+        server = self.server(node, **overrides)
         member = Member(node, new_incarnation())
         if self._template is None:
-            await server.clone(self.upstream(of), member, nothing)
+            await server.clone(self.upstream(of), member, ignore_progress)
         else:
             await self.make(node, server)
             await server.set_incarnation(member.incarnation)
@@ -113,7 +112,7 @@ class Lab:
         return server, member
 
     async def make(self, node: str, server: Server) -> None:
-        """A stopped data directory: a copy of the template if there is one."""
+        """Create a data directory, by copying the template if there is one."""
         if self._template is None:
             await server.initialize()
             return
@@ -122,16 +121,16 @@ class Lab:
         copy = ["cp", "-a", "--reflink=auto", str(self._template), str(target)]
         await asyncio.to_thread(subprocess.run, copy, check=True)
 
-    async def join(self, server: Server, of: str, member: Member, way: Upstream | None = None) -> None:
+    async def join(self, server: Server, of: str, member: Member, upstream: Upstream | None = None) -> None:
         """Start a stopped server as a standby of ``of`` and wait until it streams."""
         await server.start(standby=True)
         await self.until(server, lambda view: view.status is ServerStatus.STANDBY)
         await self.make_slots(of)
-        await server.follow(way or self.upstream(of), member)
+        await server.follow(upstream or self.upstream(of), member)
         await self.until(server, lambda view: view.streaming)
 
     async def replace(self, old: Server, new: Server) -> None:
-        """``old`` is stopped at once, and ``new``, which is detached, serves in epoch 2 without a quorum."""
+        """Stop ``old`` immediately and promote the detached ``new`` in epoch 2, with asynchronous replication."""
         await old.stop("immediate", 5000)
         await new.promote(2)
         await self.until(new, lambda v: v.status is ServerStatus.PRIMARY)
@@ -139,56 +138,56 @@ class Lab:
         await new.write_epoch_record(2)
 
     async def make_slots(self, node: str) -> None:
-        """The slots through which everybody else streams from a running server."""
+        """Create replication slots for all other nodes on a running server."""
         running = next(s for s in reversed(self.servers) if s.instance.node == node and s.instance.running)
         await running.ensure_slots(list(self.settings))
 
-    async def until(self, server: Server, wanted: Callable[[ServerView], bool]) -> ServerView:
-        """Look until the view is as wanted."""
+    async def until(self, server: Server, predicate: Callable[[ServerView], bool]) -> ServerView:
+        """Poll the server until its view satisfies the predicate."""
         deadline = asyncio.get_running_loop().time() + DEADLINE_S
         while True:
             view = await server.poll()
-            if wanted(view):
+            if predicate(view):
                 return view
-            assert view.status is not ServerStatus.STOPPED, f"it ended: {server.find_exit_error()}"
-            assert asyncio.get_running_loop().time() < deadline, f"not in time: {view}, {server.find_exit_error()}"
+            assert view.status is not ServerStatus.STOPPED, f"server exited: {server.find_exit_error()}"
+            assert asyncio.get_running_loop().time() < deadline, f"timed out: {view}, {server.find_exit_error()}"
             await asyncio.sleep(0.005)
 
     async def until_equal(self, primary: Server, standby: Server) -> None:
-        """Until the standby has all that the primary has flushed."""
+        """Wait until the standby has replayed all WAL that the primary has flushed."""
         target = await primary.read_flush_lsn()
         await self.until(standby, lambda v: v.replay_lsn is not None and v.replay_lsn >= target)
 
     async def until_rows(self, node: str, query: str, *, present: bool = True) -> None:
-        """Ask until the query has rows, or none if not ``present``."""
+        """Wait until the query returns rows, or returns none if ``present`` is false."""
         connection = await self.connect(node)
         async with connection, asyncio.timeout(DEADLINE_S):
             while bool(await (await connection.execute(query.encode())).fetchall()) is not present:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
-    async def until_log(self, node: str, words: str) -> None:
-        """Until the server has written these words into its log."""
+    async def until_log(self, node: str, text: str) -> None:
+        """Wait until the server log contains the text."""
         async with asyncio.timeout(DEADLINE_S):
-            while words not in self.server_log(node):  # noqa: ASYNC110
+            while text not in self.server_log(node):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
 
     async def connect(self, node: str, **options: Any) -> psycopg.AsyncConnection[tuple[Any, ...]]:
-        """An application's session over TCP."""
+        """Open a client session over TCP."""
         settings = self.settings_of(node)
-        who = {"user": "postgres", "password": PASSWORD, "dbname": "postgres"}
+        login = {"user": "postgres", "password": PASSWORD, "dbname": "postgres"}
         connection = await psycopg.AsyncConnection.connect(
-            host=settings.host, port=settings.port, autocommit=True, **{**who, **options}
+            host=settings.host, port=settings.port, autocommit=True, **{**login, **options}
         )
         self._connections.append(connection)
         return connection
 
     @contextlib.contextmanager
     def frozen(self, node: str) -> Iterator[None]:
-        """Every process of a server stands still meanwhile."""
+        """Suspend every process of the server for the duration of the context."""
         processes = find_server_processes(self.data_dir(node))
         try:
             for process in processes:
-                with contextlib.suppress(ProcessLookupError):  # a worker that has ended since it was listed
+                with contextlib.suppress(ProcessLookupError):  # the process may have exited since it was listed
                     os.kill(process.pid, signal.SIGSTOP)
             yield
         finally:
@@ -197,15 +196,17 @@ class Lab:
                     os.kill(process.pid, signal.SIGCONT)
 
     async def execute(self, node: str, query: str) -> list[tuple[Any, ...]]:
-        """Run one statement in a session of its own."""
+        """Run one statement in a new session."""
         connection = await self.connect(node)
         async with connection:
             cursor = await connection.execute(query.encode())
             return await cursor.fetchall() if cursor.description else []
 
     def server_log(self, node: str) -> str:
-        side = self.data_dir(node).with_name("data.holdfast")
-        return "\n".join(p.read_text() for p in [side / "startup.log", *sorted(side.glob("log/*.log"))] if p.exists())
+        agent_dir = self.data_dir(node).with_name("data.holdfast")
+        return "\n".join(
+            p.read_text() for p in [agent_dir / "startup.log", *sorted(agent_dir.glob("log/*.log"))] if p.exists()
+        )
 
     async def close(self) -> None:
         running = [p.pid for settings in self.settings.values() for p in find_server_processes(settings.data_dir)]

@@ -1,4 +1,4 @@
-"""Where contracts are tried on the model: servers of the simulator, in a time of their own."""
+"""Contract environment that runs on the simulator's PostgreSQL model."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from holdfast.sim.network import OrderedChannel, SimulatedNetwork
 from holdfast.sim.postgres import PendingCommit, SimulatedCommitResult, SimulatedPostgres
 from holdfast.sim.server import SimulatedServer, create_initial_directory
 from holdfast.sim.timeouts import SIMULATED_TIMEOUTS
-from tests.support.postgres.environments import NODES, Face, Line, Place, Write
-from tests.support.postgres.lab import DEADLINE_S, nothing
+from tests.support.postgres.environments import NODES, AnyServer, Environment, FeedbackLink, Write
+from tests.support.postgres.lab import DEADLINE_S, ignore_progress
 
 
-class NoClients(InvariantChecker):
-    """The protocol's checks of servers; whether a configuration may acknowledge is no question here."""
+class ServerOnlyChecker(InvariantChecker):
+    """Invariant checker that checks servers but not commit acknowledgements."""
 
     def on_acknowledged(self, server: SimulatedPostgres, record: SimulatedWalRecord) -> None:
-        """There is no register."""
+        """Skip the check, which needs a cluster state."""
 
 
-class ModelPlace(Place):
-    """Servers of the simulator, in a time of their own."""
+class ModelEnvironment(Environment):
+    """Simulated servers in virtual time."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
         self._loop = SimulatedLoop()  # type: ignore[abstract]  # sockets, signals and processes are not simulated
         self._random = random.Random(seed)
-        self._network, checks = SimulatedNetwork(self._loop, self._random), NoClients(self._loop)
+        self._network, checks = SimulatedNetwork(self._loop, self._random), ServerOnlyChecker(self._loop)
         self._servers = {
             node: SimulatedPostgres(node, self._loop, self._network, self._random, checks) for node in NODES
         }
@@ -47,20 +47,20 @@ class ModelPlace(Place):
         task = loop.spawn(SimulatedProcess("contract"), contract)
         task.add_done_callback(lambda _: setattr(loop, "stopping", True))
         loop.run_until(loop.time() + 2 * DEADLINE_S)
-        assert task.done(), "it waits for ever"
+        assert task.done(), "the contract did not finish"
         task.result()
 
     def upstream(self, node: str) -> Upstream:
         return Upstream(node, node, 5432)
 
-    def _face(self, node: str) -> Face:
+    def _create_server(self, node: str) -> AnyServer:
         return SimulatedServer(self._servers[node], SIMULATED_TIMEOUTS)
 
     async def _initialize(self, node: str) -> None:
         self._servers[node].directory = create_initial_directory("system-a")
 
     async def _fill(self, node: str, source: str) -> None:
-        await self.faces[node].clone(self.upstream(source), self.members[node], nothing)
+        await self.servers[node].clone(self.upstream(source), self.members[node], ignore_progress)
 
     async def session(self, node: str) -> Callable[[int], Write]:
         return lambda number: ModelWrite(self._servers[node], number)
@@ -88,7 +88,7 @@ class ModelPlace(Place):
     async def slow_replay(self, node: str) -> None:
         self._servers[node].slow_replay(3_600_000)
 
-    async def hurry_replay(self, node: str) -> None:
+    async def restore_replay_speed(self, node: str) -> None:
         self._servers[node].slow_replay(0)
 
     async def reload_without_upstream(self, node: str) -> None:
@@ -99,10 +99,10 @@ class ModelPlace(Place):
         receiver = self._servers[node].walreceiver
         return receiver.sender if receiver is not None else None
 
-    async def was_refused(self, node: str, times: int) -> None:
+    async def wait_for_refusals(self, node: str, times: int) -> None:
         await asyncio.sleep(5)
 
-    def refusals(self, node: str) -> int:
+    def count_refusals(self, node: str) -> int:
         return 0
 
     def freeze(self, node: str) -> None:
@@ -111,21 +111,20 @@ class ModelPlace(Place):
     def thaw(self, node: str) -> None:
         self._servers[node].thaw()
 
-    async def follow_by_line(self, node: str) -> Line:
+    async def follow_with_link(self, node: str) -> FeedbackLink:
         await self.follow(node)
         receiver = self._servers[node].walreceiver
         assert receiver is not None
         assert receiver.sender is not None
-        receiver.sender.to_upstream = line = ModelLine(self._network, self._loop, node, self.leader)
-        return line
+        receiver.sender.to_upstream = link = ModelFeedbackLink(self._network, self._loop, node, self.leader)
+        return link
 
     def end(self) -> None:
-        """Throw everything away."""
         self._loop.shut_down()
 
 
-class ModelLine(OrderedChannel, Line):
-    """The standby's direction of its connection."""
+class ModelFeedbackLink(OrderedChannel, FeedbackLink):
+    """The standby-to-upstream direction of a simulated replication connection."""
 
     def __init__(self, network: SimulatedNetwork, loop: SimulatedLoop, source: str, target: str) -> None:
         super().__init__(network, loop, source, target)
@@ -140,15 +139,13 @@ class ModelLine(OrderedChannel, Line):
     def hold(self) -> None:
         self._held = []
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         held, self._held = self._held or [], None
         for callback, args in held:
             self.send(callback, *args)
 
 
 class ModelWrite(Write):
-    """A commit record of the model."""
-
     def __init__(self, server: SimulatedPostgres, number: int) -> None:
         self._server = server
         self._answer: asyncio.Future[SimulatedCommitResult] = server.loop.create_future()

@@ -1,4 +1,4 @@
-"""Where contracts are tried on the real PostgreSQL: servers of a laboratory."""
+"""Contract environment that runs on real PostgreSQL servers."""
 
 from __future__ import annotations
 
@@ -16,16 +16,14 @@ from holdfast.postgres.config import BARRIER, RuntimeConfig
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
 from tests.support.postgres.delayed_feedback import HoldingRelay
-from tests.support.postgres.environments import Face, Line, Place, Write
+from tests.support.postgres.environments import AnyServer, Environment, FeedbackLink, Write
 from tests.support.postgres.lab import DEADLINE_S, Lab
 
 _WAITING = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event = 'SyncRep'"
 _REFUSED = re.compile("forked off current database system timeline|slot .* is active for PID")
 
 
-class RealPlace(Place):
-    """Servers of a laboratory."""
-
+class RealEnvironment(Environment):
     def __init__(self, lab: Lab, runner: asyncio.Runner) -> None:
         super().__init__()
         self._lab = lab
@@ -38,7 +36,7 @@ class RealPlace(Place):
         self._runner.run(contract)
 
     async def close(self) -> None:
-        """End everything, also what is frozen."""
+        """Stop all relays and servers, including suspended ones."""
         self._fixed["recovery_min_apply_delay"] = "0"
         for relay in self._relays:
             await relay.close()
@@ -47,7 +45,7 @@ class RealPlace(Place):
     def upstream(self, node: str) -> Upstream:
         return self._lab.upstream(node)
 
-    def _face(self, node: str) -> Face:
+    def _create_server(self, node: str) -> AnyServer:
         return self._lab.server(node)
 
     async def _initialize(self, node: str) -> None:
@@ -58,9 +56,9 @@ class RealPlace(Place):
         await self._lab.execute(node, "CREATE TABLE t (i int)")
 
     async def _fill(self, node: str, source: str) -> None:
-        """A copy of what the leader began with; the leader still has all its log."""
+        """Copy the template, which suffices because the leader still has all its WAL."""
         await self._initialize(node)
-        await self.faces[node].set_incarnation(self.members[node].incarnation)
+        await self.servers[node].set_incarnation(self.members[node].incarnation)
 
     async def session(self, node: str) -> Callable[[int], Write]:
         connection = await self._lab.connect(node)
@@ -89,11 +87,11 @@ class RealPlace(Place):
     async def slow_replay(self, node: str) -> None:
         await self._delay(node, "1h")
 
-    async def hurry_replay(self, node: str) -> None:
+    async def restore_replay_speed(self, node: str) -> None:
         await self._delay(node, "0")
 
     async def _delay(self, node: str, delay: str) -> None:
-        """A setting that the product allows nobody, so that it has to write it itself."""
+        """Patch the fixed settings, because Holdfast does not let users set ``recovery_min_apply_delay``."""
         self._fixed["recovery_min_apply_delay"] = delay
         await self._real(node).instance.update_config()
 
@@ -103,12 +101,12 @@ class RealPlace(Place):
     async def receiver(self, node: str) -> object:
         return await self._lab.execute(node, "SELECT pid FROM pg_stat_wal_receiver")
 
-    async def was_refused(self, node: str, times: int) -> None:
+    async def wait_for_refusals(self, node: str, times: int) -> None:
         async with asyncio.timeout(DEADLINE_S):
-            while self.refusals(node) < times:  # a log file tells nobody that it grows  # noqa: ASYNC110
+            while self.count_refusals(node) < times:  # noqa: ASYNC110 - polls a log file
                 await asyncio.sleep(0.01)
 
-    def refusals(self, node: str) -> int:
+    def count_refusals(self, node: str) -> int:
         return len(_REFUSED.findall(self._lab.server_log(node)))
 
     def freeze(self, node: str) -> None:
@@ -119,35 +117,33 @@ class RealPlace(Place):
         for process in find_server_processes(self._lab.data_dir(node)):
             process.resume()
 
-    async def follow_by_line(self, node: str) -> Line:
-        there = self.upstream(self.leader)
-        self._relays.append(relay := HoldingRelay(there.host, there.port))
+    async def follow_with_link(self, node: str) -> FeedbackLink:
+        upstream = self.upstream(self.leader)
+        self._relays.append(relay := HoldingRelay(upstream.host, upstream.port))
         port = await relay.start()
-        await self.faces[node].follow(Upstream(there.node, there.host, port), self.members[node])
+        await self.servers[node].follow(Upstream(upstream.node, upstream.host, port), self.members[node])
         await self.until(node, lambda view: view.streaming)
-        return RealLine(relay)
+        return RealFeedbackLink(relay)
 
     def _real(self, node: str) -> Server:
-        face = self.faces[node]
-        assert isinstance(face, Server)
-        return face
+        server = self.servers[node]
+        assert isinstance(server, Server)
+        return server
 
 
-class RealLine(Line):
-    """A relay between the two."""
-
+class RealFeedbackLink(FeedbackLink):
     def __init__(self, relay: HoldingRelay) -> None:
         self._relay = relay
 
     def hold(self) -> None:
         self._relay.hold()
 
-    def let_go(self) -> None:
-        self._relay.let_go()
+    def release(self) -> None:
+        self._relay.release()
 
 
 class RealWrite(Write):
-    """An INSERT of its own, and what was said with it."""
+    """An INSERT and the notices that it produced."""
 
     def __init__(self, connection: psycopg.AsyncConnection[tuple[Any, ...]], number: int) -> None:
         self._connection = connection

@@ -1,4 +1,4 @@
-"""A way to a server on which a connection can break so that only one end learns of it."""
+"""TCP relay that can break connections so that only the client notices."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _CHUNK_BYTES = 65_536
 
 
 class Relay:
-    """Carries bytes between its own port and a server."""
+    """Relay from a local port to a server."""
 
     def __init__(self, to: Upstream) -> None:
         self._to = to
@@ -23,7 +23,7 @@ class Relay:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Relay]:
-        """Listen; everything is closed at the end."""
+        """Listen for the duration of the context, then close all connections."""
         server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
         self.upstream = Upstream(self._to.node, "127.0.0.1", server.sockets[0].getsockname()[1])
         try:
@@ -37,7 +37,7 @@ class Relay:
                 writer.transport.abort()
 
     def sever(self) -> None:
-        """Who came in loses every connection. The server does not hear of it, and nobody takes what it sends."""
+        """Abort all client connections. The server's sockets stay open, but are no longer read."""
         for task in self._tasks:
             task.cancel()
         pairs, self._pairs = self._pairs, []
@@ -61,5 +61,5 @@ class Relay:
             target.close()
 
     async def pass_on(self, data: bytes, target: asyncio.StreamWriter) -> None:
-        """What was read at once is written at once."""
+        """Write one chunk. Subclasses override this to fragment the stream."""
         target.write(data)

@@ -1,4 +1,4 @@
-"""What the configuration says, and what it refuses."""
+"""Generation and validation of PostgreSQL configuration files."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from holdfast.postgres.layout import InstanceLayout
 INSTALLATION = Installation(Path("/nowhere"), (17, 0), "setting")
 
 
-def configuration(directory: Path, **more: Any) -> ConfigWriter:
+def make_writer(directory: Path, **overrides: Any) -> ConfigWriter:
     secret = directory / "secret"
     secret.write_text("a:b\\c\n")
     settings = PostgresSettings(
@@ -38,7 +38,7 @@ def configuration(directory: Path, **more: Any) -> ConfigWriter:
         socket_dir=Path("/run/x"),
         superuser_password_file=secret,
         replication_password_file=secret,
-        **more,
+        **overrides,
     )
     layout = InstanceLayout(settings.data_dir, settings.socket_dir, None)
     layout.agent_dir.mkdir(exist_ok=True)
@@ -58,15 +58,13 @@ def configuration(directory: Path, **more: Any) -> ConfigWriter:
         ("work_mem", "1MB'\nport = 1", "one line"),
     ],
 )
-def test_parameters_that_would_break_the_protocol_are_refused(
-    tmp_path: Path, name: str, value: str, reason: str
-) -> None:
+def test_unsafe_parameters_are_rejected(tmp_path: Path, name: str, value: str, reason: str) -> None:
     with pytest.raises(ConfigurationError, match=reason):
-        configuration(tmp_path, parameters={name: value})
+        make_writer(tmp_path, parameters={name: value})
 
 
-def test_parameters_come_before_what_is_owned(tmp_path: Path) -> None:
-    text = configuration(tmp_path, parameters={"max_connections": "77", "wal_level": "logical"}).render(RuntimeConfig())
+def test_render_combines_user_parameters_with_managed_settings(tmp_path: Path) -> None:
+    text = make_writer(tmp_path, parameters={"max_connections": "77", "wal_level": "logical"}).render(RuntimeConfig())
     assert "max_connections = '77'" in text
     assert "max_connections = '300'" not in text
     assert "wal_level = 'logical'" in text
@@ -75,36 +73,36 @@ def test_parameters_come_before_what_is_owned(tmp_path: Path) -> None:
     assert "max_standby_streaming_delay = '5s'" in text
 
 
-def test_what_was_written_is_read_back(tmp_path: Path) -> None:
-    made = configuration(tmp_path)
+def test_runtime_config_round_trips(tmp_path: Path) -> None:
+    writer = make_writer(tmp_path)
     runtime = RuntimeConfig("ANY 1 (b_0000000b)", Upstream("b", "10.0.0.2", 5433), "a_0000000a", cancel_conflicts=True)
-    made.write(runtime)
-    assert made.read_runtime_config() == runtime
+    writer.write(runtime)
+    assert writer.read_runtime_config() == runtime
     assert (tmp_path / "data.holdfast" / "upstream.pass").read_text() == "*:*:*:holdfast_replication:a\\:b\\\\c\n"
     conf = dict(read_settings(tmp_path / "data" / "holdfast.conf"))
     assert "a:b" not in conf["primary_conninfo"]
     assert parse_upstream_address(conf["primary_conninfo"]) == "10.0.0.2:5433"
     assert conf["primary_slot_name"] == "holdfast_a"
     assert "wal_sender_timeout=5s" in conf["primary_conninfo"]
-    made.write(replace(runtime, application_name="holdfast_rewind"))  # nobody's: it waits for no slot
+    writer.write(replace(runtime, application_name="holdfast_rewind"))  # not a member name, so it uses no slot
     assert dict(read_settings(tmp_path / "data" / "holdfast.conf"))["primary_slot_name"] == ""
-    made.write(replace(runtime, upstream=None))
+    writer.write(replace(runtime, upstream=None))
     assert not (tmp_path / "data.holdfast" / "upstream.pass").exists()
     assert dict(read_settings(tmp_path / "data" / "holdfast.conf"))["primary_slot_name"] == ""
 
 
-def test_what_streams_through_no_slot_is_written_anew(tmp_path: Path) -> None:
-    """An agent of an older version wrote the names, and no slot: its server counts as one without a name."""
-    made = configuration(tmp_path)
+def test_config_without_slot_is_read_without_application_name(tmp_path: Path) -> None:
+    """Older agents wrote no slot name. The missing application name makes the agent rewrite the configuration."""
+    writer = make_writer(tmp_path)
     runtime = RuntimeConfig("ANY 1 (b_0000000b)", Upstream("b", "10.0.0.2", 5433), "a_0000000a")
-    made.write(runtime)
+    writer.write(runtime)
     conf = tmp_path / "data" / "holdfast.conf"
     conf.write_text(conf.read_text().replace("primary_slot_name = 'holdfast_a'", "primary_slot_name = ''"))
-    assert made.read_runtime_config() == replace(runtime, application_name=None)
+    assert writer.read_runtime_config() == replace(runtime, application_name=None)
 
 
-def test_every_name_of_a_node_makes_a_name_of_a_slot() -> None:
-    """PostgreSQL allows lower-case letters, digits and underscores, 63 bytes of them."""
+def test_valid_node_names_yield_valid_slot_names() -> None:
+    """Slot names have at most 63 lower-case letters, digits and underscores."""
     for name in ("a", "a0", "z" * 16):
         assert NODE_NAME.match(name)
         assert re.fullmatch(r"[a-z0-9_]{1,63}", get_slot_name(name))
@@ -112,29 +110,29 @@ def test_every_name_of_a_node_makes_a_name_of_a_slot() -> None:
         assert not NODE_NAME.match(name)
 
 
-def test_the_include_is_last_and_there_once(tmp_path: Path) -> None:
-    made = configuration(tmp_path)
+def test_include_directive_is_written_once_and_last(tmp_path: Path) -> None:
+    writer = make_writer(tmp_path)
     conf = tmp_path / "data" / "postgresql.conf"
     conf.write_text("include 'holdfast.conf'\nport = 1\n")
-    made.write(RuntimeConfig())
-    made.write(RuntimeConfig())
+    writer.write(RuntimeConfig())
+    writer.write(RuntimeConfig())
     assert conf.read_text() == "port = 1\ninclude 'holdfast.conf'\n"
 
 
-def test_alter_system_keeps_what_is_the_users(tmp_path: Path) -> None:
-    made = configuration(tmp_path)
+def test_strip_managed_settings_keeps_user_settings(tmp_path: Path) -> None:
+    writer = make_writer(tmp_path)
     auto = tmp_path / "data" / "postgresql.auto.conf"
     auto.write_text("# note\nwork_mem = '4MB'\nPrimary_Conninfo = 'x'\nmax_standby_streaming_delay = '-1'\n")
-    taken = strip_managed_settings(auto, made._layout)
-    assert taken == ["primary_conninfo", "max_standby_streaming_delay"]
+    stripped = strip_managed_settings(auto, writer._layout)
+    assert stripped == ["primary_conninfo", "max_standby_streaming_delay"]
     assert auto.read_text() == "# note\nwork_mem = '4MB'\n"
     assert "synchronous_commit" in STRIPPED_SETTINGS
 
 
-def test_own_lines_of_hba_come_first(tmp_path: Path) -> None:
-    made = configuration(tmp_path, hba=("host all all 10.0.0.0/8 scram-sha-256",))
-    made.peer_addresses = ("10.1.2.3", "fd00::1", "db.example", "10.9.0.0/16")
-    lines = [line for line in made.render_hba().splitlines() if not line.startswith("#")]
+def test_hba_lists_managed_rules_before_user_rules(tmp_path: Path) -> None:
+    writer = make_writer(tmp_path, hba=("host all all 10.0.0.0/8 scram-sha-256",))
+    writer.peer_addresses = ("10.1.2.3", "fd00::1", "db.example", "10.9.0.0/16")
+    lines = [line for line in writer.render_hba().splitlines() if not line.startswith("#")]
     assert lines[0] == "local all postgres scram-sha-256"
     assert lines[-1] == "host all all 10.0.0.0/8 scram-sha-256"
     for peer in ("samenet", "10.1.2.3/32", "fd00::1/128", "db.example", "10.9.0.0/16"):
@@ -142,8 +140,8 @@ def test_own_lines_of_hba_come_first(tmp_path: Path) -> None:
     assert not [line for line in lines if "trust" in line]
 
 
-def test_a_missing_password_file_is_named(tmp_path: Path) -> None:
-    made = configuration(tmp_path)
+def test_missing_password_file_error_names_setting(tmp_path: Path) -> None:
+    writer = make_writer(tmp_path)
     (tmp_path / "secret").unlink()
     with pytest.raises(ConfigurationError, match=r"postgres\.replication_password_file"):
-        made.write(RuntimeConfig("", Upstream("b", "h", 1), "a_0000000a"))
+        writer.write(RuntimeConfig("", Upstream("b", "h", 1), "a_0000000a"))

@@ -1,4 +1,4 @@
-"""The process that ends a server whose lease has run out."""
+"""The watchdog process that kills PostgreSQL when the lease expires."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import pytest
 from holdfast.postgres.lease_watchdog import LeaseWatchdog
 
 LEASE_MS = 1500
-ANSWER_MS = 20_000
-GUARD = """
+TIMEOUT_MS = 20_000
+WATCHDOG_SCRIPT = """
 import os, sys
 import psutil._pslinux as linux
 from holdfast.postgres.lease_watchdog import main
@@ -23,31 +23,31 @@ boot_s, is_set = linux.boot_time(), sys.argv.pop()
 linux.boot_time = lambda: boot_s + 3600 * os.path.exists(is_set)
 sys.exit(main())
 """
-"""As the kernel tells it, the machine was started an hour later once the clock was set forward by one."""
+"""Watchdog script that simulates setting the clock forward by an hour, which also shifts the reported boot time."""
 
 
 @pytest.fixture
 def server() -> Iterator[subprocess.Popen[bytes]]:
-    """Any process will do."""
+    """Start a process that stands in for the postmaster."""
     with subprocess.Popen(["sleep", "600"]) as process:
         yield process
         process.kill()
 
 
 @pytest.fixture
-def guard(tmp_path: Path) -> Iterator[LeaseWatchdog]:
-    guard = LeaseWatchdog(tmp_path)
-    with subprocess.Popen([sys.executable, "-c", GUARD, guard._name, str(tmp_path / "is-set")]):
-        yield guard  # it ends with the server
+def watchdog(tmp_path: Path) -> Iterator[LeaseWatchdog]:
+    watchdog = LeaseWatchdog(tmp_path)
+    with subprocess.Popen([sys.executable, "-c", WATCHDOG_SCRIPT, watchdog._name, str(tmp_path / "is-set")]):
+        yield watchdog  # the watchdog exits when the server does
 
 
-async def test_a_lease_ends_the_server_although_the_clock_is_set_meanwhile(
-    guard: LeaseWatchdog, server: subprocess.Popen[bytes], tmp_path: Path
+async def test_expired_lease_kills_server_despite_clock_change(
+    watchdog: LeaseWatchdog, server: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
-    async with asyncio.timeout(ANSWER_MS / 1000):
-        while await guard._request(b"") is None:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)  # it is being started
+    async with asyncio.timeout(TIMEOUT_MS / 1000):
+        while await watchdog._request(b"") is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)  # the watchdog is still starting
     deadline_ms = time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000 + LEASE_MS
-    await guard.arm(server.pid, deadline_ms, "n1 1", ANSWER_MS)
+    await watchdog.arm(server.pid, deadline_ms, "n1 1", TIMEOUT_MS)
     (tmp_path / "is-set").touch()
-    assert await asyncio.to_thread(server.wait, ANSWER_MS / 1000) < 0
+    assert await asyncio.to_thread(server.wait, TIMEOUT_MS / 1000) < 0

@@ -1,4 +1,4 @@
-"""From where a primary keeps log for its own rewind."""
+"""The LSN from which a primary retains WAL for its own rewind."""
 
 from __future__ import annotations
 
@@ -6,24 +6,26 @@ from holdfast.model.lsn import Lsn
 from holdfast.postgres.wal.retention import CheckpointTracker
 
 
-def anchor(checkpoints: CheckpointTracker, checkpoint: int, common: int | None) -> int | None:
-    """The redo position of each lies five bytes before it."""
+def update_retention(checkpoints: CheckpointTracker, checkpoint: int, common: int | None) -> int | None:
+    """Report a checkpoint whose redo LSN is five bytes before its record."""
     return checkpoints.update_retention_lsn(
         Lsn(checkpoint), Lsn(checkpoint - 5), None if common is None else Lsn(common)
     )
 
 
-def test_it_stays_at_the_last_checkpoint_that_all_have() -> None:
+def test_retention_starts_at_last_checkpoint_replicated_to_all() -> None:
     checkpoints = CheckpointTracker()
-    assert anchor(checkpoints, 100, None) is None
-    assert anchor(checkpoints, 100, 100) is None, "its record begins there: nobody has it yet"
-    assert anchor(checkpoints, 100, 101) == 95
-    assert anchor(checkpoints, 200, 150) == 95
-    assert anchor(checkpoints, 300, 150) == 95
-    assert anchor(checkpoints, 400, 350) == 295
-    assert anchor(checkpoints, 400, 1000) == 395
+    assert update_retention(checkpoints, 100, None) is None
+    assert update_retention(checkpoints, 100, 100) is None, (
+        "the checkpoint record starts at this LSN and is not replicated yet"
+    )
+    assert update_retention(checkpoints, 100, 101) == 95
+    assert update_retention(checkpoints, 200, 150) == 95
+    assert update_retention(checkpoints, 300, 150) == 95
+    assert update_retention(checkpoints, 400, 350) == 295
+    assert update_retention(checkpoints, 400, 1000) == 395
 
 
-def test_what_was_not_seen_is_not_guessed() -> None:
+def test_retention_is_unknown_without_replicated_checkpoint() -> None:
     checkpoints = CheckpointTracker()
-    assert anchor(checkpoints, 500, 400) is None
+    assert update_retention(checkpoints, 500, 400) is None

@@ -1,4 +1,4 @@
-"""What pg_waldump prints, read in the shapes of old and new versions."""
+"""Parsing of pg_waldump output in the formats of old and new PostgreSQL versions."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ def commit(xid: int, lsn: str, more: str = "") -> str:
     return record("Transaction", xid, lsn, f"COMMIT 2026-11-21 11:06:53.019278 UTC{more}", None)
 
 
-def listed(*lines: str, fork: str = "0/100") -> tuple[LostTransaction, ...]:
-    log = DivergentWalParser(Lsn.parse(fork))
+def parse_lost(*lines: str, divergence_lsn: str = "0/100") -> tuple[LostTransaction, ...]:
+    parser = DivergentWalParser(Lsn.parse(divergence_lsn))
     for line in lines:
-        log.feed(line)
-    return log.list_transactions()
+        parser.feed(line)
+    return parser.list_transactions()
 
 
 @pytest.mark.parametrize(
@@ -42,45 +42,45 @@ def listed(*lines: str, fork: str = "0/100") -> tuple[LostTransaction, ...]:
         ("DELETE xmax: 740, off: 2, infobits: [KEYS_UPDATED]", TupleCounts(deleted=1)),
     ],
 )
-def test_tuples(desc: str, tuples: TupleCounts) -> None:
+def test_tuples_are_counted_per_record_type(desc: str, tuples: TupleCounts) -> None:
     rmgr = "Heap2" if desc.startswith("MULTI") else "Heap"
-    (lost,) = listed(record(rmgr, 7, "0/110", desc), commit(7, "0/120"))
+    (lost,) = parse_lost(record(rmgr, 7, "0/110", desc), commit(7, "0/120"))
     assert (lost.xid, lost.relations) == (7, {T: tuples})
     assert lost.committed_at == "2026-11-21 11:06:53.019278 UTC"
 
 
-def test_what_was_written_before_the_fork_and_committed_beyond_it_is_lost() -> None:
+def test_transaction_committed_after_divergence_includes_earlier_writes() -> None:
     insert = record("Heap", 7, "0/90", "INSERT off 2 flags 0x00")
-    (lost,) = listed(insert, commit(7, "0/100"))
+    (lost,) = parse_lost(insert, commit(7, "0/100"))
     assert lost.relations == {T: TupleCounts(inserted=1)}
-    assert listed(insert, commit(7, "0/90")) == ()
+    assert parse_lost(insert, commit(7, "0/90")) == ()
 
 
 def message(xid: int, lsn: str, content: str, how: str = "transactional", prefix: str = "holdfast") -> str:
     payload = " ".join(f"{byte:02X}" for byte in content.encode())
-    said = f'MESSAGE {how}, prefix "{prefix}"; payload ({len(content.encode())} bytes): {payload}'
-    return record("LogicalMessage", xid, lsn, said, None)
+    desc = f'MESSAGE {how}, prefix "{prefix}"; payload ({len(content.encode())} bytes): {payload}'
+    return record("LogicalMessage", xid, lsn, desc, None)
 
 
-def test_tokens_of_applications_are_those_of_their_transactions() -> None:
+def test_application_tokens_belong_to_their_transaction() -> None:
     first, second = message(7, "0/90", "order-17"), message(8, "0/110", "step 2")
     assert parse_application_token(first) == (7, "order-17")
     assert parse_application_token(message(7, "0/90", "order-17", "non-transactional")) == (None, "order-17")
     for other in (message(7, "0/90", "é"), message(7, "0/90", "x" * 201), message(7, "0/90", "a", prefix="app")):
         assert parse_application_token(other) is None
-    mark = TokenMessage("t-1", ClientIdentity("u", "d", "a", "h")).to_text()
-    assert parse_application_token(message(7, "0/90", mark)) is None
-    assert parse_commit_marker(message(7, "0/90", mark, "non-transactional")) is None
-    (lost,) = listed(first, second, commit(7, "0/120", "; subxacts: 8"))
+    marker = TokenMessage("t-1", ClientIdentity("u", "d", "a", "h")).to_text()
+    assert parse_application_token(message(7, "0/90", marker)) is None
+    assert parse_commit_marker(message(7, "0/90", marker, "non-transactional")) is None
+    (lost,) = parse_lost(first, second, commit(7, "0/120", "; subxacts: 8"))
     assert lost.tokens == ("order-17", "step 2")
-    (lost,) = listed(
+    (lost,) = parse_lost(
         first, record("Transaction", 7, "0/100", "ABORT 2026-11-21 11:06:53.019278 UTC", None), commit(7, "0/120")
     )
     assert lost.tokens == ()
 
 
-def test_subtransactions_belong_to_their_transaction() -> None:
-    (lost,) = listed(
+def test_subtransactions_are_merged_into_parent() -> None:
+    (lost,) = parse_lost(
         record("Heap", 7, "0/110", "INSERT off 2 flags 0x00"),
         record("Heap", 8, "0/118", "DELETE off 2 flags 0x00"),
         commit(7, "0/120", "; subxacts: 8 9; inval msgs: catcache 80"),
@@ -88,28 +88,33 @@ def test_subtransactions_belong_to_their_transaction() -> None:
     assert (lost.subxids, lost.relations) == ((8, 9), {T: TupleCounts(inserted=1, deleted=1)})
 
 
-def test_aborted_and_unfinished_ones_were_never_there() -> None:
+def test_aborted_and_unfinished_transactions_are_not_listed() -> None:
     aborted = record("Transaction", 7, "0/120", "ABORT 2026-11-21 11:06:53.042691 UTC", None)
-    assert listed(record("Heap", 7, "0/110", "INSERT off 2"), aborted, record("Heap", 8, "0/130", "INSERT off 3")) == ()
+    assert (
+        parse_lost(record("Heap", 7, "0/110", "INSERT off 2"), aborted, record("Heap", 8, "0/130", "INSERT off 3"))
+        == ()
+    )
 
 
 def prepare(xid: int, gid: str, lsn: str = "0/120") -> str:
     return record("Transaction", xid, lsn, f"PREPARE gid {gid}: 2026-11-21 11:06:53.031402 UTC", None)
 
 
-def test_prepared_ones_are_lost_once_as_what_became_of_them() -> None:
+def test_prepared_transaction_is_listed_once_with_final_state() -> None:
     insert = record("Heap", 7, "0/110", "INSERT off 2")
-    (open_one,) = listed(insert, prepare(7, "my: gid"))
+    (open_one,) = parse_lost(insert, prepare(7, "my: gid"))
     assert (open_one.prepared_gid, open_one.relations) == ("my: gid", {T: TupleCounts(inserted=1)})
     ended = "2026-11-21 11:06:53.034633 UTC"
-    (done,) = listed(
+    (done,) = parse_lost(
         insert, prepare(7, "g"), record("Transaction", 0, "0/130", f"COMMIT_PREPARED 7: {ended}; subxacts: 8", None)
     )
     assert (done.xid, done.prepared_gid, done.subxids, done.committed_at) == (7, None, (8,), ended)
-    assert listed(insert, prepare(7, "g"), record("Transaction", 0, "0/130", f"ABORT_PREPARED 7: {ended}", None)) == ()
+    assert (
+        parse_lost(insert, prepare(7, "g"), record("Transaction", 0, "0/130", f"ABORT_PREPARED 7: {ended}", None)) == ()
+    )
 
 
-def test_holdfasts_own_are_told_apart() -> None:
+def test_internal_transactions_are_recognized() -> None:
     own = LostTransaction(7, Lsn(1), "", relations={"postgres.holdfast.heartbeat": TupleCounts(updated=1)})
     assert own.is_internal
     assert LostTransaction(7, Lsn(1), "").is_internal
@@ -121,33 +126,33 @@ def running(lsn: str, next_xid: int) -> str:
     return record("Standby", 0, lsn, f"RUNNING_XACTS nextXid {next_xid} latestCompletedXid 6 oldestRunningXid 7", None)
 
 
-def test_what_may_have_begun_before_all_that_was_read_is_a_clients() -> None:
-    """Its writes may be where nobody looked, so that it must not pass for one that wrote nothing."""
-    early, late = listed(running("0/80", 8), commit(7, "0/120"), commit(8, "0/130"))
+def test_partially_read_transaction_is_not_internal() -> None:
+    """Its writes may precede the WAL that was read, so it must not be treated as having written nothing."""
+    early, late = parse_lost(running("0/80", 8), commit(7, "0/120"), commit(8, "0/130"))
     assert (early.is_partial, early.is_internal) == (True, False)
     assert (late.is_partial, late.is_internal) == (False, True)
-    (unknown,) = listed(commit(9, "0/120"))
+    (unknown,) = parse_lost(commit(9, "0/120"))
     assert (unknown.is_partial, unknown.is_internal) == (True, False)
 
 
-def test_what_was_prepared_before_the_fork_may_still_be_open() -> None:
+def test_transaction_prepared_before_divergence_is_in_doubt() -> None:
     insert = record("Heap", 7, "0/80", "INSERT off 2")
     ended = record("Transaction", 0, "0/130", "COMMIT_PREPARED 7: 2026-11-21 11:06:53.034633 UTC", None)
-    (done,) = listed(insert, prepare(7, "g", "0/90"), ended)
+    (done,) = parse_lost(insert, prepare(7, "g", "0/90"), ended)
     assert (done.xid, done.in_doubt_gid, done.prepared_gid) == (7, "g", None)
     assert done.relations == {T: TupleCounts(inserted=1)}
-    (within,) = listed(insert, prepare(7, "g", "0/110"), ended)
+    (within,) = parse_lost(insert, prepare(7, "g", "0/110"), ended)
     assert within.in_doubt_gid is None
 
 
-def test_the_ids_that_a_log_beyond_the_fork_gave_away() -> None:
-    """Also of what was not committed; what the log says before the fork is on the new primary, too."""
+def test_next_xid_covers_xids_assigned_after_divergence() -> None:
+    """Uncommitted transactions count too. Records before the divergence point do not: the new primary has them."""
 
     def next_xid(*lines: str) -> int | None:
-        log = DivergentWalParser(Lsn.parse("0/100"))
+        parser = DivergentWalParser(Lsn.parse("0/100"))
         for line in lines:
-            log.feed(line)
-        return log.next_xid
+            parser.feed(line)
+        return parser.next_xid
 
     assert next_xid(commit(20, "0/80")) is None
     assert next_xid(commit(7, "0/120"), record("Heap", 9, "0/130", "INSERT off 2"), commit(8, "0/140")) == 10
@@ -156,7 +161,7 @@ def test_the_ids_that_a_log_beyond_the_fork_gave_away() -> None:
     assert next_xid(commit(2**32 - 1, "0/120"), commit(3, "0/130"), commit(2**32 - 2, "0/140")) == 4
 
 
-def test_a_guarded_commit_says_whose_it_was() -> None:
+def test_commit_marker_identifies_client() -> None:
     owner = ClientIdentity("alice", "app", "billing", "10.0.0.7:5")
 
     def message(xid: int, lsn: str, text: str, prefix: str = "holdfast") -> str:
@@ -164,27 +169,27 @@ def test_a_guarded_commit_says_whose_it_was() -> None:
         desc = f'MESSAGE transactional, prefix "{prefix}"; payload ({len(text)} bytes): {content}'
         return record("LogicalMessage", xid, lsn, desc, None)
 
-    mark = TokenMessage("t-1", owner).to_text()
-    found = listed(
+    marker = TokenMessage("t-1", owner).to_text()
+    transactions = parse_lost(
         record("Heap", 700, "0/90", "INSERT off 2 flags 0x00"),
-        message(700, "0/95", mark),  # before the fork, and committed beyond it
+        message(700, "0/95", marker),  # before the divergence point, but committed after it
         commit(700, "0/100"),
-        message(702, "0/110", mark),
+        message(702, "0/110", marker),
         commit(701, "0/120", "; subxacts: 702"),
         message(703, "0/130", "not a mark"),
         commit(703, "0/140"),
-        message(704, "0/150", mark, prefix="other"),
+        message(704, "0/150", marker, prefix="other"),
         commit(704, "0/160"),
         commit(705, "0/170"),
     )
-    assert [(t.xid, t.client) for t in found] == [
+    assert [(t.xid, t.client) for t in transactions] == [
         *((700, owner), (701, owner)),
         *((xid, None) for xid in (703, 704, 705)),
     ]
-    assert parse_commit_marker(message(700, "0/95", mark)) == (700, Lsn.parse("0/95"), TokenMessage("t-1", owner))
+    assert parse_commit_marker(message(700, "0/95", marker)) == (700, Lsn.parse("0/95"), TokenMessage("t-1", owner))
     assert parse_commit_marker(commit(700, "0/100")) is None
 
 
-def test_the_ids_of_a_commit() -> None:
+def test_committed_xids_include_subtransactions() -> None:
     assert parse_committed_xids(commit(700, "0/100", "; subxacts: 701 702; inval msgs: catcache 80")) == (700, 701, 702)
     assert parse_committed_xids(record("Transaction", 700, "0/100", "ABORT 2026-11-21 11:06:53 UTC", None)) == ()
