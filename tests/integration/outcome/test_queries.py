@@ -37,8 +37,8 @@ async def test_transaction_status_is_reported_for_each_state(lab: Lab) -> None:
     await session.execute("COMMIT")
     aborted = await begin_transaction(session)
     await session.execute("ROLLBACK")
-    await session.execute("CREATE ROLE anybody")
-    await session.execute("SET ROLE anybody")
+    await session.execute("CREATE ROLE unprivileged")
+    await session.execute("SET ROLE unprivileged")
     assert await (await session.execute(EPOCH.encode())).fetchall() == [(1,)]
     running = await begin_transaction(other)
     statuses = [

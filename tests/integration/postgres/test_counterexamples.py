@@ -32,42 +32,42 @@ pytestmark = pytest.mark.live
 
 _TESTS = Path(__file__).resolve().parents[2]
 COUNTEREXAMPLE_TESTS = {
-    "the direct writer before the barrier": (
-        "postgres/test_counterexamples.py::test_barrier_blocks_session_opened_before_promotion",
-        "postgres/test_failover.py::test_the_barrier_holds_sessions_from_before_the_promotion",
-        "live/test_failover.py::test_nothing_is_acknowledged_before_the_register_says_serving",
+    "direct writer without barrier": (
+        "integration/postgres/test_counterexamples.py::test_barrier_blocks_session_opened_before_promotion",
+        "integration/postgres/test_failover.py::test_barrier_holds_commit_of_existing_session_until_quorum_is_set",
+        "e2e/test_failover.py::test_nothing_is_acknowledged_before_the_register_says_serving",
     ),
-    "names that nobody has read yet": (
-        "postgres/test_counterexamples.py::test_standby_names_take_effect_only_after_checkpointer_reload",
+    "standby names not yet applied": (
+        "integration/postgres/test_counterexamples.py::test_standby_names_take_effect_only_after_checkpointer_reload",
     ),
-    "the placeholder restart": (
-        "postgres/test_counterexamples.py::test_placeholder_histories_break_standby_start_unless_removed",
-        "postgres/test_failover.py::test_a_standby_restarts_after_an_abandoned_promotion",
-        "postgres/test_failover.py::test_log_of_a_later_timeline_survives_a_restart",
+    "restart with placeholder histories": (
+        "integration/postgres/test_counterexamples.py::test_placeholder_histories_break_standby_start_unless_removed",
+        "integration/postgres/test_failover.py::test_standby_restarts_after_abandoned_promotion",
+        "integration/postgres/test_failover.py::test_wal_of_later_timeline_survives_restart",
     ),
-    "the paused replay": (
-        "postgres/test_counterexamples.py::test_paused_standby_confirms_commits_until_walreceiver_stops",
-        "postgres/test_failover.py::test_detach_with_replay_paused",
-        "postgres/test_failover.py::test_detach_in_a_recovery_conflict",
+    "paused replay": (
+        "integration/postgres/test_counterexamples.py::test_paused_standby_confirms_commits_until_walreceiver_stops",
+        "integration/postgres/test_failover.py::test_detach_succeeds_with_replay_paused",
+        "integration/postgres/test_failover.py::test_detach_succeeds_during_recovery_conflict",
     ),
-    "the cancelled wait": (
-        "postgres/test_counterexamples.py::test_cancelled_wait_reports_success_without_replication",
-        "proxy/test_loss.py::test_cancelled_wait_for_standbys_is_no_success",
-        "proxy/test_loss.py::test_waiting_commit_is_not_cancelled",
+    "cancelled commit wait": (
+        "integration/postgres/test_counterexamples.py::test_cancelled_wait_reports_success_without_replication",
+        "integration/proxy/test_connection_loss.py::test_canceled_synchronous_replication_wait_reports_unknown_outcome",
+        "integration/proxy/test_connection_loss.py::test_waiting_commit_is_not_cancelled",
     ),
-    "the half-made clone under a listed name": (
-        "postgres/test_counterexamples.py::test_incomplete_clone_does_not_confirm_commits_under_old_name",
+    "incomplete clone under a listed name": (
+        "integration/postgres/test_counterexamples.py::test_incomplete_clone_does_not_confirm_commits_under_old_name",
     ),
     "one standby counted twice": (
-        "postgres/test_counterexamples.py::test_slot_prevents_counting_standby_twice",
-        "postgres/test_slots.py::test_the_keeper_ends_what_its_standby_has_given_up",
+        "integration/postgres/test_counterexamples.py::test_slot_prevents_counting_standby_twice",
+        "integration/postgres/test_slots.py::test_slot_manager_terminates_stale_walsender",
     ),
     "independent promotions": (
-        "postgres/test_counterexamples.py::test_independent_promotions_reuse_timeline_and_mislead_pg_rewind",
+        "integration/postgres/test_counterexamples.py::test_independent_promotions_reuse_timeline_and_mislead_pg_rewind",
     ),
     "rewind just after promotion": (
-        "postgres/test_rejoin.py::test_a_diverged_primary_is_rewound_right_after_the_promotion",
-        "postgres/test_rejoin.py::test_no_rewind_required_beyond_the_fork_is_an_error",
+        "integration/postgres/test_rejoin.py::test_diverged_primary_is_rewound_immediately_after_promotion",
+        "integration/postgres/test_rejoin.py::test_no_rewind_required_is_error_for_diverged_wal",
     ),
 }
 
