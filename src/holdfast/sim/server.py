@@ -314,7 +314,7 @@ class SimulatedServer:
         source_directory = await self._get_source_directory(source)
         source_position = source_directory.flushed_position()
         if local_end.timeline == source_position.timeline and local_end.lsn > source_position.lsn:
-            raise PostgresError("could not rewind: local WAL is ahead of the source, so a clone is required")
+            raise PostgresError("could not rewind: local WAL is ahead of the source, so a clone is needed")
         if is_on_history(
             local_end, source_position.timeline, source_directory.history_before(source_position.timeline)
         ):

@@ -219,7 +219,7 @@ async def test_diagnostic_snapshot_shows_lock_queue_and_sequential_scan(lab: Lab
         await lab.until_rows("a", "select from pg_stat_activity where wait_event = 'PgSleep'")
         async with asyncio.timeout(60):  # statistics are updated with a delay
             while (  # noqa: ASYNC110
-                len(diagnostics := detect_symptoms(await make_collector(server).record_diagnostic_snapshot("it"))) < 2
+                len(symptoms := detect_symptoms(await make_collector(server).record_diagnostic_snapshot("it"))) < 2
             ):
                 await asyncio.sleep(0.1)
     finally:
@@ -227,7 +227,7 @@ async def test_diagnostic_snapshot_shows_lock_queue_and_sequential_scan(lab: Lab
         scanning.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await scanning.close()
-    queue, scan = diagnostics
+    queue, scan = symptoms
     head = f"2 sessions blocked by session {holder.info.backend_pid} of postgres (till) in postgres, idle in "
     assert queue.message.startswith(f"{head}transaction, in a transaction open for ")
     assert queue.message.endswith("; last statement: update accounts set name = ? where id = ?")

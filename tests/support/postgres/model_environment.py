@@ -9,7 +9,7 @@ from typing import Any
 
 from holdfast.model.server_view import Upstream
 from holdfast.sim.data_directory import SimulatedWalRecord
-from holdfast.sim.invariants import InvariantChecker
+from holdfast.sim.invariants import InvariantChecker, ObservedServer
 from holdfast.sim.loop import SimulatedLoop, SimulatedProcess
 from holdfast.sim.network import OrderedChannel, SimulatedNetwork
 from holdfast.sim.postgres import PendingCommit, SimulatedCommitResult, SimulatedPostgres
@@ -22,7 +22,7 @@ from tests.support.postgres.lab import DEADLINE_S, ignore_progress
 class ServerOnlyChecker(InvariantChecker):
     """Invariant checker that checks servers but not commit acknowledgements."""
 
-    def on_acknowledged(self, server: SimulatedPostgres, record: SimulatedWalRecord) -> None:
+    def on_acknowledged(self, server: ObservedServer, record: SimulatedWalRecord) -> None:
         """Skip the check, which needs a cluster state."""
 
 
