@@ -1,4 +1,4 @@
-"""A primary that is killed is captured before it is taken back, and the evidence outlives what destroys it."""
+"""A killed primary is captured before it rejoins, and the capture survives the rewind."""
 
 from __future__ import annotations
 
@@ -14,71 +14,80 @@ from holdfast.forensics.capture.repository import FILES_DIR, verify_capture
 from holdfast.incident.analysis import build_incidents
 from holdfast.model.capture import CaptureFileKind, CaptureState, CaptureTrigger
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_policy import NEWEST, asynchronous, frozen, killed_for_good, ordered, postmaster
+from tests.e2e.test_policy import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import children_named, connect, noted_by_all, the_leader, the_register, until_whole
+from tests.support.e2e.fixtures import (
+    children_named,
+    connect,
+    current_leader,
+    read_cluster_state,
+    wait_for_events,
+    wait_until_healthy,
+)
 from tests.support.installations import version_id
 
-__all__ = ["ordered"]
+__all__ = ["policy_cluster"]
 pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
 ]
-TOLD = b"words that only the lost log has"
+MESSAGE = b"only in the divergent WAL"
 
 
-async def test_a_killed_primary_is_captured_before_it_is_rewound(ordered: LocalCluster) -> None:
-    before = await asynchronous(ordered)
+async def test_killed_primary_is_captured_before_rewind(policy_cluster: LocalCluster) -> None:
+    before = await make_asynchronous(policy_cluster)
     old = before.committed.leader.node
-    async with await connect(ordered.superuser_dsn(old, "app")) as connection:
-        senders = children_named(postmaster(ordered, old), "walsender")
+    async with await connect(policy_cluster.superuser_dsn(old, "app")) as connection:
+        senders = children_named(postmaster(policy_cluster, old), "walsender")
         assert senders
         async with frozen(*senders):
-            await connection.execute("SELECT pg_logical_emit_message(true, 'test', %s)", (TOLD.decode(),))
-            after = await killed_for_good(ordered, before)  # else it leads again: its log is the longest
+            await connection.execute("SELECT pg_logical_emit_message(true, 'test', %s)", (MESSAGE.decode(),))
+            after = await force_failover(policy_cluster, before)  # otherwise it is reelected, having the most WAL
     assert after.committed.leader.node != old
-    await until_whole(ordered)
-    captures, silent = await read_captures(ordered)
-    assert silent == []
-    (taken,) = [c for c in captures if c.node == old and c.epoch == after.epoch]
-    assert (taken.trigger, taken.state, taken.missing_items) == (CaptureTrigger.REWIND, CaptureState.COMPLETE, ())
-    assert verify_capture(Path(taken.directory)) == (taken, [])
-    divergent = [f for f in taken.files if f.kind is CaptureFileKind.DIVERGENT_WAL]
-    assert any(TOLD in (Path(taken.directory) / FILES_DIR / f.stored_name).read_bytes() for f in divergent)
-    moments = [f for f in taken.files if f.kind is CaptureFileKind.DIAGNOSTICS]
-    whys = [json.loads((Path(taken.directory) / FILES_DIR / f.stored_name).read_bytes())["reason"] for f in moments]
-    assert "the primary exited" in whys
-    events = await noted_by_all(
-        ordered, lambda events: any((e.kind, e.source) == ("rewind.started", old) for e in events)
+    await wait_until_healthy(policy_cluster)
+    captures, unreachable = await read_captures(policy_cluster)
+    assert unreachable == []
+    (capture,) = [c for c in captures if c.node == old and c.epoch == after.epoch]
+    assert (capture.trigger, capture.state, capture.missing_items) == (CaptureTrigger.REWIND, CaptureState.COMPLETE, ())
+    assert verify_capture(Path(capture.directory)) == (capture, [])
+    divergent = [f for f in capture.files if f.kind is CaptureFileKind.DIVERGENT_WAL]
+    assert any(MESSAGE in (Path(capture.directory) / FILES_DIR / f.stored_name).read_bytes() for f in divergent)
+    snapshots = [f for f in capture.files if f.kind is CaptureFileKind.DIAGNOSTICS]
+    reasons = [
+        json.loads((Path(capture.directory) / FILES_DIR / f.stored_name).read_bytes())["reason"] for f in snapshots
+    ]
+    assert "the primary exited" in reasons
+    events = await wait_for_events(
+        policy_cluster, lambda events: any((e.kind, e.source) == ("rewind.started", old) for e in events)
     )
     kinds = [e.kind for e in events if e.source == old]
     assert kinds.index("capture.done") < kinds.index("rewind.started")
-    assert any(taken.directory in words for words in build_incidents(events)[-1].evidence)
-    words = ("capture", "verify", "--node", old, "--dir", ordered.layout.root, "--json")
-    done = await asyncio.to_thread(holdfast, *words)
+    assert any(capture.directory in line for line in build_incidents(events)[-1].evidence)
+    arguments = ("capture", "verify", "--node", old, "--dir", policy_cluster.layout.root, "--json")
+    done = await asyncio.to_thread(holdfast, *arguments)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["is_intact"] is True
 
 
-async def test_a_killed_primary_without_log_of_its_own_is_captured_before_it_starts(ordered: LocalCluster) -> None:
-    """Its agent comes back when another serves already: nobody waits for this start."""
-    old = await the_leader(ordered)
-    before = await the_register(ordered)
-    after = await killed_for_good(ordered, before)
+async def test_killed_primary_without_divergent_wal_is_captured_before_start(policy_cluster: LocalCluster) -> None:
+    """The agent resumes after the failover, so the capture does not delay recovery."""
+    old = await current_leader(policy_cluster)
+    before = await read_cluster_state(policy_cluster)
+    after = await force_failover(policy_cluster, before)
     assert after.committed.leader.node != old
-    await until_whole(ordered)
-    captures, _ = await read_captures(ordered)
-    (taken,) = [c for c in captures if c.node == old and c.epoch == after.epoch]
-    assert taken.trigger in (CaptureTrigger.START, CaptureTrigger.REWIND)
-    assert taken.state is CaptureState.COMPLETE
-    assert verify_capture(Path(taken.directory)) == (taken, [])
+    await wait_until_healthy(policy_cluster)
+    captures, _ = await read_captures(policy_cluster)
+    (capture,) = [c for c in captures if c.node == old and c.epoch == after.epoch]
+    assert capture.trigger in (CaptureTrigger.START, CaptureTrigger.REWIND)
+    assert capture.state is CaptureState.COMPLETE
+    assert verify_capture(Path(capture.directory)) == (capture, [])
 
 
-async def test_the_policy_turns_captures_off(ordered: LocalCluster) -> None:
-    await send_request(ordered, "/policy", {"capture_timeout_s": 0})
-    old = await the_leader(ordered)
-    before = await the_register(ordered)
-    after = await killed_for_good(ordered, before)
-    await until_whole(ordered)
-    captures, _ = await read_captures(ordered)
+async def test_zero_capture_timeout_disables_captures(policy_cluster: LocalCluster) -> None:
+    await send_request(policy_cluster, "/policy", {"capture_timeout_s": 0})
+    old = await current_leader(policy_cluster)
+    before = await read_cluster_state(policy_cluster)
+    after = await force_failover(policy_cluster, before)
+    await wait_until_healthy(policy_cluster)
+    captures, _ = await read_captures(policy_cluster)
     assert [c for c in captures if c.node == old and c.epoch == after.epoch] == []

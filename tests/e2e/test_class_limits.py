@@ -1,4 +1,4 @@
-"""Limits of time for classes: what lasts too long is stopped on the primary, and nothing else."""
+"""Per-class limits: sessions that exceed them are stopped, and other sessions are unaffected."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast.model.event import Event
 from holdfast.ops.status import read_status
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import another, connect, noted_by_all, the_leader
+from tests.support.e2e.fixtures import connect, current_leader, other_node, wait_for_events
 from tests.support.installations import oldest_and_newest, version_id
 from tests.support.metrics import scrape
 
@@ -31,25 +31,25 @@ def stopped(events: tuple[Event, ...]) -> list[Event]:
     return [e for e in events if e.kind in ("session.cancelled", "session.ended")]
 
 
-async def test_one_class_is_kept_within_its_time_and_others_are_not(cluster: LocalCluster) -> None:
-    async with await connect(cluster.write_dsn) as patient:
-        await patient.execute("CREATE TABLE IF NOT EXISTS limited (id int)")
+async def test_time_limits_apply_only_to_their_class(cluster: LocalCluster) -> None:
+    async with await connect(cluster.write_dsn) as unlimited:
+        await unlimited.execute("CREATE TABLE IF NOT EXISTS limited (id int)")
         await send_request(cluster, "/policy", {"classes": {"background": REPORTS}})
         try:
-            free = asyncio.create_task(patient.execute("SELECT pg_sleep(4)"))
+            free = asyncio.create_task(unlimited.execute("SELECT pg_sleep(4)"))
             async with await connect(make_conninfo(cluster.write_dsn, application_name="reports")) as reports:
                 with pytest.raises(psycopg.errors.QueryCanceled):
                     await reports.execute("SELECT pg_sleep(600), 'a secret'")
                 await reports.execute("BEGIN")
                 await reports.execute("INSERT INTO limited VALUES (1)")
-                events = await noted_by_all(cluster, lambda events: len(stopped(events)) == 2)
+                events = await wait_for_events(cluster, lambda events: len(stopped(events)) == 2)
                 with pytest.raises(psycopg.Error) as lost:
                     await reports.execute("COMMIT")
             await free
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
         assert lost.value.sqlstate == "57P01"
-        cursor = await patient.execute("SELECT count(*) FROM limited")
+        cursor = await unlimited.execute("SELECT count(*) FROM limited")
         assert await cursor.fetchone() == (0,)
     cancelled, ended = stopped(events)
     assert (cancelled.kind, cancelled.rule, ended.kind, ended.rule) == (
@@ -59,8 +59,8 @@ async def test_one_class_is_kept_within_its_time_and_others_are_not(cluster: Loc
     assert cancelled.detail["statement"] == "select pg_sleep (?), ?"
 
 
-async def test_a_standby_keeps_the_limits_too_and_is_named(cluster: LocalCluster) -> None:
-    standby = another(cluster, await the_leader(cluster))
+async def test_standby_enforces_limits_and_is_the_event_source(cluster: LocalCluster) -> None:
+    standby = other_node(cluster, await current_leader(cluster))
     dsn = make_conninfo(await cluster.direct_dsn(standby), application_name="bi")
     async with await connect(dsn) as reports, await connect(dsn) as idle:
         await idle.execute("BEGIN")
@@ -69,15 +69,15 @@ async def test_a_standby_keeps_the_limits_too_and_is_named(cluster: LocalCluster
         try:
             with pytest.raises(psycopg.errors.QueryCanceled):
                 await reports.execute("SELECT pg_sleep(30)")
-            events = await noted_by_all(cluster, lambda events: len(of_bi(events)) == 2)
+            events = await wait_for_events(cluster, lambda events: len(bi_events(events)) == 2)
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
         with pytest.raises(psycopg.OperationalError):
             await idle.execute("COMMIT")
-    assert {(e.source, e.rule) for e in of_bi(events)} == {(standby, "limit.idle"), (standby, "limit.statement")}
+    assert {(e.source, e.rule) for e in bi_events(events)} == {(standby, "limit.idle"), (standby, "limit.statement")}
 
 
-def of_bi(events: tuple[Event, ...]) -> list[Event]:
+def bi_events(events: tuple[Event, ...]) -> list[Event]:
     return [e for e in stopped(events) if e.detail["application"] == "bi"]
 
 
@@ -92,7 +92,7 @@ def of_bi(events: tuple[Event, ...]) -> list[Event]:
         ),
     ],
 )  # fmt: skip
-async def test_who_uses_too_much_is_stopped_and_who_only_waits_is_not(
+async def test_resource_limit_cancels_heavy_statement_but_not_sleeping_one(
     cluster: LocalCluster, limit: dict[str, int], rule: str, greedy: str, used: str
 ) -> None:
     dsn = make_conninfo(cluster.write_dsn, application_name="greedy")
@@ -104,15 +104,15 @@ async def test_who_uses_too_much_is_stopped_and_who_only_waits_is_not(
                 await reports.execute(greedy)
             await reports.execute("SELECT 1")
             await sleep
-            events = await noted_by_all(cluster, lambda events: any(e.rule == rule for e in events))
+            events = await wait_for_events(cluster, lambda events: any(e.rule == rule for e in events))
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
-    (found,) = [e for e in stopped(events) if e.detail["application"] == "greedy" and e.rule == rule]
+    (item,) = [e for e in stopped(events) if e.detail["application"] == "greedy" and e.rule == rule]
     limit_name = "limit_bytes" if used == "temp_bytes" else "limit_ms"
-    assert int(str(found.detail[used])) > int(str(found.detail[limit_name]))
+    assert int(str(item.detail[used])) > int(str(item.detail[limit_name]))
 
 
-async def test_who_waited_for_a_lock_is_named_beside_who_held_it(cluster: LocalCluster) -> None:
+async def test_blocking_limit_event_names_blocker_and_waiter(cluster: LocalCluster) -> None:
     dsns = [make_conninfo(cluster.write_dsn, application_name=name) for name in ("forgotten", "orders")]
     async with await connect(dsns[0]) as holder, await connect(dsns[1]) as orders:
         await holder.execute("CREATE TABLE held (id int)")
@@ -123,17 +123,17 @@ async def test_who_waited_for_a_lock_is_named_beside_who_held_it(cluster: LocalC
         await send_request(cluster, "/policy", {"classes": {"background": limits}})
         try:
             await orders.execute("UPDATE held SET id = 4711 WHERE id = 1")
-            events = await noted_by_all(cluster, lambda events: any(e.rule == "limit.blocking" for e in events))
+            events = await wait_for_events(cluster, lambda events: any(e.rule == "limit.blocking" for e in events))
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
         with pytest.raises(psycopg.Error):
             await holder.execute("COMMIT")
-    (found,) = [e for e in events if e.rule == "limit.blocking"]
-    assert (found.kind, found.detail["application"], found.detail["waiting"]) == ("session.ended", "forgotten", 1)
-    assert found.detail["longest_blocked"] == "app in app (orders): update held set id = ? where id = ?"
+    (item,) = [e for e in events if e.rule == "limit.blocking"]
+    assert (item.kind, item.detail["application"], item.detail["waiting"]) == ("session.ended", "forgotten", 1)
+    assert item.detail["longest_blocked"] == "app in app (orders): update held set id = ? where id = ?"
 
 
-async def test_both_sides_of_a_deadlock_are_named(cluster: LocalCluster) -> None:
+async def test_deadlock_event_names_both_sessions(cluster: LocalCluster) -> None:
     def deadlocks(events: tuple[Event, ...]) -> list[Event]:
         return [e for e in events if e.kind == "session.deadlock"]
 
@@ -145,26 +145,26 @@ async def test_both_sides_of_a_deadlock_are_named(cluster: LocalCluster) -> None
         for session, row in ((orders, 1), (shipping, 2)):
             await session.execute("BEGIN")
             await session.execute("UPDATE locked SET n = 1 WHERE id = %s", (row,))
-        asked = (
+        updates = (
             orders.execute("UPDATE locked SET n = 2 WHERE id = 2"),
             shipping.execute("UPDATE locked\n   SET n = 3, id = 1 WHERE id = 1"),
         )
-        outcomes = await asyncio.gather(*asked, return_exceptions=True)
+        outcomes = await asyncio.gather(*updates, return_exceptions=True)
         assert sorted(isinstance(outcome, psycopg.errors.DeadlockDetected) for outcome in outcomes) == [False, True]
-        (found,) = deadlocks(await noted_by_all(cluster, lambda events: bool(deadlocks(events))))
+        (item,) = deadlocks(await wait_for_events(cluster, lambda events: bool(deadlocks(events))))
     loser, other = names if isinstance(outcomes[0], psycopg.Error) else names[::-1]
-    assert (found.detail["application"], found.detail["user"]) == (loser, "app")
-    assert f"app in app ({other})" in str(found.detail["others"])
-    said = {loser: str(found.detail["statement"]), other: str(found.detail["others"])}
-    assert "update locked set n = ? where id = ?" in said["orders"]
-    assert "update locked set n = ?, id = ? where id = ?" in said["shipping"]
+    assert (item.detail["application"], item.detail["user"]) == (loser, "app")
+    assert f"app in app ({other})" in str(item.detail["others"])
+    statements = {loser: str(item.detail["statement"]), other: str(item.detail["others"])}
+    assert "update locked set n = ? where id = ?" in statements["orders"]
+    assert "update locked set n = ?, id = ? where id = ?" in statements["shipping"]
 
 
-async def test_what_is_stopped_again_is_told_which_index_it_misses_and_a_command_builds_it(
+async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_built(
     cluster: LocalCluster,
 ) -> None:
     def suggested(events: tuple[Event, ...]) -> list[Event]:
-        return [e for e in events if e.kind == "index.suggested"]
+        return [e for e in events if e.kind == "run_index.suggested"]
 
     async with await connect(make_conninfo(cluster.write_dsn, application_name="reports")) as reports:
         await reports.execute("CREATE TABLE sold (id int, customer int, filler text)")
@@ -175,47 +175,49 @@ async def test_what_is_stopped_again_is_told_which_index_it_misses_and_a_command
             for customer in (7, 8):
                 with pytest.raises(psycopg.errors.QueryCanceled):
                     await reports.execute(f"SELECT pg_sleep(600) FROM sold WHERE customer = {customer} AND id <> 4711")
-            (event,) = suggested(await noted_by_all(cluster, lambda events: bool(suggested(events))))
+            (event,) = suggested(await wait_for_events(cluster, lambda events: bool(suggested(events))))
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
     assert "4711" not in str(event)
     key = str(event.detail["statement_id"])
-    (found,) = answer(cluster, "list")["suggestions"]
-    assert (found["id"], found["stopped"], found["standing"], found["index"]["columns"]) == (
+    (item,) = run_index_json(cluster, "list")["suggestions"]
+    assert (item["id"], item["cancel_count"], item["status"], item["run_index"]["columns"]) == (
         key, 2, "missing", ["customer"],
     )  # fmt: skip
-    shown = index(cluster, "list").stdout
+    shown = run_index(cluster, "list").stdout
     assert f"{key}  missing" in shown
     assert "app: public.sold (customer), " in shown
-    assert answer(cluster, "build", key)["name"] == "holdfast_sold_customer"
-    assert answer(cluster, "list")["suggestions"][0]["standing"] == "there"
-    assert "already exists" in index(cluster, "build", key).stderr
-    assert answer(cluster, "drop-invalid") == {"dropped": []}
+    assert run_index_json(cluster, "build", key)["name"] == "holdfast_sold_customer"
+    assert run_index_json(cluster, "list")["suggestions"][0]["status"] == "exists"
+    assert "already exists" in run_index(cluster, "build", key).stderr
+    assert run_index_json(cluster, "drop-invalid") == {"dropped": []}
 
 
-def index(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return holdfast("index", *arguments, "--dir", cluster.layout.root)
+def run_index(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return holdfast("run_index", *arguments, "--dir", cluster.layout.root)
 
 
-def answer(cluster: LocalCluster, *arguments: str) -> Any:
-    done = index(cluster, *arguments, "--json")
+def run_index_json(cluster: LocalCluster, *arguments: str) -> Any:
+    done = run_index(cluster, *arguments, "--json")
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     return json.loads(done.stdout)
 
 
-async def test_limits_and_whom_they_stop_are_in_the_status_and_the_metrics(cluster: LocalCluster) -> None:
+async def test_limits_and_cancellations_appear_in_status_and_metrics(cluster: LocalCluster) -> None:
     limit, cancelled = "classes.counted.statement_timeout_ms", ("node_events_total", "session.cancelled")
     await send_request(cluster, "/policy", {"classes": {"counted": {**REPORTS, "application_names": ["counted"]}}})
     try:
-        status, leader = await read_status(cluster), await the_leader(cluster)
+        status, leader = await read_status(cluster), await current_leader(cluster)
         before = await scrape(status.metrics[leader])
         async with await connect(make_conninfo(cluster.write_dsn, application_name="counted")) as session:
             with pytest.raises(psycopg.errors.QueryCanceled):
                 await session.execute("SELECT pg_sleep(600)")
-        await noted_by_all(cluster, lambda events: any(e.detail["application"] == "counted" for e in stopped(events)))
+        await wait_for_events(
+            cluster, lambda events: any(e.detail["application"] == "counted" for e in stopped(events))
+        )
         now = {name: await scrape(url) for name, url in status.metrics.items()}
     finally:
         await send_request(cluster, "/policy", {"classes": {"counted": None}})
-    assert {status.policy_changes[limit], *(said["policy_setting", limit] for said in now.values())} == {1000}
+    assert {status.policy_changes[limit], *(metrics["policy_setting", limit] for metrics in now.values())} == {1000}
     assert now[leader][cancelled] == before[cancelled] + 1
     assert [name for name in cluster.nodes if now[name]["node_primary",]] == [leader]

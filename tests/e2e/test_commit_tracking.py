@@ -1,4 +1,4 @@
-"""Guarded commits on a real cluster: every client whose commit lost its primary is told what became of it."""
+"""Commit tracking on a real cluster: every commit interrupted by a failover is resolved."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from holdfast.api.requests import send_request
 from holdfast.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_policy import NEWEST, ordered, until
-from tests.support.e2e.fixtures import the_leader, the_register, until_whole
+from tests.e2e.test_policy import NEWEST, policy_cluster, wait_for_state
+from tests.support.e2e.fixtures import current_leader, read_cluster_state, wait_until_healthy
 from tests.support.installations import version_id
 
-__all__ = ["ordered"]
+__all__ = ["policy_cluster"]
 pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
@@ -24,37 +24,37 @@ pytestmark = [
 CRASHES = 2
 
 
-async def guard_of(cluster: LocalCluster) -> dict[str, Any]:
+async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
     async with cluster.http().get(f"{cluster.proxy_url}/status") as answer:
-        found: dict[str, Any] = json.loads(await answer.read())["commit_tracking"]
-        return found
+        status: dict[str, Any] = json.loads(await answer.read())["commit_tracking"]
+        return status
 
 
-async def guarded(cluster: LocalCluster) -> None:
+async def enable_tracking(cluster: LocalCluster) -> None:
     await send_request(cluster, "/policy", {"commit_tracking": True, "capture_timeout_s": 0})
     async with asyncio.timeout(30):
-        while not (await guard_of(cluster))["enabled"]:  # noqa: ASYNC110 - the proxy is asked, it does not call
+        while not (await read_tracking_status(cluster))["enabled"]:  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.05)
 
 
-async def test_every_client_is_told_the_truth_about_its_commit(ordered: LocalCluster) -> None:
-    await guarded(ordered)
-    truths = CommitOutcomeChecker(ordered.write_dsn, 8)
-    await truths.start()
+async def test_reported_commit_outcomes_match_rows_after_crashes(policy_cluster: LocalCluster) -> None:
+    await enable_tracking(policy_cluster)
+    checker = CommitOutcomeChecker(policy_cluster.write_dsn, 8)
+    await checker.start()
     for _ in range(CRASHES):
-        before, rows = await the_register(ordered), len(truths.outcomes)
+        before, rows = await read_cluster_state(policy_cluster), len(checker.outcomes)
         async with asyncio.timeout(60):
-            while len(truths.outcomes) < rows + 80:  # noqa: ASYNC110 - under load
+            while len(checker.outcomes) < rows + 80:  # noqa: ASYNC110  # polling
                 await asyncio.sleep(0.02)
-        await ordered.kill_postgres(await the_leader(ordered))
-        await until(ordered, lambda r, e=before.epoch: r.phase is EpochPhase.SERVING and r.epoch > e)  # type: ignore[misc]
-        await until_whole(ordered)
-    await truths.stop()
-    verdict = await truths.check()
-    found = await guard_of(ordered)
-    print(verdict.outcomes, verdict.by_mode, found)
-    assert not verdict.mismatches
-    assert verdict.unknown == 0, verdict.by_mode
-    assert verdict.outcomes[ReportedOutcome.COMMITTED] > 100
-    assert found["commits"] + found["resolved_committed"] >= verdict.outcomes[ReportedOutcome.COMMITTED]
-    assert found["resolved_committed"] + found["resolved_aborted"] >= 1
+        await policy_cluster.kill_postgres(await current_leader(policy_cluster))
+        await wait_for_state(policy_cluster, lambda r, e=before.epoch: r.phase is EpochPhase.SERVING and r.epoch > e)  # type: ignore[misc]
+        await wait_until_healthy(policy_cluster)
+    await checker.stop()
+    result = await checker.check()
+    status = await read_tracking_status(policy_cluster)
+    print(result.outcomes, result.by_mode, status)
+    assert not result.mismatches
+    assert result.unknown == 0, result.by_mode
+    assert result.outcomes[ReportedOutcome.COMMITTED] > 100
+    assert status["commits"] + status["resolved_committed"] >= result.outcomes[ReportedOutcome.COMMITTED]
+    assert status["resolved_committed"] + status["resolved_aborted"] >= 1

@@ -1,4 +1,4 @@
-"""The store loses the register, or gets an older one back from a backup."""
+"""Rebuilding the cluster state after the DCS has lost it or was restored from an older backup."""
 
 from __future__ import annotations
 
@@ -17,74 +17,81 @@ from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_failover import wait_until_epoch_serves
 from tests.e2e.test_processes import kill_process
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import WHOLE_S, another, connect, the_leader, the_register, until_whole
+from tests.support.e2e.fixtures import (
+    TIMEOUT_S,
+    connect,
+    current_leader,
+    other_node,
+    read_cluster_state,
+    wait_until_healthy,
+)
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
 
 async def wait_until_alarmed(cluster: LocalCluster) -> None:
-    async with asyncio.timeout(WHOLE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not all(r is not None and r.alarm for r in (await cluster.fetch_reports()).values()):  # noqa: ASYNC110
-            await asyncio.sleep(0.05)  # agents are asked over HTTP: there is nothing to await
+            await asyncio.sleep(0.05)
 
 
-async def recovered(cluster: LocalCluster, *words: str) -> dict[str, object]:
-    done = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--json", *words)
+async def rebuild_dcs(cluster: LocalCluster, *arguments: str) -> dict[str, object]:
+    done = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--json", *arguments)
     assert done.returncode == 0, done.stderr
-    found: dict[str, object] = json.loads(done.stdout)
-    return found
+    result: dict[str, object] = json.loads(done.stdout)
+    return result
 
 
-async def test_a_register_that_was_deleted_under_load_is_rebuilt_and_nothing_is_lost(cluster: LocalCluster) -> None:
-    before = await the_register(cluster)
+async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(cluster: LocalCluster) -> None:
+    before = await read_cluster_state(cluster)
     acknowledged: list[int] = []
     stop = asyncio.Event()
 
     async def write() -> None:
         async with await connect(cluster.write_dsn) as connection:
-            await connection.execute("CREATE TABLE IF NOT EXISTS recovered (id int)")
+            await connection.execute("CREATE TABLE IF NOT EXISTS rebuild_dcs (id int)")
             for number in itertools.count():
                 if stop.is_set():
                     return
-                with contextlib.suppress(psycopg.Error):  # one whose outcome is unknown does not count
-                    await connection.execute("INSERT INTO recovered VALUES (%s)", (number,))
+                with contextlib.suppress(psycopg.Error):  # in-doubt writes do not count
+                    await connection.execute("INSERT INTO rebuild_dcs VALUES (%s)", (number,))
                     acknowledged.append(number)
 
     writing = asyncio.ensure_future(write())
     try:
-        async with asyncio.timeout(WHOLE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while len(acknowledged) < 50:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         await cluster.dcs().delete(DcsKeys(cluster.name).cluster_state)
         await wait_until_alarmed(cluster)
-        foretold = await recovered(cluster, "--dry-run")
-        assert (foretold["done"], foretold["epoch"]) == (False, before.epoch + 1)
+        plan = await rebuild_dcs(cluster, "--dry-run")
+        assert (plan["done"], plan["epoch"]) == (False, before.epoch + 1)
         assert await cluster.read_cluster_state() is None
-        done = await recovered(cluster, "--yes")
+        done = await rebuild_dcs(cluster, "--yes")
         assert done["done"] is True
-        assert (await the_register(cluster)).epoch > before.epoch
+        assert (await read_cluster_state(cluster)).epoch > before.epoch
         count = len(acknowledged)
-        async with asyncio.timeout(WHOLE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while len(acknowledged) < count + 20:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
     finally:
         stop.set()
         with contextlib.suppress(asyncio.CancelledError):
             await writing
-    await until_whole(cluster)
+    await wait_until_healthy(cluster)
     async with await connect(cluster.write_dsn) as connection:
-        cursor = await connection.execute("SELECT id FROM recovered")
-        found = {row[0] for row in await cursor.fetchall()}
-    assert found >= set(acknowledged)
+        cursor = await connection.execute("SELECT id FROM rebuild_dcs")
+        result = {row[0] for row in await cursor.fetchall()}
+    assert result >= set(acknowledged)
 
 
-async def test_an_older_register_raises_alarms_and_is_replaced(cluster: LocalCluster) -> None:
-    keys, old = DcsKeys(cluster.name), await the_register(cluster)
-    leader = await the_leader(cluster)
+async def test_outdated_cluster_state_raises_alarms_and_is_replaced(cluster: LocalCluster) -> None:
+    keys, old = DcsKeys(cluster.name), await read_cluster_state(cluster)
+    leader = await current_leader(cluster)
     await cluster.kill_postgres(leader)
     await wait_until_epoch_serves(cluster, old.epoch + 1)
-    await until_whole(cluster)
-    now = await the_register(cluster)
+    await wait_until_healthy(cluster)
+    now = await read_cluster_state(cluster)
     refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--yes")
     assert refused.returncode == 1
     assert f"the cluster state of epoch {now.epoch} is valid: nothing to do" in refused.stderr
@@ -92,34 +99,34 @@ async def test_an_older_register_raises_alarms_and_is_replaced(cluster: LocalClu
         await connection.execute("CREATE TABLE IF NOT EXISTS after_backup AS SELECT 1 AS id")
     await cluster.dcs().put(keys.cluster_state, old.to_json())
     await wait_until_alarmed(cluster)
-    assert (await recovered(cluster, "--yes"))["epoch"] == now.epoch + 1
-    await until_whole(cluster)
+    assert (await rebuild_dcs(cluster, "--yes"))["epoch"] == now.epoch + 1
+    await wait_until_healthy(cluster)
     async with await connect(cluster.write_dsn) as connection:
         cursor = await connection.execute("SELECT count(*) FROM after_backup")
         assert await cursor.fetchone() == (1,)
 
 
-async def test_a_missing_agent_is_named_before_anything_is_written(cluster: LocalCluster) -> None:
-    register = await the_register(cluster)
-    absent = another(cluster, await the_leader(cluster))
+async def test_rebuild_is_refused_until_unreachable_agent_is_ignored(cluster: LocalCluster) -> None:
+    state = await read_cluster_state(cluster)
+    absent = other_node(cluster, await current_leader(cluster))
     await cluster.dcs().delete(DcsKeys(cluster.name).cluster_state)
     await wait_until_alarmed(cluster)
     async with cluster_without(cluster, absent):
         refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--yes")
         assert refused.returncode == 1
         assert f"{absent}: its agent does not answer" in refused.stderr
-        told = await asyncio.to_thread(
+        dry_run = await asyncio.to_thread(
             holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--ignore", absent, "--dry-run"
         )
-        assert f"RISK {absent}: could not have replaced" in told.stdout
-        await recovered(cluster, "--ignore", absent, "--yes")
-    await until_whole(cluster)
-    assert (await the_register(cluster)).epoch > register.epoch
+        assert f"RISK {absent}: could not have replaced" in dry_run.stdout
+        await rebuild_dcs(cluster, "--ignore", absent, "--yes")
+    await wait_until_healthy(cluster)
+    assert (await read_cluster_state(cluster)).epoch > state.epoch
 
 
 @contextlib.asynccontextmanager
 async def cluster_without(cluster: LocalCluster, node: str) -> AsyncIterator[None]:
-    """While one agent stands still; then it is killed and started again."""
+    """Freeze the node's agent, and restart it on exit."""
     agent = cluster.read_supervisor_state().processes[node].process
     assert agent is not None
     agent.send_signal(signal.SIGSTOP)

@@ -17,11 +17,28 @@ from holdfast.postgres.programs import run_program
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.system.account import resolve_os_user
 from tests.e2e.test_health import execute, wait_for_findings
-from tests.e2e.test_policy import NEWEST, asynchronous, frozen, ordered, postmaster, process_of, until, until_reported
-from tests.support.e2e.fixtures import WHOLE_S, another, connect, noted_by_all, the_leader, the_register, until_whole
+from tests.e2e.test_policy import (
+    NEWEST,
+    frozen,
+    make_asynchronous,
+    policy_cluster,
+    postmaster,
+    process_of,
+    wait_for_report,
+    wait_for_state,
+)
+from tests.support.e2e.fixtures import (
+    TIMEOUT_S,
+    connect,
+    current_leader,
+    other_node,
+    read_cluster_state,
+    wait_for_events,
+    wait_until_healthy,
+)
 from tests.support.installations import version_id
 
-__all__ = ["ordered"]
+__all__ = ["policy_cluster"]
 pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
@@ -32,7 +49,7 @@ pytestmark = [
 async def paused(cluster: LocalCluster) -> AsyncIterator[None]:
     await send_request(cluster, "/policy", {"paused": True})
     for node in cluster.nodes:
-        await until_reported(cluster, node, lambda report: report.goal_state == "paused")
+        await wait_for_report(cluster, node, lambda report: report.goal_state == "paused")
     try:
         yield
     finally:
@@ -48,7 +65,7 @@ async def pg_ctl(cluster: LocalCluster, installation: Installation, node: str, *
 
 
 async def fetch(dsn: str, query: str) -> object:
-    async with asyncio.timeout(WHOLE_S), await connect(dsn) as connection:
+    async with asyncio.timeout(TIMEOUT_S), await connect(dsn) as connection:
         cursor = await connection.execute(query.encode())
         row = await cursor.fetchone() if cursor.description else None
         return row and row[0]
@@ -57,7 +74,7 @@ async def fetch(dsn: str, query: str) -> object:
 async def test_primary_restarted_in_a_pause_is_adopted_and_standbys_take_its_parameters(
     cluster: LocalCluster, installation: Installation
 ) -> None:
-    before, leader = await the_register(cluster), await the_leader(cluster)
+    before, leader = await read_cluster_state(cluster), await current_leader(cluster)
     standbys = [node for node in cluster.nodes if node != leader]
     async with paused(cluster):
         await execute(cluster, leader, "ALTER SYSTEM SET max_connections = 320")
@@ -68,37 +85,37 @@ async def test_primary_restarted_in_a_pause_is_adopted_and_standbys_take_its_par
     status = await wait_for_findings(cluster)
     assert (status.epoch, postmaster(cluster, leader).pid) == (before.epoch, pid)
     for node in standbys:
-        await until_reported(cluster, node, lambda report: "parameter_raised" in [f.code for f in report.findings])
+        await wait_for_report(cluster, node, lambda report: "parameter_raised" in [f.code for f in report.findings])
         assert await fetch(cluster.superuser_dsn(node, "app"), "SHOW max_connections") == "320"
         assert await fetch(cluster.superuser_dsn(node, "app"), "SELECT count(*) FROM after_restart") == 0
 
 
 async def test_asynchronous_primary_restarted_in_a_pause_keeps_its_lease(
-    ordered: LocalCluster, installation: Installation
+    policy_cluster: LocalCluster, installation: Installation
 ) -> None:
-    await asynchronous(ordered)
-    leader = await the_leader(ordered)
-    async with paused(ordered):
-        await pg_ctl(ordered, installation, leader, "restart")
-        server = postmaster(ordered, leader)
+    await make_asynchronous(policy_cluster)
+    leader = await current_leader(policy_cluster)
+    async with paused(policy_cluster):
+        await pg_ctl(policy_cluster, installation, leader, "restart")
+        server = postmaster(policy_cluster, leader)
         await asyncio.sleep(1.2 * Timeouts().leader_lease_ms / 1000)  # a server without a lease is killed in this time
         assert _is_alive(server)
-        await fetch(ordered.write_dsn, "CREATE TABLE under_lease ()")
+        await fetch(policy_cluster.write_dsn, "CREATE TABLE under_lease ()")
 
 
 async def test_externally_promoted_standby_is_not_elected_over_acknowledged_commits(
     cluster: LocalCluster, installation: Installation
 ) -> None:
-    leader = await the_leader(cluster)
-    promoted = another(cluster, leader)
+    leader = await current_leader(cluster)
+    promoted = other_node(cluster, leader)
     async with paused(cluster):
         await pg_ctl(cluster, installation, promoted, "promote")
         await wait_for_findings(cluster, (promoted, "promoted_externally"))
         await fetch(cluster.write_dsn, "CREATE TABLE acknowledged AS SELECT 1")
         await pg_ctl(cluster, installation, leader, "stop")
-        await until_reported(cluster, leader, lambda report: report.status is ServerStatus.STOPPED)
+        await wait_for_report(cluster, leader, lambda report: report.status is ServerStatus.STOPPED)
     await wait_for_findings(cluster)
-    assert await the_leader(cluster) != promoted
+    assert await current_leader(cluster) != promoted
     assert await fetch(cluster.write_dsn, "TABLE acknowledged") == 1
     assert await fetch(cluster.superuser_dsn(promoted, "app"), "TABLE acknowledged") == 1
 
@@ -106,48 +123,49 @@ async def test_externally_promoted_standby_is_not_elected_over_acknowledged_comm
 async def test_servers_started_in_the_wrong_role_or_on_another_socket_are_restarted(
     cluster: LocalCluster, installation: Installation
 ) -> None:
-    leader = await the_leader(cluster)
-    moved = another(cluster, leader)
+    leader = await current_leader(cluster)
+    moved = other_node(cluster, leader)
     async with paused(cluster):
         await pg_ctl(cluster, installation, moved, "restart", "-o", f"-h '' -k {cluster.layout.data_dir(moved)}")
         (cluster.layout.data_dir(leader) / "standby.signal").touch()
         await pg_ctl(cluster, installation, leader, "restart")
         servers = [postmaster(cluster, node) for node in (leader, moved)]
         await wait_for_findings(cluster, (moved, "restart_required"))
-        await until_reported(cluster, leader, lambda report: report.status is ServerStatus.STANDBY)
+        await wait_for_report(cluster, leader, lambda report: report.status is ServerStatus.STANDBY)
     await wait_for_findings(cluster)
     assert not any(_is_alive(server) for server in servers)
     await fetch(cluster.write_dsn, "CREATE TABLE after_wrong_role ()")
 
 
-async def test_former_primary_started_beside_its_successor_is_fenced(
+async def test_former_primary_started_after_failover_is_fenced(
     cluster: LocalCluster, installation: Installation
 ) -> None:
-    former = await the_leader(cluster)
+    former = await current_leader(cluster)
     async with frozen(process_of(cluster, former)):
         await pg_ctl(cluster, installation, former, "stop", "-m", "immediate")
-        await until(cluster, lambda register: register.leader is not None and register.leader.node != former)
+        await wait_for_state(cluster, lambda state: state.leader is not None and state.leader.node != former)
         await pg_ctl(cluster, installation, former, "start")
         server = postmaster(cluster, former)
         assert await fetch(cluster.superuser_dsn(former, "app"), "SELECT pg_is_in_recovery()") is False
-    await until_reported(cluster, former, lambda report: report.streaming)
+    await wait_for_report(cluster, former, lambda report: report.streaming)
     assert not _is_alive(server)
 
 
 async def test_data_directory_replaced_in_a_pause_becomes_a_new_member(
     cluster: LocalCluster, installation: Installation
 ) -> None:
-    standby = another(cluster, await the_leader(cluster))
-    before = (await until_reported(cluster, standby, lambda report: report.streaming)).member
+    standby = other_node(cluster, await current_leader(cluster))
+    before = (await wait_for_report(cluster, standby, lambda report: report.streaming)).member
     async with paused(cluster):
         await pg_ctl(cluster, installation, standby, "stop")
-        (cluster.layout.data_dir(standby) / "holdfast.incarnation").write_text("0000abcd\n")  # as in another's backup
+        # as in another node's backup
+        (cluster.layout.data_dir(standby) / "holdfast.incarnation").write_text("0000abcd\n")
         await pg_ctl(cluster, installation, standby, "start")
-    await until_reported(cluster, standby, lambda report: report.streaming and report.member != before)
+    await wait_for_report(cluster, standby, lambda report: report.streaming and report.member != before)
 
 
 async def test_crash_loop_backs_off_and_raises_one_alarm_with_the_cause(cluster: LocalCluster) -> None:
-    standby = another(cluster, await the_leader(cluster))
+    standby = other_node(cluster, await current_leader(cluster))
     seen = len(await cluster.events())
     damaged = cluster.layout.data_dir(standby) / "backup_label"  # read only after the postmaster has started
     damaged.write_text("damaged\n")
@@ -157,8 +175,8 @@ async def test_crash_loop_backs_off_and_raises_one_alarm_with_the_cause(cluster:
     finally:
         damaged.unlink()
     assert 'invalid data in file "backup_label"' in str([node.findings for node in status.nodes])
-    await until_whole(cluster)
-    await noted_by_all(cluster, lambda events: any(e.detail.get("code") == "repair_failing" for e in events[seen:]))
+    await wait_until_healthy(cluster)
+    await wait_for_events(cluster, lambda events: any(e.detail.get("code") == "repair_failing" for e in events[seen:]))
     await wait_for_findings(cluster)
     events = [event for event in (await cluster.events())[seen:] if event.source == standby]
     assert [e.detail["code"] for e in events if e.kind == "health.raised"] == ["repair_failing"]

@@ -1,4 +1,4 @@
-"""The promises of a failover, on real processes."""
+"""Failover guarantees, tested on real processes."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ from holdfast.model.event import Event
 from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import (
-    WHOLE_S,
-    another,
+    TIMEOUT_S,
     connect,
-    noted_by_all,
-    the_leader,
-    the_register,
-    until_whole,
-    watch_register,
+    current_leader,
+    other_node,
+    read_cluster_state,
+    wait_for_events,
+    wait_until_healthy,
+    watch_cluster_state,
 )
 
 pytestmark = pytest.mark.live
 
 
 async def serving_since_ms(cluster: LocalCluster, epoch: int) -> float:
-    """When the register began to say that an epoch serves (Unix milliseconds)."""
+    """Return the time at which the epoch began to serve, in Unix milliseconds."""
     wanted = ("epoch.serving", epoch)
-    events = await noted_by_all(cluster, lambda seen: any((e.kind, e.epoch) == wanted for e in seen))
+    events = await wait_for_events(cluster, lambda seen: any((e.kind, e.epoch) == wanted for e in seen))
     return next(e.at_ms for e in events if (e.kind, e.epoch) == wanted)
 
 
 async def wait_until_epoch_serves(cluster: LocalCluster, epoch: int) -> None:
-    async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch_register(cluster)) as registers:
-        async for register in registers:
-            if register.committed.epoch >= epoch:
+    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(watch_cluster_state(cluster)) as states:
+        async for state in states:
+            if state.committed.epoch >= epoch:
                 return
 
 
-async def test_the_drill_passes(cluster: LocalCluster) -> None:
+async def test_primary_crash_drill_passes(cluster: LocalCluster) -> None:
     options = DrillOptions(seed=7)
     result = await run_primary_crash(cluster, options, NullObserver(), WorkloadSpec(idle=20))
     assert result.passed, result.to_json()
@@ -54,7 +54,7 @@ async def test_the_drill_passes(cluster: LocalCluster) -> None:
 
 
 async def write_until_acknowledged(connection: psycopg.AsyncConnection[tuple[object, ...]]) -> float:
-    """Try to write from a session that was opened early; when it is acknowledged (Unix milliseconds)."""
+    """Retry a write until the server is writable. Return the time of the acknowledgment in Unix milliseconds."""
     while True:
         try:
             await connection.execute("INSERT INTO early VALUES (1)")
@@ -64,10 +64,10 @@ async def write_until_acknowledged(connection: psycopg.AsyncConnection[tuple[obj
         return time.time() * 1000
 
 
-async def test_nothing_is_acknowledged_before_the_register_says_serving(cluster: LocalCluster) -> None:
-    """Sessions opened on standbys before the promotion, and clients past the proxy that connect during it."""
-    leader = await the_leader(cluster)
-    epoch = (await the_register(cluster)).epoch
+async def test_no_write_is_acknowledged_before_epoch_is_serving(cluster: LocalCluster) -> None:
+    """Cover sessions opened on standbys before the promotion, and direct connections made during it."""
+    leader = await current_leader(cluster)
+    epoch = (await read_cluster_state(cluster)).epoch
     async with await connect(await cluster.direct_dsn(leader)) as before:
         await before.execute("CREATE TABLE IF NOT EXISTS early (id int)")
     standbys = [n for n in cluster.nodes if n != leader]
@@ -83,14 +83,14 @@ async def test_nothing_is_acknowledged_before_the_register_says_serving(cluster:
     acknowledged += [asyncio.ensure_future(newcomer(n)) for n in standbys]
     try:
         await cluster.kill_postgres(leader)
-        async with asyncio.timeout(WHOLE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.wait(acknowledged, return_when=asyncio.FIRST_COMPLETED)
             await wait_until_epoch_serves(cluster, epoch + 1)
             since_ms = await serving_since_ms(cluster, epoch + 1)
-            promoted = await the_leader(cluster)
-            mine = [a for i, a in enumerate(acknowledged) if standbys[i % len(standbys)] == promoted]
-            assert len(mine) == 2
-            for done in asyncio.as_completed(mine):
+            promoted = await current_leader(cluster)
+            on_promoted = [a for i, a in enumerate(acknowledged) if standbys[i % len(standbys)] == promoted]
+            assert len(on_promoted) == 2
+            for done in asyncio.as_completed(on_promoted):
                 assert await done >= since_ms
     finally:
         for attempt in acknowledged:
@@ -100,37 +100,36 @@ async def test_nothing_is_acknowledged_before_the_register_says_serving(cluster:
             await session.close()
 
 
-async def test_changed_passwords_keep_nobody_from_following_the_next_primary(cluster: LocalCluster) -> None:
-    """Sessions that are open go on, so that nothing shows it before the failover that needs new ones."""
-    leader, before = await the_leader(cluster), await the_register(cluster)
-    async with await connect(await cluster.direct_dsn(leader)) as somebody:
+async def test_changed_role_passwords_are_restored_and_failover_succeeds(cluster: LocalCluster) -> None:
+    """Open sessions keep working, so a changed password would otherwise go unnoticed until a failover."""
+    leader, before = await current_leader(cluster), await read_cluster_state(cluster)
+    async with await connect(await cluster.direct_dsn(leader)) as admin:
         for role in ("postgres", "holdfast_replication"):
-            await somebody.execute(f"ALTER ROLE {role} PASSWORD 'another one'".encode())
+            await admin.execute(f"ALTER ROLE {role} PASSWORD 'another one'".encode())
 
     def restored(events: tuple[Event, ...]) -> bool:
         return {e.detail["role"] for e in events if e.kind == "role.restored"} == {"postgres", "holdfast_replication"}
 
-    await noted_by_all(cluster, restored)
+    await wait_for_events(cluster, restored)
     await cluster.kill_postgres(leader)
     await wait_until_epoch_serves(cluster, before.epoch + 1)
-    await until_whole(cluster)
+    await wait_until_healthy(cluster)
 
 
-async def test_the_timeline_is_the_epoch(cluster: LocalCluster) -> None:
-    register = await the_register(cluster)
+async def test_timeline_equals_epoch(cluster: LocalCluster) -> None:
+    state = await read_cluster_state(cluster)
     async with await connect(cluster.write_dsn) as connection:
         cursor = await connection.execute("SELECT pg_walfile_name(pg_current_wal_lsn())")
         (name,) = await cursor.fetchone() or ("",)
-        assert int(str(name)[:8], 16) == register.epoch
+        assert int(str(name)[:8], 16) == state.epoch
 
 
-async def test_an_old_primary_with_log_of_its_own_comes_back_without_it(cluster: LocalCluster) -> None:
-    """A row committed locally while nobody listened is gone after the rewind, and the node is a new member."""
-    leader = await the_leader(cluster)
-    epoch = (await the_register(cluster)).epoch
+async def test_former_primary_rejoins_without_its_divergent_rows(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
+    epoch = (await read_cluster_state(cluster)).epoch
     async with await connect(await cluster.direct_dsn(leader)) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS diverging (id int)")
-        # Never confirmed: the standbys' walreceivers are gone for as long as it takes to write locally.
+        # Disconnect the standbys, so that the following commits are not replicated.
         await connection.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'walsender'"
         )
@@ -139,11 +138,11 @@ async def test_an_old_primary_with_log_of_its_own_comes_back_without_it(cluster:
             await connection.execute("INSERT INTO diverging SELECT generate_series(1, 1000)")
     await cluster.kill_postgres(leader)
     await wait_until_epoch_serves(cluster, epoch + 1)
-    await until_whole(cluster)
+    await wait_until_healthy(cluster)
     counts = set()
     for node in cluster.nodes:
         async with await connect(await cluster.direct_dsn(node)) as connection:
-            async with asyncio.timeout(WHOLE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await wait_until_replayed(cluster, connection)
             cursor = await connection.execute("SELECT count(*) FROM diverging")
             counts.add(await cursor.fetchone())
@@ -169,10 +168,10 @@ async def idle_servers_closed(cluster: LocalCluster) -> int:
         return int((await answer.json())["counters"]["write"]["idle_servers_closed"])
 
 
-async def test_a_switchover_loses_nobody(cluster: LocalCluster) -> None:
-    let_go_before = await idle_servers_closed(cluster)
-    leader = await the_leader(cluster)
-    target = another(cluster, leader)
+async def test_switchover_keeps_sessions_and_writes(cluster: LocalCluster) -> None:
+    closed_before = await idle_servers_closed(cluster)
+    leader = await current_leader(cluster)
+    target = other_node(cluster, leader)
     async with await connect(cluster.write_dsn) as idle, await connect(cluster.write_dsn) as busy:
         await busy.execute("CREATE TABLE IF NOT EXISTS handed (id int)")
         await idle.execute("SELECT 1")
@@ -189,12 +188,12 @@ async def test_a_switchover_loses_nobody(cluster: LocalCluster) -> None:
         await switch_over(cluster, target)
         stop.set()
         written = await writing
-        assert await the_leader(cluster) == target
+        assert await current_leader(cluster) == target
         cursor = await busy.execute("SELECT count(*) FROM handed")
         assert await cursor.fetchone() == (written,)
         await idle.execute("SELECT 1")
-        assert await idle_servers_closed(cluster) > let_go_before  # announced: the idle one gave its server up
-    await until_whole(cluster)
-    events = await noted_by_all(cluster, lambda seen: any(e.kind == "switchover.started" for e in seen))
-    handed_over_ms = max(e.at_ms for e in events if e.kind == "switchover.started")
-    assert not [e for e in events if e.kind == "rewind.started" and e.at_ms > handed_over_ms]
+        assert await idle_servers_closed(cluster) > closed_before  # the idle session released its server connection
+    await wait_until_healthy(cluster)
+    events = await wait_for_events(cluster, lambda seen: any(e.kind == "switchover.started" for e in seen))
+    started_ms = max(e.at_ms for e in events if e.kind == "switchover.started")
+    assert not [e for e in events if e.kind == "rewind.started" and e.at_ms > started_ms]

@@ -1,4 +1,4 @@
-"""What people are told before, during and after a failover."""
+"""Command output before, during and after a failover."""
 
 from __future__ import annotations
 
@@ -12,19 +12,25 @@ import pytest
 from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_failover import wait_until_epoch_serves
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import WHOLE_S, noted_by_all, the_leader, the_register, until_whole
+from tests.support.e2e.fixtures import (
+    TIMEOUT_S,
+    current_leader,
+    read_cluster_state,
+    wait_for_events,
+    wait_until_healthy,
+)
 
 pytestmark = pytest.mark.live
 
 STEPS = ["health_status.changed", "epoch.opened", "candidate.chosen", "primary.promoted", "epoch.serving"]
 
 
-async def wait_until_told(cluster: LocalCluster, epoch: int) -> None:
-    """Until the epoch serves, the cluster is whole, and the journal has every step of the way."""
+async def wait_for_failover_events(cluster: LocalCluster, epoch: int) -> None:
+    """Wait until the epoch serves, the cluster is healthy, and every step is in the event log."""
     await wait_until_epoch_serves(cluster, epoch)
-    await until_whole(cluster)
+    await wait_until_healthy(cluster)
     first, *others = STEPS
-    await noted_by_all(
+    await wait_for_events(
         cluster,
         lambda seen: (
             {e.kind for e in seen if e.epoch >= epoch} >= set(others)
@@ -33,66 +39,67 @@ async def wait_until_told(cluster: LocalCluster, epoch: int) -> None:
     )
 
 
-async def told(cluster: LocalCluster, *words: str, status: int = 0) -> Any:
-    done = await asyncio.to_thread(holdfast, *words, "--dir", cluster.layout.root, "--json")
+async def run_json(cluster: LocalCluster, *arguments: str, status: int = 0) -> Any:
+    done = await asyncio.to_thread(holdfast, *arguments, "--dir", cluster.layout.root, "--json")
     assert done.returncode == status, done.stderr
     return json.loads(done.stdout)
 
 
-async def test_the_forecast_comes_true_and_the_story_says_why(cluster: LocalCluster) -> None:
-    before = await the_register(cluster)
-    leader = await the_leader(cluster)
-    foretold = await told(cluster, "check", "failover")
-    assert foretold["primary"] == leader
-    assert foretold["on_primary_loss"]["candidate"] in set(cluster.nodes) - {leader}
-    assert foretold["on_primary_loss"]["rpo_bytes"] == 0
+async def test_failover_matches_forecast_and_incident_shows_its_steps(cluster: LocalCluster) -> None:
+    before = await read_cluster_state(cluster)
+    leader = await current_leader(cluster)
+    forecast = await run_json(cluster, "check", "failover")
+    assert forecast["primary"] == leader
+    assert forecast["on_primary_loss"]["candidate"] in set(cluster.nodes) - {leader}
+    assert forecast["on_primary_loss"]["rpo_bytes"] == 0
     await cluster.kill_postgres(leader)
-    await wait_until_told(cluster, before.epoch + 1)
-    story = (await told(cluster, "incident", "show"))["history"]
-    assert (story["old_primary"], story["new_primary"], story["switchover"]) == (
+    await wait_for_failover_events(cluster, before.epoch + 1)
+    history = (await run_json(cluster, "incident", "show"))["history"]
+    assert (history["old_primary"], history["new_primary"], history["switchover"]) == (
         leader,
-        await the_leader(cluster),
+        await current_leader(cluster),
         False,
     )
-    opened = next(at for at, line in enumerate(story["entries"]) if line["kind"] == "epoch.opened")
-    noticed = [line["rule"] for line in story["entries"][:opened] if line["rule"] != "health.slow"]  # maybe long before
+    opened = next(at for at, line in enumerate(history["entries"]) if line["kind"] == "epoch.opened")
+    # may predate the crash
+    noticed = [line["rule"] for line in history["entries"][:opened] if line["rule"] != "health.slow"]
     assert noticed[0] == "health.process-gone"
-    kinds = [line["kind"] for line in story["entries"]]
+    kinds = [line["kind"] for line in history["entries"]]
     assert [kind for kind in dict.fromkeys(kinds) if kind in STEPS] == STEPS
-    again = await told(cluster, "check", "failover")
-    assert again["on_primary_loss"]["rto"]["ms"] == story["serving_ms"] - story["opened_ms"]
+    again = await run_json(cluster, "check", "failover")
+    assert again["on_primary_loss"]["rto"]["ms"] == history["serving_ms"] - history["opened_ms"]
 
 
-async def test_status_says_what_each_voter_thinks(cluster: LocalCluster) -> None:
-    leader = await the_leader(cluster)
-    evidence = {"agent", "fresh session", "held session"}
-    async with asyncio.timeout(WHOLE_S):
-        while True:  # until each has asked twice (a session is held only after it was fresh) and finds nobody slow
-            found = await told(cluster, "status")
-            seen = {v["name"]: {r["source"] for r in v["readings"]} for v in found["voters"]}
-            verdicts = {v["health_status"] for v in found["voters"]}
-            if all(evidence <= seen[name] for name in set(cluster.nodes) - {leader}) and verdicts == {"healthy"}:
+async def test_status_shows_health_status_and_evidence_of_each_voter(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
+    evidence = {"agent", "new connection", "persistent connection"}
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:  # the persistent connection appears only with a voter's second poll
+            status = await run_json(cluster, "status")
+            seen = {v["name"]: {r["source"] for r in v["readings"]} for v in status["voters"]}
+            states = {v["health_status"] for v in status["voters"]}
+            if all(evidence <= seen[name] for name in set(cluster.nodes) - {leader}) and states == {"healthy"}:
                 break
-    assert (found["votes_needed"], [v["name"] for v in found["voters"]]) == (2, list(cluster.nodes))
-    by_name = {v["name"]: v for v in found["voters"]}
+    assert (status["votes_needed"], [v["name"] for v in status["voters"]]) == (2, list(cluster.nodes))
+    by_name = {v["name"]: v for v in status["voters"]}
     assert by_name[leader]["rule"] == "health.running"
     done = await asyncio.to_thread(holdfast, "status", "--dir", cluster.layout.root)
     assert "0 of 3 voters consider the primary failed; 2 must agree" in done.stdout
 
 
-async def test_the_agents_tell_the_story_while_the_store_is_away(cluster: LocalCluster) -> None:
-    epoch = (await the_register(cluster)).epoch
-    await cluster.kill_postgres(await the_leader(cluster))
-    await wait_until_told(cluster, epoch + 1)
-    by_store = await told(cluster, "incident", "show")
+async def test_incident_is_read_from_agents_while_dcs_is_down(cluster: LocalCluster) -> None:
+    epoch = (await read_cluster_state(cluster)).epoch
+    await cluster.kill_postgres(await current_leader(cluster))
+    await wait_for_failover_events(cluster, epoch + 1)
+    by_dcs = await run_json(cluster, "incident", "show")
     etcd = cluster.read_supervisor_state().processes["etcd"].process
     assert etcd is not None
     etcd.send_signal(signal.SIGSTOP)
     try:
-        by_agents = await told(cluster, "incident", "show")
+        by_agents = await run_json(cluster, "incident", "show")
     finally:
         etcd.send_signal(signal.SIGCONT)
-    assert (by_store["source"], by_agents["source"]) == ("dcs", "agents")
+    assert (by_dcs["source"], by_agents["source"]) == ("dcs", "agents")
     for field in (
         "old_primary",
         "new_primary",
@@ -103,4 +110,4 @@ async def test_the_agents_tell_the_story_while_the_store_is_away(cluster: LocalC
         "promoted_ms",
         "serving_ms",
     ):
-        assert by_agents["history"][field] == by_store["history"][field]
+        assert by_agents["history"][field] == by_dcs["history"][field]

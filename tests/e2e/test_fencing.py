@@ -1,4 +1,4 @@
-"""What a cluster does about a lost primary beside its failover, and whom it tells."""
+"""Fencing command, watchdog device, hooks and webhooks during a failover."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_failover import wait_until_epoch_serves
 from tests.e2e.test_failure_detection import frozen, postmaster
 from tests.e2e.test_processes import kill_process
-from tests.e2e.test_switchover import noted
-from tests.support.e2e.fixtures import WHOLE_S, the_leader, the_register, until_whole
+from tests.e2e.test_switchover import wait_for_event
+from tests.support.e2e.fixtures import TIMEOUT_S, current_leader, read_cluster_state, wait_until_healthy
 from tests.unit.agent.test_watchdog import Machine
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
@@ -28,7 +28,7 @@ SECRET = "between us"
 
 
 class Receiver:
-    """A web server that fails at first."""
+    """Webhook receiver that fails its first two requests."""
 
     def __init__(self) -> None:
         self.failures_left = 2
@@ -62,25 +62,25 @@ class Receiver:
         return web.Response()
 
 
-def configure(cluster: LocalCluster, node: str, place: Path, port: int) -> None:
-    """Add what an operator would."""
+def configure(cluster: LocalCluster, node: str, directory: Path, port: int) -> None:
+    """Add fencing and hook settings to the node's configuration file."""
     config = cluster.layout.node_config(node)
-    log = place / "log"
+    log = directory / "log"
     lines = [
         "",
         "[fencing]",
         f"command = ['sh', '-c', 'echo fence $HOLDFAST_LOST_NODE $HOLDFAST_EPOCH >> {log}; echo refused; exit 3']",
-        f'watchdog_device = "{place / node}"',
+        f'watchdog_device = "{directory / node}"',
         "watchdog_timeout_s = 10",
         "[hooks]",
         f"on_role_change = ['sh', '-c', 'echo $HOLDFAST_NODE $HOLDFAST_FORMER_ROLE $HOLDFAST_ROLE >> {log}']",
-        f'webhooks = [{{ url = "http://127.0.0.1:{port}/role", secret_file = "{place / "secret"}" }}]',
+        f'webhooks = [{{ url = "http://127.0.0.1:{port}/role", secret_file = "{directory / "secret"}" }}]',
         "retry_s = 0.1",
     ]
     config.write_text(config.read_text() + "\n".join(lines) + "\n")
 
 
-async def test_a_lost_primary_is_fenced_and_everybody_is_told(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_failover_runs_fencing_command_hooks_and_webhooks(cluster: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(SECRET + "\n")
     machines = {node: Machine(tmp_path / node) for node in cluster.nodes}
     plain = {node: cluster.layout.node_config(node).read_text() for node in cluster.nodes}
@@ -89,7 +89,7 @@ async def test_a_lost_primary_is_fenced_and_everybody_is_told(cluster: LocalClus
             for node in cluster.nodes:
                 configure(cluster, node, tmp_path, receiver.port)
                 await kill_process(cluster, node)
-            await until_whole(cluster)
+            await wait_until_healthy(cluster)
             await _lose_the_leader(cluster, tmp_path, machines, receiver)
     finally:
         for node in cluster.nodes:
@@ -100,42 +100,42 @@ async def test_a_lost_primary_is_fenced_and_everybody_is_told(cluster: LocalClus
 
 
 async def _lose_the_leader(
-    cluster: LocalCluster, place: Path, machines: dict[str, Machine], receiver: Receiver
+    cluster: LocalCluster, directory: Path, machines: dict[str, Machine], receiver: Receiver
 ) -> None:
-    leader, before = await the_leader(cluster), await the_register(cluster)
+    leader, before = await current_leader(cluster), await read_cluster_state(cluster)
     await _until_kept_alive(machines[leader])
     agent = cluster.read_supervisor_state().processes[leader].process
     assert agent is not None
-    # With its agent frozen too, it is another voter that opens the epoch: who is alive need not be fenced.
+    # Freeze the agent too: a node whose agent opens the epoch itself is not fenced.
     with frozen(postmaster(cluster, leader), psutil.Process(agent.pid)):
         await wait_until_epoch_serves(cluster, before.epoch + 1)
-    await until_whole(cluster)
-    fenced = await noted(cluster, "fence.done", 0)
+    await wait_until_healthy(cluster)
+    fenced = await wait_for_event(cluster, "fence.done", 0)
     assert (fenced.detail["node"], fenced.detail["outcome"]) == (leader, "exit status 3; last output: refused")
     assert fenced.source != leader
-    new = await the_leader(cluster)
-    async with asyncio.timeout(WHOLE_S):
+    new = await current_leader(cluster)
+    async with asyncio.timeout(TIMEOUT_S):
         while not {(c["node"], c["role"]) for c, _ in receiver.received} >= {(new, "primary"), (leader, "standby")}:
             await receiver.news.wait()
             receiver.news.clear()
-    told = (place / "log").read_text().splitlines()
-    assert f"fence {leader} {before.epoch + 1}" in told
-    assert f"{new} standby primary" in told
-    assert f"{leader} primary stopped" in told
+    lines = (directory / "log").read_text().splitlines()
+    assert f"fence {leader} {before.epoch + 1}" in lines
+    assert f"{new} standby primary" in lines
+    assert f"{leader} primary stopped" in lines
     await _until_disarmed(machines[leader])
     await _until_kept_alive(machines[new])
-    done = await noted(cluster, "hook.done", 0)
+    done = await wait_for_event(cluster, "hook.done", 0)
     assert done.detail["ok"] is True
 
 
 async def _until_disarmed(machine: Machine) -> None:
-    """Once it is no primary any more; the device is looked after a few times in its own time-out."""
-    async with asyncio.timeout(WHOLE_S):
-        while not machine.told().endswith(b"V"):  # noqa: ASYNC110 - as below
+    """Wait for the magic close character, which the agent writes once its node is no longer the primary."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not machine.told().endswith(b"V"):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.05)
 
 
 async def _until_kept_alive(machine: Machine) -> None:
-    async with asyncio.timeout(WHOLE_S):
-        while set(machine.told()) != {0}:  # noqa: ASYNC110 - a FIFO that nobody has opened is always readable
+    async with asyncio.timeout(TIMEOUT_S):
+        while set(machine.told()) != {0}:  # noqa: ASYNC110  # a FIFO without a writer is always readable
             await asyncio.sleep(0.05)

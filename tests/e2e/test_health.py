@@ -18,7 +18,7 @@ from holdfast.ops.switchover import dry_run_switchover
 from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_failure_detection import frozen, postmaster, walreceiver
-from tests.support.e2e.fixtures import children_named, connect, the_leader
+from tests.support.e2e.fixtures import children_named, connect, current_leader
 from tests.support.installations import oldest_and_newest, readable
 
 pytestmark = pytest.mark.live
@@ -87,7 +87,7 @@ async def test_full_etcd_is_reported_while_writes_continue(cluster: LocalCluster
 
 
 async def test_paused_standby_is_reported_and_refused_as_switchover_target(cluster: LocalCluster) -> None:
-    primary = await the_leader(cluster)
+    primary = await current_leader(cluster)
     standby = next(name for name in cluster.nodes if name != primary)
     await execute(cluster, standby, "SELECT pg_wal_replay_pause()")
     try:
@@ -110,7 +110,7 @@ async def rehearse_until_refused(cluster: LocalCluster, target: str) -> None:
 
 
 async def test_frozen_receiver_frozen_replay_and_failing_archiver_are_reported(cluster: LocalCluster) -> None:
-    primary = await the_leader(cluster)
+    primary = await current_leader(cluster)
     first, second = (name for name in cluster.nodes if name != primary)
     trigger = cluster.layout.data_dir(primary) / "archive_fails"
     trigger.touch()
@@ -133,7 +133,7 @@ async def test_frozen_receiver_frozen_replay_and_failing_archiver_are_reported(c
 
 @pytest.mark.parametrize("code", ["proxy_unavailable", "agent_unreachable"])
 async def test_frozen_proxy_or_primary_agent_is_reported(cluster: LocalCluster, code: str) -> None:
-    name = "proxy" if code == "proxy_unavailable" else await the_leader(cluster)
+    name = "proxy" if code == "proxy_unavailable" else await current_leader(cluster)
     process = cluster.read_supervisor_state().processes[name].process
     assert process is not None
     with frozen(psutil.Process(process.pid)):

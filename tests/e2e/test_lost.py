@@ -1,4 +1,4 @@
-"""What is lost when commits are local, where more than one node had it."""
+"""Lost transactions under asynchronous replication that more than one node had received."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from holdfast.forensics.lost.operations import (
     read_script,
 )
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_policy import NEWEST, asynchronous, frozen, killed_for_good, ordered, postmaster
-from tests.support.e2e.fixtures import WHOLE_S, children_named, connect, until_whole
+from tests.e2e.test_policy import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
+from tests.support.e2e.fixtures import TIMEOUT_S, children_named, connect, wait_until_healthy
 from tests.support.installations import version_id
 
-__all__ = ["ordered"]
+__all__ = ["policy_cluster"]
 pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
@@ -30,15 +30,15 @@ pytestmark = [
 
 async def walsender(cluster: LocalCluster, leader: str, standby: str) -> psutil.Process:
     async with await connect(cluster.superuser_dsn(leader, "postgres")) as connection:
-        asked = "SELECT pid FROM pg_stat_replication WHERE application_name LIKE %s"
-        ((pid,),) = await (await connection.execute(asked, (f"{standby}_%",))).fetchall()
+        query = "SELECT pid FROM pg_stat_replication WHERE application_name LIKE %s"
+        ((pid,),) = await (await connection.execute(query, (f"{standby}_%",))).fetchall()
     assert isinstance(pid, int)
     return psutil.Process(pid)
 
 
 def walreceiver(cluster: LocalCluster, node: str) -> psutil.Process:
-    (found,) = children_named(postmaster(cluster, node), "walreceiver")
-    return found
+    (process,) = children_named(postmaster(cluster, node), "walreceiver")
+    return process
 
 
 async def count(dsn: str) -> int:
@@ -48,42 +48,41 @@ async def count(dsn: str) -> int:
     return rows
 
 
-async def until_there(cluster: LocalCluster, node: str, rows: int) -> None:
-    async with asyncio.timeout(WHOLE_S):
+async def wait_for_rows(cluster: LocalCluster, node: str, rows: int) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             with contextlib.suppress(psycopg.errors.UndefinedTable):
                 if await count(await cluster.direct_dsn(node)) == rows:
                     return
-            await asyncio.sleep(0.02)  # replay tells nobody
+            await asyncio.sleep(0.02)
 
 
-async def test_what_a_standby_had_beyond_its_new_primary_is_brought_back_once(ordered: LocalCluster) -> None:
-    """One standby has more of the log than the other, and cannot be recruited in time: both it and the old primary
-    list what is lost."""
-    before = await asynchronous(ordered)
+async def test_transaction_lost_on_two_nodes_is_salvaged_once(policy_cluster: LocalCluster) -> None:
+    """The standby with more WAL misses the election, so both it and the old primary report lost transactions."""
+    before = await make_asynchronous(policy_cluster)
     old = before.committed.leader.node
-    heir, ahead = (node for node in ordered.nodes if node != old)
-    async with await connect(ordered.write_dsn) as connection:
+    successor, ahead = (node for node in policy_cluster.nodes if node != old)
+    async with await connect(policy_cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE had (n int)")
-        for node in (heir, ahead):
-            await until_there(ordered, node, 0)
-        async with frozen(await walsender(ordered, old, heir)):
+        for node in (successor, ahead):
+            await wait_for_rows(policy_cluster, node, 0)
+        async with frozen(await walsender(policy_cluster, old, successor)):
             await connection.execute("INSERT INTO had VALUES (1)")
-            await until_there(ordered, ahead, 1)
-            async with frozen(await walsender(ordered, old, ahead), walreceiver(ordered, ahead)):
+            await wait_for_rows(policy_cluster, ahead, 1)
+            async with frozen(await walsender(policy_cluster, old, ahead), walreceiver(policy_cluster, ahead)):
                 await connection.execute("INSERT INTO had VALUES (2)")
-                after = await killed_for_good(ordered, before)
-                assert after.committed.leader.node == heir
-    await until_whole(ordered)
-    assert await count(ordered.write_dsn) == 0
-    accounts, silent = await read_lost_reports(ordered)
-    mine = [a for a in accounts if a.epoch == after.epoch]
-    assert silent == []
-    assert {a.member.node: len(a.client_transactions) for a in mine} == {ahead: 1, old: 2}
-    assert [a.member.node for a in drop_duplicate_reports(mine)] == [old]
-    assert [other.member.node for other in find_duplicate_reports(mine).values()] == [old]
-    (needed,) = drop_duplicate_reports(mine)
+                after = await force_failover(policy_cluster, before)
+                assert after.committed.leader.node == successor
+    await wait_until_healthy(policy_cluster)
+    assert await count(policy_cluster.write_dsn) == 0
+    reports, unreachable = await read_lost_reports(policy_cluster)
+    current = [a for a in reports if a.epoch == after.epoch]
+    assert unreachable == []
+    assert {a.member.node: len(a.client_transactions) for a in current} == {ahead: 1, old: 2}
+    assert [a.member.node for a in drop_duplicate_reports(current)] == [old]
+    assert [other.member.node for other in find_duplicate_reports(current).values()] == [old]
+    (needed,) = drop_duplicate_reports(current)
     assert [row.after for row in read_salvaged_rows(needed)] == [{"n": "1"}, {"n": "2"}]
-    async with await connect(ordered.superuser_dsn(heir, "app")) as connection:
+    async with await connect(policy_cluster.superuser_dsn(successor, "app")) as connection:
         await connection.execute(read_script(needed).replace("\\connect", "-- \\connect").encode())
-    assert await count(ordered.write_dsn) == 2
+    assert await count(policy_cluster.write_dsn) == 2

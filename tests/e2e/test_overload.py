@@ -1,4 +1,4 @@
-"""A primary that has more sessions than it can take is slow, not lost; one that a statement killed is lost once."""
+"""An overloaded primary causes no failover, and a statement that crashes the primary causes only one."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from holdfast.model.quarantine import QuarantineState
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
-from tests.e2e.test_failure_detection import wait_until_held
-from tests.support.e2e.fixtures import connect, the_leader, the_register, until_whole
+from tests.e2e.test_failure_detection import wait_for_health_state
+from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.ports import next_window
 
 pytestmark = pytest.mark.live
@@ -29,7 +29,7 @@ CONNECTIONS = 40
 
 @pytest.fixture(scope="module")
 def small() -> Iterator[Path]:
-    """A cluster whose servers take few sessions."""
+    """Directory of a cluster with a low ``max_connections``."""
     parameters = {"max_connections": str(CONNECTIONS)}
     next_window()
     cluster = LocalCluster.create(
@@ -49,44 +49,42 @@ def small() -> Iterator[Path]:
         remove_cluster(cluster.layout)
 
 
-async def test_a_primary_that_lets_nobody_in_for_want_of_room_is_overloaded(small: Path) -> None:
+async def test_primary_at_max_connections_is_overloaded_and_not_replaced(small: Path) -> None:
     cluster = LocalCluster.open(small)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(cluster.close)
-        await until_whole(cluster)
-        before, leader = await the_register(cluster), await the_leader(cluster)
+        await wait_until_healthy(cluster)
+        before, leader = await read_cluster_state(cluster), await current_leader(cluster)
         dsn = await cluster.direct_dsn(leader)
-        crowd: list[psycopg.AsyncConnection[tuple[object, ...]]] = []
+        sessions: list[psycopg.AsyncConnection[tuple[object, ...]]] = []
         with contextlib.suppress(psycopg.OperationalError):
-            while len(crowd) < CONNECTIONS:
-                crowd.append(await stack.enter_async_context(await connect(dsn)))
-        assert len(crowd) < CONNECTIONS, "it was to refuse some"
-        await wait_until_held(cluster, HealthState.OVERLOADED, 3)
-        await asyncio.sleep(
-            2 * Timeouts().hang_timeout_ms / 1000
-        )  # nothing is to happen for twice the time of a hung one
-        after = await the_register(cluster)
+            while len(sessions) < CONNECTIONS:
+                sessions.append(await stack.enter_async_context(await connect(dsn)))
+        assert len(sessions) < CONNECTIONS, "the server should have refused a connection"
+        await wait_for_health_state(cluster, HealthState.OVERLOADED, 3)
+        await asyncio.sleep(2 * Timeouts().hang_timeout_ms / 1000)
+        after = await read_cluster_state(cluster)
         assert (after.epoch, after.leader) == (before.epoch, before.leader)
-        await crowd[0].execute("CREATE TABLE still_written AS SELECT 1 AS id")
+        await sessions[0].execute("CREATE TABLE still_written AS SELECT 1 AS id")
         await stack.aclose()
     reopened = LocalCluster.open(small)
     try:
-        await wait_until_held(reopened, HealthState.HEALTHY, 3)
+        await wait_for_health_state(reopened, HealthState.HEALTHY, 3)
     finally:
         await reopened.close()
 
 
 KILL = "COPY (SELECT 1) TO PROGRAM 'cat; kill -SEGV $PPID'"
-"""Crashes the backend that executes it."""
+"""Statement that crashes the backend that executes it."""
 
 
-async def test_a_statement_that_kills_the_primary_and_is_tried_again_kills_one_and_not_two(small: Path) -> None:
+async def test_retried_crashing_statement_is_quarantined_after_one_failover(small: Path) -> None:
     cluster = LocalCluster.open(small)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(cluster.close)
-        await until_whole(cluster)
-        before = await the_register(cluster)
-        direct = await stack.enter_async_context(await connect(await cluster.direct_dsn(await the_leader(cluster))))
+        await wait_until_healthy(cluster)
+        before = await read_cluster_state(cluster)
+        direct = await stack.enter_async_context(await connect(await cluster.direct_dsn(await current_leader(cluster))))
         await direct.execute("GRANT pg_execute_server_program TO app")
         await send_request(cluster, "/policy", {"quarantine": "refused"})
         done = [0, 0, 0]
@@ -112,14 +110,14 @@ async def test_a_statement_that_kills_the_primary_and_is_tried_again_kills_one_a
                     killer = await connect(cluster.write_dsn)
             await killer.close()
             then = sum(done)
-            while sum(done) < then + 20:  # noqa: ASYNC110 - the work goes on
+            while sum(done) < then + 20:  # noqa: ASYNC110  # polling
                 await asyncio.sleep(0.05)
             for task in working:
                 task.cancel()
-        after = await the_register(cluster)
+        after = await read_cluster_state(cluster)
         assert after.epoch == before.epoch + 1
-        (suspect,) = await read_quarantined_queries(cluster)
-        assert suspect.text == "copy (select ?) to program ?"
-        assert (suspect.state, suspect.rule, suspect.sessions) == (QuarantineState.REFUSED, "quarantine.crashed", 1)
-        assert "released" in await send_request(cluster, "/quarantine", {"query": suspect.id, "decision": "release"})
+        (query,) = await read_quarantined_queries(cluster)
+        assert query.text == "copy (select ?) to program ?"
+        assert (query.state, query.rule, query.sessions) == (QuarantineState.REFUSED, "quarantine.crashed", 1)
+        assert "released" in await send_request(cluster, "/quarantine", {"query": query.id, "decision": "release"})
         await send_request(cluster, "/policy", {"quarantine": "alone"})

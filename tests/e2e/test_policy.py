@@ -1,4 +1,4 @@
-"""What people decide at run time: each policy, on real processes, through the orders that the command line gives."""
+"""Run-time policy settings on real processes, changed through the requests that the commands send."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import kill_postgres
 from tests.e2e.test_processes import postmaster_pid
 from tests.support.e2e.fixtures import (
-    WHOLE_S,
-    another,
+    TIMEOUT_S,
     connect,
-    noted_by_all,
-    the_leader,
-    the_register,
-    until_whole,
+    current_leader,
+    other_node,
+    read_cluster_state,
+    wait_for_events,
+    wait_until_healthy,
     watch,
-    watch_register,
+    watch_cluster_state,
 )
 from tests.support.installations import oldest_and_newest, version_id
 
@@ -48,39 +48,39 @@ pytestmark = [
 
 
 @pytest.fixture
-async def ordered(cluster: LocalCluster) -> AsyncIterator[LocalCluster]:
-    """A whole cluster, which has the default policy again afterwards."""
+async def policy_cluster(cluster: LocalCluster) -> AsyncIterator[LocalCluster]:
+    """A healthy cluster whose default policy is restored after the test."""
     try:
         yield cluster
     finally:
         plain = DEFAULT_POLICY.model_dump(mode="json")
         nodes = {name: {"promotable": True, "priority": 0, "readable": True, "zone": ""} for name in cluster.nodes}
         await send_request(cluster, "/policy", {**plain, "nodes": nodes})
-        await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 1)
+        await wait_for_state(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 1)
 
 
-async def until(cluster: LocalCluster, holds: Callable[[ClusterState], bool]) -> ClusterState:
-    async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch_register(cluster)) as registers:
-        async for register in registers:
-            if holds(register):
-                return register
+async def wait_for_state(cluster: LocalCluster, predicate: Callable[[ClusterState], bool]) -> ClusterState:
+    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(watch_cluster_state(cluster)) as states:
+        async for state in states:
+            if predicate(state):
+                return state
     raise AssertionError("the watch ended")
 
 
-async def until_reported(cluster: LocalCluster, node: str, holds: Callable[[NodeReport], bool]) -> NodeReport:
-    async with asyncio.timeout(WHOLE_S):
+async def wait_for_report(cluster: LocalCluster, node: str, predicate: Callable[[NodeReport], bool]) -> NodeReport:
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             report = (await cluster.fetch_reports())[node]
-            if report is not None and holds(report):
+            if report is not None and predicate(report):
                 return report
-            await asyncio.sleep(0.05)  # an agent is asked, it does not call
+            await asyncio.sleep(0.05)
 
 
 @contextlib.asynccontextmanager
 async def frozen(*processes: psutil.Process) -> AsyncIterator[None]:
     try:
         for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):  # a session that has ended since it was listed
+            with contextlib.suppress(psutil.NoSuchProcess):  # the backend may have exited since it was listed
                 process.send_signal(signal.SIGSTOP)
         yield
     finally:
@@ -99,20 +99,20 @@ def postmaster(cluster: LocalCluster, node: str) -> psutil.Process:
     return psutil.Process(postmaster_pid(cluster, node))
 
 
-async def asynchronous(cluster: LocalCluster) -> ClusterState:
+async def make_asynchronous(cluster: LocalCluster) -> ClusterState:
     await send_request(cluster, "/policy", {"durability": "asynchronous"})
-    return await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 0)
+    return await wait_for_state(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 0)
 
 
-async def killed_for_good(cluster: LocalCluster, before: ClusterState) -> ClusterState:
-    """Kill the primary's PostgreSQL while its agent stands still, so that another takes over; the register then.
+async def force_failover(cluster: LocalCluster, before: ClusterState) -> ClusterState:
+    """Force a failover by killing the primary's PostgreSQL while its agent is frozen. Return the new cluster state.
 
-    What is to be lost with it must have been written before: without its agent its lease ends within moments.
+    Write the data that is to be lost beforehand, because the lease expires soon after the agent freezes.
     """
     old = before.committed.leader.node
     async with frozen(process_of(cluster, old)):
         kill_postgres(cluster.layout.data_dir(old))
-        return await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.epoch > before.epoch)
+        return await wait_for_state(cluster, lambda r: r.phase is EpochPhase.SERVING and r.epoch > before.epoch)
 
 
 def is_alive(process: psutil.Process) -> bool:
@@ -121,111 +121,113 @@ def is_alive(process: psutil.Process) -> bool:
     return False
 
 
-async def ended(process: psutil.Process) -> None:
-    async with asyncio.timeout(WHOLE_S):
+async def wait_until_dead(process: psutil.Process) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
         while is_alive(process):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)  # another's child: nothing to await
+            await asyncio.sleep(0.01)  # not a child process, so it cannot be awaited
 
 
-async def test_a_primary_whose_agent_is_frozen_is_killed_before_another_is_promoted(ordered: LocalCluster) -> None:
-    """With local commits no quorum fences it; its guard does, with nobody's help."""
-    before = await asynchronous(ordered)
+async def test_async_primary_with_frozen_agent_is_killed_before_promotion(policy_cluster: LocalCluster) -> None:
+    """No quorum fences an asynchronous primary, so the lease watchdog must."""
+    before = await make_asynchronous(policy_cluster)
     leader = before.committed.leader.node
-    server = postmaster(ordered, leader)
+    server = postmaster(policy_cluster, leader)
     alive_at_promotion: list[bool] = []
 
-    def serves_again(register: ClusterState) -> bool:
-        if register.epoch > before.epoch and register.phase in (EpochPhase.PROMOTING, EpochPhase.SERVING):
+    def serves_again(state: ClusterState) -> bool:
+        if state.epoch > before.epoch and state.phase in (EpochPhase.PROMOTING, EpochPhase.SERVING):
             alive_at_promotion.append(is_alive(server))
-        return register.epoch > before.epoch and register.phase is EpochPhase.SERVING
+        return state.epoch > before.epoch and state.phase is EpochPhase.SERVING
 
-    async with frozen(process_of(ordered, leader)):
-        after = await until(ordered, serves_again)
+    async with frozen(process_of(policy_cluster, leader)):
+        after = await wait_for_state(policy_cluster, serves_again)
         assert not any(alive_at_promotion)
         assert after.committed.leader.node != leader
-        async with await connect(ordered.write_dsn) as connection:
+        async with await connect(policy_cluster.write_dsn) as connection:
             await connection.execute("CREATE TABLE IF NOT EXISTS after_the_lease (id int)")
 
     def chosen(events: tuple[Event, ...]) -> list[Event]:
         return [e for e in events if e.kind == "candidate.chosen" and e.epoch == after.epoch]
 
-    reasons = [e.detail["reason"] for e in chosen(await noted_by_all(ordered, chosen))]
+    reasons = [e.detail["reason"] for e in chosen(await wait_for_events(policy_cluster, chosen))]
     assert reasons == [ChoiceReason.WITHIN_LAG.value]
-    await until_whole(ordered)
+    await wait_until_healthy(policy_cluster)
 
 
-async def test_local_commits_go_on_without_the_store_while_the_members_give_their_word(ordered: LocalCluster) -> None:
-    before = await asynchronous(ordered)
-    server = postmaster(ordered, before.committed.leader.node)
+async def test_async_primary_survives_dcs_outage_with_lease_grants(policy_cluster: LocalCluster) -> None:
+    before = await make_asynchronous(policy_cluster)
+    server = postmaster(policy_cluster, before.committed.leader.node)
     lease_s = Timeouts().leader_lease_ms / 1000
-    async with await connect(ordered.write_dsn) as connection:
-        await connection.execute("CREATE TABLE IF NOT EXISTS without_the_store (id int)")
-        async with frozen(process_of(ordered, "etcd")):
+    async with await connect(policy_cluster.write_dsn) as connection:
+        await connection.execute("CREATE TABLE IF NOT EXISTS without_dcs (id int)")
+        async with frozen(process_of(policy_cluster, "etcd")):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(3 * lease_s):
-                    await ended(server)
-            await connection.execute("INSERT INTO without_the_store VALUES (1)")
+                    await wait_until_dead(server)
+            await connection.execute("INSERT INTO without_dcs VALUES (1)")
     assert is_alive(server)
-    await until_whole(ordered)
-    assert (await the_register(ordered)).epoch == before.epoch
+    await wait_until_healthy(policy_cluster)
+    assert (await read_cluster_state(policy_cluster)).epoch == before.epoch
 
 
-async def test_a_degrading_cluster_writes_on_without_standbys_and_comes_back_to_its_quorum(
-    ordered: LocalCluster,
+async def test_degrading_cluster_writes_without_standbys_and_restores_quorum(
+    policy_cluster: LocalCluster,
 ) -> None:
-    await send_request(ordered, "/policy", {"durability": "degrading"})
-    leader = await the_leader(ordered)
-    standbys = [n for n in ordered.nodes if n != leader]
-    async with await connect(ordered.write_dsn) as connection:
+    await send_request(policy_cluster, "/policy", {"durability": "degrading"})
+    leader = await current_leader(policy_cluster)
+    standbys = [n for n in policy_cluster.nodes if n != leader]
+    async with await connect(policy_cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS degraded (id int)")
-        everything = [p for n in standbys for p in (process_of(ordered, n), postmaster(ordered, n))]
-        walreceivers = [c for n in standbys for c in postmaster(ordered, n).children()]
-        async with frozen(*everything, *walreceivers), asyncio.timeout(WHOLE_S):
+        everything = [p for n in standbys for p in (process_of(policy_cluster, n), postmaster(policy_cluster, n))]
+        walreceivers = [c for n in standbys for c in postmaster(policy_cluster, n).children()]
+        async with frozen(*everything, *walreceivers), asyncio.timeout(TIMEOUT_S):
             await connection.execute("INSERT INTO degraded VALUES (1)")
-            alone = await the_register(ordered)
+            alone = await read_cluster_state(policy_cluster)
             assert alone.committed.quorum.num_sync == 0
             assert {m.node for m in alone.committed.quorum.members} == set(standbys)
-            assert "only until a standby is back" in await send_request(ordered, "/policy", {"durability": "strict"})
-    restored = await until(ordered, lambda r: r.committed.quorum.num_sync == 1)
+            assert "only until a standby is back" in await send_request(
+                policy_cluster, "/policy", {"durability": "strict"}
+            )
+    restored = await wait_for_state(policy_cluster, lambda r: r.committed.quorum.num_sync == 1)
     assert restored.committed.leader.node == leader
-    await until_whole(ordered)
+    await wait_until_healthy(policy_cluster)
 
 
-async def test_a_failover_waits_for_approval_where_the_policy_asks_for_it(ordered: LocalCluster) -> None:
-    await send_request(ordered, "/policy", {"promotion": "approved"})
-    leader = await the_leader(ordered)
-    before = await the_register(ordered)
-    voter = another(ordered, leader)
+async def test_failover_waits_for_approval_if_policy_requires_it(policy_cluster: LocalCluster) -> None:
+    await send_request(policy_cluster, "/policy", {"promotion": "approved"})
+    leader = await current_leader(policy_cluster)
+    before = await read_cluster_state(policy_cluster)
+    voter = other_node(policy_cluster, leader)
     with pytest.raises(HoldfastError, match="no failover is waiting for approval"):
-        await send_request(ordered, "/approve", {})
-    async with frozen(process_of(ordered, leader)):
-        await ordered.kill_postgres(leader)
-        report = await until_reported(ordered, voter, lambda r: r.wait_reason is not None)
+        await send_request(policy_cluster, "/approve", {})
+    async with frozen(process_of(policy_cluster, leader)):
+        await policy_cluster.kill_postgres(leader)
+        report = await wait_for_report(policy_cluster, voter, lambda r: r.wait_reason is not None)
         assert report.wait_reason is not None
         assert "waits for `holdfast approve`" in report.wait_reason
-        assert (await the_register(ordered)).epoch == before.epoch
+        assert (await read_cluster_state(policy_cluster)).epoch == before.epoch
         assert "is approved" in await send_request(
-            ordered,
+            policy_cluster,
             "/approve",
             {},
         )
-        after = await until(ordered, lambda r: r.phase is EpochPhase.SERVING and r.epoch > before.epoch)
+        after = await wait_for_state(policy_cluster, lambda r: r.phase is EpochPhase.SERVING and r.epoch > before.epoch)
         assert after.committed.leader.node != leader
-        assert await noted_by_all(ordered, waited_for_approval)
-    await until_whole(ordered)
+        assert await wait_for_events(policy_cluster, waited_for_approval)
+    await wait_until_healthy(policy_cluster)
 
 
 def waited_for_approval(events: tuple[Event, ...]) -> bool:
-    """Whether the report of the last incident counts the wait for a person."""
+    """Return True if the last incident has an approval phase."""
     return any(part.name == "approve" and part.ms > 0 for part in build_incidents(events)[-1].phases)
 
 
-async def clients_notice_no_pause(cluster: LocalCluster) -> None:
+async def assert_clients_unaffected_by_pause(cluster: LocalCluster) -> None:
     async with contextlib.aclosing(watch(cluster, DcsKeys(cluster.name).nodes)) as records:
         change = await anext(records)
         assert isinstance(change, WatchResync)
-        told = [NodeRecord.from_json(entry.value) for entry in change.snapshot.entries]
-    assert {r.epoch for r in told} == {(await the_register(cluster)).epoch}
+        node_records = [NodeRecord.from_json(entry.value) for entry in change.snapshot.entries]
+    assert {r.epoch for r in node_records} == {(await read_cluster_state(cluster)).epoch}
     async with await connect(cluster.read_dsn) as connection:
         cursor = await connection.execute("SELECT pg_is_in_recovery()")
         assert await cursor.fetchone() == (True,)
@@ -233,63 +235,64 @@ async def clients_notice_no_pause(cluster: LocalCluster) -> None:
         await connection.execute("SELECT 1")
 
 
-async def test_a_paused_cluster_is_left_alone(ordered: LocalCluster) -> None:
-    leader = await the_leader(ordered)
-    standby = another(ordered, leader)
-    await send_request(ordered, "/policy", {"paused": True})
-    for node in ordered.nodes:
-        await until_reported(ordered, node, lambda r: r.goal_state == "paused")
-    await clients_notice_no_pause(ordered)
-    before = await the_register(ordered)
-    await ordered.kill_postgres(standby)
-    await ordered.kill_postgres(leader)
-    await asyncio.sleep(1.5 * Timeouts().leader_restart_grace_ms / 1000)  # in which nothing is to happen
+async def test_paused_cluster_neither_restarts_servers_nor_fails_over(policy_cluster: LocalCluster) -> None:
+    leader = await current_leader(policy_cluster)
+    standby = other_node(policy_cluster, leader)
+    await send_request(policy_cluster, "/policy", {"paused": True})
+    for node in policy_cluster.nodes:
+        await wait_for_report(policy_cluster, node, lambda r: r.goal_state == "paused")
+    await assert_clients_unaffected_by_pause(policy_cluster)
+    before = await read_cluster_state(policy_cluster)
+    await policy_cluster.kill_postgres(standby)
+    await policy_cluster.kill_postgres(leader)
+    await asyncio.sleep(1.5 * Timeouts().leader_restart_grace_ms / 1000)  # long enough for an agent to have acted
     for node in (leader, standby):
-        report = await until_reported(ordered, node, lambda r: r.status is ServerStatus.STOPPED)
+        report = await wait_for_report(policy_cluster, node, lambda r: r.status is ServerStatus.STOPPED)
         assert report.rule == "pause.observe"
-    after = await the_register(ordered)
+    after = await read_cluster_state(policy_cluster)
     assert (after.epoch, after.phase) == (before.epoch, EpochPhase.SERVING)
-    await send_request(ordered, "/policy", {"paused": False})
-    await until_whole(ordered)
-    async with await connect(ordered.write_dsn) as connection:
+    await send_request(policy_cluster, "/policy", {"paused": False})
+    await wait_until_healthy(policy_cluster)
+    async with await connect(policy_cluster.write_dsn) as connection:
         await connection.execute("SELECT 1")
 
 
-async def test_a_node_that_is_not_promotable_confirms_nothing_and_is_never_chosen(ordered: LocalCluster) -> None:
-    leader = await the_leader(ordered)
-    reporting, able = (n for n in ordered.nodes if n != leader)
-    await send_request(ordered, "/policy", {"durability": "degrading", "nodes": {reporting: {"promotable": False}}})
-    await until(ordered, lambda r: {m.node for m in r.committed.quorum.members} == {able})
+async def test_non_promotable_node_leaves_quorum_and_is_refused_as_target(policy_cluster: LocalCluster) -> None:
+    leader = await current_leader(policy_cluster)
+    reporting, able = (n for n in policy_cluster.nodes if n != leader)
+    await send_request(
+        policy_cluster, "/policy", {"durability": "degrading", "nodes": {reporting: {"promotable": False}}}
+    )
+    await wait_for_state(policy_cluster, lambda r: {m.node for m in r.committed.quorum.members} == {able})
     with pytest.raises(HoldfastError, match="is not promotable"):
-        await switch_over(ordered, reporting)
+        await switch_over(policy_cluster, reporting)
 
 
-async def test_a_wrong_policy_changes_nothing(ordered: LocalCluster) -> None:
-    before = await ordered.read_policy()
-    for changes, said in (
+async def test_invalid_policy_is_rejected_and_changes_nothing(policy_cluster: LocalCluster) -> None:
+    before = await policy_cluster.read_policy()
+    for changes, message in (
         ({"durability": "never"}, "policy durability: should be"),
         ({"synchronous_node_count": 2}, "would block all writes if one node failed"),
         ({"nodes": {"n9": {"priority": 1}}}, "there is no such node"),
         ({"nodes": {"n3": {"promotable": False}}}, "neither could be promoted without the other"),
     ):
-        with pytest.raises(HoldfastError, match=said):
-            await send_request(ordered, "/policy", changes)
-    assert await ordered.read_policy() == before
+        with pytest.raises(HoldfastError, match=message):
+            await send_request(policy_cluster, "/policy", changes)
+    assert await policy_cluster.read_policy() == before
 
 
-async def test_an_acknowledged_row_survives_the_way_back_to_a_quorum(ordered: LocalCluster) -> None:
-    """Written while commits were local, then the policy is strict again, then the primary is lost."""
-    await asynchronous(ordered)
-    async with await connect(ordered.write_dsn) as connection:
+async def test_async_commit_survives_failover_after_return_to_strict(policy_cluster: LocalCluster) -> None:
+    await make_asynchronous(policy_cluster)
+    async with await connect(policy_cluster.write_dsn) as connection:
         await connection.execute("DROP TABLE IF EXISTS way_back")
         await connection.execute("CREATE TABLE way_back AS SELECT generate_series(1, 1000) AS id")
-    await send_request(ordered, "/policy", {"durability": "strict"})
-    strict = await until(ordered, lambda r: r.committed.quorum.num_sync == 1)
+    await send_request(policy_cluster, "/policy", {"durability": "strict"})
+    strict = await wait_for_state(policy_cluster, lambda r: r.committed.quorum.num_sync == 1)
     leader = strict.committed.leader.node
-    async with frozen(process_of(ordered, leader)):
-        await ordered.kill_postgres(leader)
-        await until(ordered, lambda r: r.phase is EpochPhase.SERVING and r.epoch > strict.epoch)
-        async with asyncio.timeout(WHOLE_S), await connect(ordered.write_dsn) as connection:
+    async with frozen(process_of(policy_cluster, leader)):
+        await policy_cluster.kill_postgres(leader)
+        await wait_for_state(policy_cluster, lambda r: r.phase is EpochPhase.SERVING and r.epoch > strict.epoch)
+        async with asyncio.timeout(TIMEOUT_S), await connect(policy_cluster.write_dsn) as connection:
             cursor: psycopg.AsyncCursor[tuple[object, ...]] = await connection.execute("SELECT count(*) FROM way_back")
             assert await cursor.fetchone() == (1000,)
-    await until_whole(ordered)
+    await wait_until_healthy(policy_cluster)

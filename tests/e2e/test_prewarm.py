@@ -1,4 +1,4 @@
-"""A promotion does not begin cold: a standby has in its cache what is hot on the primary, and then reads the rest."""
+"""Prewarming: a standby loads the primary's hot blocks, and loads the remainder after its promotion."""
 
 from __future__ import annotations
 
@@ -15,7 +15,14 @@ from holdfast.model.node_report import CacheReport
 from holdfast.ops.status import read_status
 from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
-from tests.support.e2e.fixtures import WHOLE_S, another, connect, noted_by_all, the_leader, until_whole
+from tests.support.e2e.fixtures import (
+    TIMEOUT_S,
+    connect,
+    current_leader,
+    other_node,
+    wait_for_events,
+    wait_until_healthy,
+)
 from tests.support.installations import oldest_and_newest, version_id
 
 pytestmark = [
@@ -39,7 +46,7 @@ def of_kind(kind: str, events: tuple[Event, ...]) -> list[Event]:
 
 
 async def execute(cluster: LocalCluster, node: str, *statements: str, database: str = "app") -> object:
-    """Run statements past the proxy; the first value of the last one's answer."""
+    """Run statements directly on a node, and return the first value of the last result."""
     async with await connect(cluster.superuser_dsn(node, database)) as connection:
         for statement in statements:
             cursor = await connection.execute(statement.encode())
@@ -48,27 +55,27 @@ async def execute(cluster: LocalCluster, node: str, *statements: str, database: 
 
 
 async def make_cold(cluster: LocalCluster, node: str) -> None:
-    """Its server starts anew, with nothing to replay that would fill its cache."""
-    await execute(cluster, await the_leader(cluster), "CHECKPOINT")
-    lsn = await execute(cluster, await the_leader(cluster), "SELECT pg_current_wal_flush_lsn()")
-    async with asyncio.timeout(WHOLE_S):
+    """Restart the node's server with no WAL to replay, so that its buffer cache is empty."""
+    await execute(cluster, await current_leader(cluster), "CHECKPOINT")
+    lsn = await execute(cluster, await current_leader(cluster), "SELECT pg_current_wal_flush_lsn()")
+    async with asyncio.timeout(TIMEOUT_S):
         while not await execute(cluster, node, f"SELECT pg_last_wal_replay_lsn() >= '{lsn}'"):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
     await execute(cluster, node, "CHECKPOINT")
     began, now = "SELECT pg_postmaster_start_time()", None
     before = await execute(cluster, node, began)
     await cluster.kill_postgres(node)
-    async with asyncio.timeout(WHOLE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while now in (None, before):
             with contextlib.suppress(psycopg.OperationalError):
                 now = await execute(cluster, node, began)
             await asyncio.sleep(0.02)
-    await until_whole(cluster)
+    await wait_until_healthy(cluster)
 
 
 async def cache_of(cluster: LocalCluster, node: str) -> CacheReport:
-    """What a standby's agent says of its cache, once it has compared it with the primary's."""
-    async with asyncio.timeout(WHOLE_S):
+    """Wait until the standby's agent has compared its cache with the primary's, and return the report."""
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             report = (await cluster.fetch_reports())[node]
             if report is not None and report.cache is not None and report.cache.hot_blocks > BLOCKS:
@@ -76,16 +83,16 @@ async def cache_of(cluster: LocalCluster, node: str) -> CacheReport:
             await asyncio.sleep(0.05)
 
 
-async def test_a_new_primary_has_what_was_hot_before_it_led(cluster: LocalCluster) -> None:
-    old = await the_leader(cluster)
-    new = another(cluster, old)
+async def test_new_primary_caches_hot_blocks_of_former_primary(cluster: LocalCluster) -> None:
+    old = await current_leader(cluster)
+    new = other_node(cluster, old)
     await execute(
         cluster, old,
         f"CREATE TABLE used AS SELECT i, repeat('x', 1000) AS filler FROM generate_series(1, {BLOCKS * 7}) AS i",
         *["SELECT count(*) FROM used"] * 3,
     )  # fmt: skip
     await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1})
-    (cold,) = of_kind("cache.cold", await noted_by_all(cluster, lambda events: of_kind("cache.cold", events)))
+    (cold,) = of_kind("cache.cold", await wait_for_events(cluster, lambda events: of_kind("cache.cold", events)))
     assert "CREATE EXTENSION pg_buffercache" in str(cold.detail["reason"])
     assert cold.detail["reason"] in [
         w for n in (await read_status(cluster)).nodes if n.cache for w in n.cache.missing_extensions
@@ -101,8 +108,8 @@ async def test_a_new_primary_has_what_was_hot_before_it_led(cluster: LocalCluste
     assert before.missing_blocks >= BLOCKS
     await switch_over(cluster, new)
     await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1000})
-    (warmed,) = of_kind("cache.warmed", await noted_by_all(cluster, lambda events: of_kind("cache.warmed", events)))
-    assert await the_leader(cluster) == new
+    (warmed,) = of_kind("cache.warmed", await wait_for_events(cluster, lambda events: of_kind("cache.warmed", events)))
+    assert await current_leader(cluster) == new
     hot, warm, read = (int(str(warmed.detail[name])) for name in ("hot_blocks", "warm_blocks", "read_blocks"))
     assert warm + read == hot > BLOCKS
     assert read > 0

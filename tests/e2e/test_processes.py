@@ -1,4 +1,4 @@
-"""Processes that die one by one."""
+"""Crashes and restarts of individual processes."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
 from holdfast.sandbox.supervisor import wait_for_exit
 from tests.support.e2e.fixtures import (
-    WHOLE_S,
-    another,
+    TIMEOUT_S,
     connect,
-    noted_by_all,
-    the_leader,
-    the_register,
-    until_whole,
+    current_leader,
+    other_node,
+    read_cluster_state,
+    wait_for_events,
+    wait_until_healthy,
     watch,
-    watch_register,
+    watch_cluster_state,
 )
 
 pytestmark = pytest.mark.live
@@ -45,15 +45,15 @@ async def kill_process(cluster: LocalCluster, name: str) -> None:
     before = cluster.read_supervisor_state().processes[name].process
     assert before is not None
     before.send_signal(signal.SIGKILL)
-    async with asyncio.timeout(WHOLE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await wait_for_exit(before)
         while not ((now := cluster.read_supervisor_state().processes[name]).is_alive and now.process != before):  # noqa: ASYNC110
-            await asyncio.sleep(0.02)  # the supervisor says it in a file, nothing to await
+            await asyncio.sleep(0.02)
 
 
 @contextlib.asynccontextmanager
 async def reconfigured(cluster: LocalCluster, sections: str) -> AsyncIterator[None]:
-    """All agents are started anew with these sections of TOML, and afterwards without them."""
+    """Restart all agents with these TOML sections added, and again without them on exit."""
     plain = {node: cluster.layout.node_config(node).read_text() for node in cluster.nodes}
     headings = [line for line in sections.splitlines() if line.startswith("[")]
     try:
@@ -70,7 +70,7 @@ async def reconfigured(cluster: LocalCluster, sections: str) -> AsyncIterator[No
 
 @contextlib.asynccontextmanager
 async def just_started(cluster: LocalCluster, *nodes: str) -> AsyncIterator[None]:
-    """Their agents are kept in the moment after a start: they listen, and have heard nothing of the store."""
+    """Keep the nodes' agents in their startup state: listening, but without contact to the DCS."""
     paths = [cluster.layout.node_config(node) for node in nodes]
     plain = {path: path.read_text() for path in paths}
     with socket.socket() as nowhere:
@@ -88,65 +88,65 @@ async def just_started(cluster: LocalCluster, *nodes: str) -> AsyncIterator[None
 
 
 async def status_at(cluster: LocalCluster, node: str, path: str) -> int:
-    """What its agent answers, once it listens."""
-    async with asyncio.timeout(WHOLE_S):
+    """Wait until the node's agent listens, and return the HTTP status of ``path``."""
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             with contextlib.suppress(ClientError, TimeoutError):
                 async with cluster.http().get(cluster.api_url(node) + path) as answer:
                     return answer.status
-            await asyncio.sleep(0.02)  # another attempt, as a client makes it
+            await asyncio.sleep(0.02)
 
 
-async def test_an_agent_that_has_just_started_leaves_orders_to_the_next(cluster: LocalCluster) -> None:
-    asked_first = cluster.nodes[0]
-    async with just_started(cluster, asked_first):
+async def test_request_skips_agent_that_has_just_started(cluster: LocalCluster) -> None:
+    first = cluster.nodes[0]
+    async with just_started(cluster, first):
         assert "not paused" in await send_request(cluster, "/policy", {"paused": False})
-        assert await status_at(cluster, asked_first, "/policy") == 503
+        assert await status_at(cluster, first, "/policy") == 503
 
 
-async def test_an_order_that_no_agent_can_take_yet_says_so_and_changes_nothing(cluster: LocalCluster) -> None:
+async def test_request_fails_without_effect_if_all_agents_are_starting(cluster: LocalCluster) -> None:
     async with just_started(cluster, *cluster.nodes):
         with pytest.raises(HoldfastError, match=r"request was not applied: .*\(n1, n2, n3\) .*since they started"):
             await send_request(cluster, "/policy", {"paused": True})
     assert not (await cluster.read_policy()).paused
 
 
-async def test_a_cluster_is_not_whole_before_the_agent_of_its_primary_is_back(cluster: LocalCluster) -> None:
-    async with just_started(cluster, await the_leader(cluster)):
+async def test_cluster_is_unhealthy_while_primary_agent_is_starting(cluster: LocalCluster) -> None:
+    async with just_started(cluster, await current_leader(cluster)):
         assert not await cluster.wait_until_healthy(0)
 
 
-async def test_a_killed_agent_leaves_postgresql_serving_and_picks_it_up(cluster: LocalCluster) -> None:
-    epoch = (await the_register(cluster)).epoch
-    leader = await the_leader(cluster)
+async def test_killed_agent_leaves_postgresql_running_and_adopts_it(cluster: LocalCluster) -> None:
+    epoch = (await read_cluster_state(cluster)).epoch
+    leader = await current_leader(cluster)
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS kept (id int)")
-        for node in (leader, another(cluster, leader)):
+        for node in (leader, other_node(cluster, leader)):
             pid = postmaster_pid(cluster, node)
             await kill_process(cluster, node)
             await connection.execute("INSERT INTO kept VALUES (1)")
-            await until_whole(cluster)
+            await wait_until_healthy(cluster)
             assert postmaster_pid(cluster, node) == pid
-    register = await the_register(cluster)
-    assert (register.epoch, register.leader and register.leader.node) == (epoch, leader)
+    state = await read_cluster_state(cluster)
+    assert (state.epoch, state.leader and state.leader.node) == (epoch, leader)
 
 
-async def test_an_agent_gets_in_although_its_password_was_changed_while_it_was_away(cluster: LocalCluster) -> None:
-    register = await the_register(cluster)
-    leader = await the_leader(cluster)
+async def test_restarted_agent_connects_after_superuser_password_change(cluster: LocalCluster) -> None:
+    state = await read_cluster_state(cluster)
+    leader = await current_leader(cluster)
     agent = cluster.read_supervisor_state().processes[leader].process
     assert agent is not None
-    async with await connect(await cluster.direct_dsn(leader)) as somebody:
+    async with await connect(await cluster.direct_dsn(leader)) as admin:
         agent.send_signal(signal.SIGKILL)
         await wait_for_exit(agent)
-        await somebody.execute("ALTER ROLE postgres PASSWORD 'another one'")
-    await noted_by_all(cluster, lambda seen: any(e.kind == "role.restored" for e in seen))
-    await until_whole(cluster)
-    assert (await the_register(cluster)).epoch == register.epoch
+        await admin.execute("ALTER ROLE postgres PASSWORD 'another one'")
+    await wait_for_events(cluster, lambda seen: any(e.kind == "role.restored" for e in seen))
+    await wait_until_healthy(cluster)
+    assert (await read_cluster_state(cluster)).epoch == state.epoch
 
 
 async def until_it_listens(port: int) -> None:
-    async with asyncio.timeout(WHOLE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             with contextlib.suppress(ConnectionRefusedError):
                 _, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -155,15 +155,15 @@ async def until_it_listens(port: int) -> None:
             await asyncio.sleep(0.05)
 
 
-async def test_an_agent_that_has_never_heard_the_store_ends_when_it_is_told(cluster: LocalCluster) -> None:
-    """And leaves the server of the agent before it alone: the cluster may be paused."""
-    standby, store = (
-        another(cluster, await the_leader(cluster)),
+async def test_agent_without_dcs_contact_exits_on_sigterm(cluster: LocalCluster) -> None:
+    """The agent must leave the running server alone, because the cluster may be paused."""
+    standby, etcd = (
+        other_node(cluster, await current_leader(cluster)),
         cluster.read_supervisor_state().processes["etcd"].process,
     )
     server = postmaster_pid(cluster, standby)
-    assert store is not None
-    store.send_signal(signal.SIGSTOP)
+    assert etcd is not None
+    etcd.send_signal(signal.SIGSTOP)
     try:
         await kill_process(cluster, standby)
         await until_it_listens(cluster.file.ports.nodes[standby].api)
@@ -172,48 +172,48 @@ async def test_an_agent_that_has_never_heard_the_store_ends_when_it_is_told(clus
         agent.send_signal(signal.SIGTERM)
         assert await wait_for_exit(agent, 30)
     finally:
-        store.send_signal(signal.SIGCONT)
-    await until_whole(cluster)
+        etcd.send_signal(signal.SIGCONT)
+    await wait_until_healthy(cluster)
     assert postmaster_pid(cluster, standby) == server
 
 
 async def wait_until_record_left(cluster: LocalCluster, node: str) -> None:
     keys = DcsKeys(cluster.name)
-    async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch(cluster, keys.nodes)) as changes:
+    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(watch(cluster, keys.nodes)) as changes:
         async for change in changes:
             if isinstance(change, KeyDeleted) and change.key == keys.node(node):
                 return
 
 
-async def test_who_starts_while_the_primarys_agent_is_away_finds_the_primary(cluster: LocalCluster) -> None:
-    """Its record has left the store with its lease; its address has not."""
-    before = await the_register(cluster)
-    leader = await the_leader(cluster)
+async def test_restarted_processes_find_primary_whose_agent_is_down(cluster: LocalCluster) -> None:
+    """The node record expires with its etcd lease, but the node's address stays in the DCS."""
+    before = await read_cluster_state(cluster)
+    leader = await current_leader(cluster)
     agent = cluster.read_supervisor_state().processes[leader].process
     assert agent is not None
     agent.send_signal(signal.SIGSTOP)
     try:
         await wait_until_record_left(cluster, leader)
-        await kill_process(cluster, another(cluster, leader))
+        await kill_process(cluster, other_node(cluster, leader))
         await kill_process(cluster, "proxy")
-        async with asyncio.timeout(WHOLE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await cluster.wait_until_proxy_ready()
-        async with asyncio.timeout(WHOLE_S), await connect(cluster.write_dsn) as connection:
+        async with asyncio.timeout(TIMEOUT_S), await connect(cluster.write_dsn) as connection:
             await connection.execute("CREATE TABLE IF NOT EXISTS found_again (id int)")
             cursor = await connection.execute("SELECT inet_server_port()")
             assert await cursor.fetchone() == (cluster.file.ports.nodes[leader].postgres,)
-        async with asyncio.timeout(WHOLE_S):
-            while await status_at(cluster, another(cluster, leader), "/replica") != 200:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)  # an agent is asked, it does not call
+        async with asyncio.timeout(TIMEOUT_S):
+            while await status_at(cluster, other_node(cluster, leader), "/replica") != 200:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
     finally:
         agent.send_signal(signal.SIGCONT)
-    await until_whole(cluster)
-    after = await the_register(cluster)
+    await wait_until_healthy(cluster)
+    after = await read_cluster_state(cluster)
     assert (after.epoch, after.leader) == (before.epoch, before.leader)
 
 
-async def test_a_killed_proxy_loses_only_its_connections(cluster: LocalCluster) -> None:
-    leader = await the_leader(cluster)
+async def test_killed_proxy_drops_only_its_own_connections(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
     direct = await connect(await cluster.direct_dsn(leader))
     through = await connect(cluster.write_dsn)
     async with direct:
@@ -221,26 +221,26 @@ async def test_a_killed_proxy_loses_only_its_connections(cluster: LocalCluster) 
         with pytest.raises(psycopg.OperationalError):
             await through.execute("SELECT 1")
         await direct.execute("SELECT 1")
-        async with asyncio.timeout(WHOLE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await cluster.wait_until_proxy_ready()
         async with await connect(cluster.write_dsn) as again:
             await again.execute("SELECT 1")
-    assert await the_leader(cluster) == leader
+    assert await current_leader(cluster) == leader
 
 
-async def test_a_standby_that_dies_is_started_again(cluster: LocalCluster) -> None:
-    epoch = (await the_register(cluster)).epoch
-    leader = await the_leader(cluster)
-    standby = another(cluster, leader)
+async def test_killed_standby_is_restarted(cluster: LocalCluster) -> None:
+    epoch = (await read_cluster_state(cluster)).epoch
+    leader = await current_leader(cluster)
+    standby = other_node(cluster, leader)
     await cluster.kill_postgres(standby)
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS while_one_is_away (id int)")
-    await until_whole(cluster)
-    assert (await the_register(cluster)).epoch == epoch
+    await wait_until_healthy(cluster)
+    assert (await read_cluster_state(cluster)).epoch == epoch
 
 
 def lose_directory(cluster: LocalCluster, node: str) -> None:
-    """A node's PostgreSQL and its directory go at once: its agent, which would start it again, sees both or neither."""
+    """Kill the node's PostgreSQL and remove its data directory. The agent is frozen so that it sees both at once."""
     directory = cluster.layout.data_dir(node)
     agent, postmaster = cluster.read_supervisor_state().processes[node].process, find_postmaster(directory)
     assert agent is not None
@@ -249,28 +249,28 @@ def lose_directory(cluster: LocalCluster, node: str) -> None:
     try:
         family = [p for p in map(ProcessHandle.from_pid, find_descendants(postmaster.pid)) if p is not None]
         assert kill_postgres(directory) > 0
-        assert all(process.wait(WHOLE_S) for process in (postmaster, *family))
+        assert all(process.wait(TIMEOUT_S) for process in (postmaster, *family))
         shutil.rmtree(directory)
     finally:
         agent.send_signal(signal.SIGCONT)
 
 
-async def test_a_lost_directory_comes_back_as_a_copy_and_as_a_new_member(cluster: LocalCluster) -> None:
-    leader = await the_leader(cluster)
-    standby = another(cluster, leader)
-    members = {m.node: m for m in (await the_register(cluster)).committed.quorum.members}
+async def test_node_without_data_directory_is_cloned_as_new_member(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
+    standby = other_node(cluster, leader)
+    members = {m.node: m for m in (await read_cluster_state(cluster)).committed.quorum.members}
     lose_directory(cluster, standby)
-    async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch_register(cluster)) as registers:
-        async for register in registers:
-            renewed = {m.node: m for m in register.committed.quorum.members}
+    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(watch_cluster_state(cluster)) as states:
+        async for state in states:
+            renewed = {m.node: m for m in state.committed.quorum.members}
             if standby in renewed and renewed[standby] != members[standby]:
                 break
-    await until_whole(cluster)
-    assert await the_leader(cluster) == leader
+    await wait_until_healthy(cluster)
+    assert await current_leader(cluster) == leader
 
 
-async def test_health_answers_are_true(cluster: LocalCluster) -> None:
-    leader = await the_leader(cluster)
+async def test_health_routes_reflect_node_roles(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
     records = await cluster.node_records()
     for node in cluster.nodes:
         async with cluster.http().get(f"{records[node].api_url}/primary") as answer:
@@ -283,17 +283,17 @@ async def test_health_answers_are_true(cluster: LocalCluster) -> None:
             assert answer.status == 401
 
 
-async def test_a_whole_cluster_stops_and_starts_as_it_was(cluster: LocalCluster) -> None:
-    """The last of this module: it leaves the cluster stopped."""
-    before = await the_register(cluster)
+async def test_cluster_restart_keeps_leader_epoch_and_data(cluster: LocalCluster) -> None:
+    """This test must stay last in the module, because it leaves the cluster stopped."""
+    before = await read_cluster_state(cluster)
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS remembered AS SELECT 1 AS id")
     assert await cluster.stop()
     cluster.start()
     try:
         await cluster.wait_until_serving(lambda step: None)
-        await until_whole(cluster)
-        after = await the_register(cluster)
+        await wait_until_healthy(cluster)
+        after = await read_cluster_state(cluster)
         assert (after.epoch, after.leader) == (before.epoch, before.leader)
         async with await connect(cluster.write_dsn) as connection:
             cursor = await connection.execute("SELECT count(*) FROM remembered")

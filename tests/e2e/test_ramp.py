@@ -1,4 +1,4 @@
-"""The ramp after a change of the primary hears what the new one says of itself."""
+"""The ramp after a change of primary receives the new primary's load readings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast.api.requests import send_request
 from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import WHOLE_S, connect
+from tests.support.e2e.fixtures import TIMEOUT_S, connect
 from tests.support.installations import oldest_and_newest, version_id
 
 pytestmark = [
@@ -25,33 +25,33 @@ pytestmark = [
 CLIENTS = 12
 
 
-async def until_told(cluster: LocalCluster, wanted: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-    """What the proxy says of its writable port, once it is as wanted."""
-    async with asyncio.timeout(WHOLE_S):
+async def wait_for_admission(cluster: LocalCluster, wanted: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    """Wait until the admission status of the read-write port satisfies ``wanted``, and return it."""
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             now: dict[str, Any] = (await read_admission(cluster))["write"]
             if wanted(now):
                 return now
-            await asyncio.sleep(0.05)  # the proxy is asked, not watched
+            await asyncio.sleep(0.05)
 
 
 async def work(dsn: str) -> None:
-    """Statements without a pause that read something; one that is lost with its server is none."""
+    """Run read queries continuously, ignoring those that the switchover interrupts."""
     async with await connect(dsn) as connection:
         while True:
             with contextlib.suppress(psycopg.OperationalError):
                 await connection.execute("SELECT count(*), pg_sleep(0.1) FROM pg_attribute")
 
 
-async def test_readings_of_the_new_primary_reach_the_ramp_and_who_looks_at_it(cluster: LocalCluster) -> None:
+async def test_ramp_receives_and_shows_load_of_new_primary(cluster: LocalCluster) -> None:
     await send_request(cluster, "/policy", {"ramp_start_percent": 1, "ramp_window_s": 600})
     clients = [asyncio.create_task(work(cluster.write_dsn)) for _ in range(CLIENTS)]
     try:
-        await until_told(cluster, lambda now: now["baseline"] >= CLIENTS - 2)
+        await wait_for_admission(cluster, lambda now: now["baseline"] >= CLIENTS - 2)
         await switch_over(cluster, None)
-        await until_told(cluster, lambda now: now["ramp"] is not None)
+        await wait_for_admission(cluster, lambda now: now["ramp"] is not None)
         await send_request(cluster, "/ramp", {"action": "hold"})
-        now = await until_told(cluster, lambda now: None not in now["ramp"]["server"].values())
+        now = await wait_for_admission(cluster, lambda now: None not in now["ramp"]["server"].values())
         load = now["ramp"]["server"]
         assert load["sync_wait_ms"] >= 0
         assert 0 <= load["io_wait_percent"] <= 100

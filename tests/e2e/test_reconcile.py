@@ -1,4 +1,4 @@
-"""What was lost, held against the ledger of the client that wrote it: re-applied by the script, nothing is left."""
+"""Reconciling lost transactions with a client's ledger, and re-applying them with the generated script."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import pytest
 
 from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_lost import walsender
-from tests.e2e.test_policy import NEWEST, asynchronous, frozen, killed_for_good, ordered
+from tests.e2e.test_policy import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster
 from tests.support.cli.runner import assert_refused, holdfast
-from tests.support.e2e.fixtures import connect, the_leader, until_whole
+from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
 from tests.support.installations import version_id
 
-__all__ = ["ordered"]
+__all__ = ["policy_cluster"]
 pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
@@ -44,14 +44,14 @@ async def pay(cluster: LocalCluster, *payments: tuple[int, str]) -> None:
 
 
 async def lose(cluster: LocalCluster, *payments: tuple[int, str]) -> None:
-    """Commit what no standby gets, and kill the primary."""
-    before = await asynchronous(cluster)
+    """Commit payments that reach no standby, then kill the primary."""
+    before = await make_asynchronous(cluster)
     old = before.committed.leader.node
     senders = [await walsender(cluster, old, node) for node in cluster.nodes if node != old]
     async with frozen(*senders):
         await pay(cluster, *payments)
-        await killed_for_good(cluster, before)
-    await until_whole(cluster)
+        await force_failover(cluster, before)
+    await wait_until_healthy(cluster)
 
 
 def match(cluster: LocalCluster, *arguments: object, status: int = 1) -> dict[str, Any]:
@@ -59,21 +59,23 @@ def match(cluster: LocalCluster, *arguments: object, status: int = 1) -> dict[st
         "lost", "reconcile", "--dir", cluster.layout.root, "--table", "app.public.payments", "--json", *arguments
     )
     assert done.returncode == status, done.stderr + done.stdout
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found
+    result: dict[str, Any] = json.loads(done.stdout)
+    return result
 
 
-def some(counts: dict[str, int]) -> dict[str, int]:
+def nonzero(counts: dict[str, int]) -> dict[str, int]:
     return {name: count for name, count in counts.items() if count}
 
 
-async def test_what_the_ledger_has_is_brought_back_and_nothing_is_left(ordered: LocalCluster, tmp_path: Path) -> None:
-    async with await connect(ordered.superuser_dsn(await the_leader(ordered), "app")) as connection:
+async def test_script_reapplies_ledger_entries_and_leaves_none_unresolved(
+    policy_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    async with await connect(policy_cluster.superuser_dsn(await current_leader(policy_cluster), "app")) as connection:
         await connection.execute(TABLES)
         await connection.execute("ALTER TABLE payments OWNER TO app; ALTER TABLE accounts OWNER TO app")
-    await pay(ordered, (10, "1.00"))
-    await until_whole(ordered)
-    await lose(ordered, (1, "20.00"), (2, "7.50"))
+    await pay(policy_cluster, (10, "1.00"))
+    await wait_until_healthy(policy_cluster)
+    await lose(policy_cluster, (1, "20.00"), (2, "7.50"))
     ledger = tmp_path / "charged.csv"
     ledger.write_text(
         "charged,reference,at\n"
@@ -85,50 +87,50 @@ async def test_what_the_ledger_has_is_brought_back_and_nothing_is_left(ordered: 
     script = tmp_path / "again.sql"
     everything = tmp_path / "found.jsonl"
 
-    found = match(ordered, "--ledger", ledger, *ours, "--sql", script, "--output", everything)
-    assert some(found["entries"]) == {"re-apply": 1, "refund": 1, "nothing to do": 1}
-    assert some(found["rows"]) == {"re-apply": 1, "ignore": 1}
-    assert found["rules"]["refund.not-found"] == {"entries": 1, "rows": 0}
-    assert (found["gaps"], found["unreachable"], found["key_is_unique"]) == ([], [], True)
-    assert [t["reapply"] for t in found["transactions"]] == [True, False]
+    result = match(policy_cluster, "--ledger", ledger, *ours, "--sql", script, "--output", everything)
+    assert nonzero(result["entries"]) == {"re-apply": 1, "refund": 1, "nothing to do": 1}
+    assert nonzero(result["rows"]) == {"re-apply": 1, "ignore": 1}
+    assert result["rules"]["refund.not-found"] == {"entries": 1, "rows": 0}
+    assert (result["gaps"], result["unreachable"], result["key_is_unique"]) == ([], [], True)
+    assert [t["reapply"] for t in result["transactions"]] == [True, False]
     assert len(everything.read_text().splitlines()) == 4
     assert {path.stat().st_mode & 0o777 for path in (script, everything)} == {0o600}
-    said = holdfast("lost", "reconcile", "--dir", ordered.layout.root, "--table", "app.public.payments",
+    text = holdfast("lost", "reconcile", "--dir", policy_cluster.layout.root, "--table", "app.public.payments",
                     "--ledger", ledger, *ours).stdout  # fmt: skip
-    assert f"line 3: reference '{number(1).upper()}', charged '20.000', at '2026-11-21 06:00:00-05'" in said
-    assert "1 transaction to re-apply in full" in said
+    assert f"line 3: reference '{number(1).upper()}', charged '20.000', at '2026-11-21 06:00:00-05'" in text
+    assert "1 transaction to re-apply in full" in text
 
-    leader = await the_leader(ordered)
-    psql = Path(ordered.file.postgresql.path, "psql")
-    dsn = ordered.superuser_dsn(leader, "postgres")
+    leader = await current_leader(policy_cluster)
+    psql = Path(policy_cluster.file.postgresql.path, "psql")
+    dsn = policy_cluster.superuser_dsn(leader, "postgres")
     running = await asyncio.create_subprocess_exec(psql, "-v", "ON_ERROR_STOP=1", "-q", "-f", script, dsn)
     assert await running.wait() == 0
-    async with await connect(ordered.write_dsn) as connection:
+    async with await connect(policy_cluster.write_dsn) as connection:
         balances = await (await connection.execute("SELECT balance::text FROM accounts ORDER BY id")).fetchall()
         notes = await (await connection.execute("SELECT DISTINCT note FROM payments")).fetchall()
     assert balances == [("80.00",), ("100",)]
     assert notes == [("it's\r\n-- transaction 1, committed",)]
 
     ledger.write_text("".join(ledger.read_text().splitlines(keepends=True)[:3]))  # the third was refunded
-    left = match(ordered, "--ledger", ledger, *ours, "--sql", script, status=0)
+    left = match(policy_cluster, "--ledger", ledger, *ours, "--sql", script, status=0)
     assert left["unresolved"] == 0
-    assert some(left["entries"]) == {"nothing to do": 2}
-    assert some(left["rows"]) == {"ignore": 1, "nothing to do": 1}
+    assert nonzero(left["entries"]) == {"nothing to do": 2}
+    assert nonzero(left["rows"]) == {"ignore": 1, "nothing to do": 1}
 
-    _refuses_passwords_and_reads_a_query(ordered)
+    _check_database_ledger(policy_cluster)
 
 
-def _refuses_passwords_and_reads_a_query(cluster: LocalCluster) -> None:
-    """The ledger is the database itself here, with one amount changed."""
+def _check_database_ledger(cluster: LocalCluster) -> None:
+    """Use the database itself as the ledger, with one amount changed. A password in the DSN is rejected."""
     query = "SELECT id, amount + (amount = 1)::int AS amount FROM payments"
-    asked = ("--query", query, "--key", "id", "--compare", "amount", "--table", "app.public.payments", "--json")
+    options = ("--query", query, "--key", "id", "--compare", "amount", "--table", "app.public.payments", "--json")
     where = ("--dir", cluster.layout.root)
     with_password = cluster.write_dsn
     password = with_password.split(":")[2].split("@")[0]
-    refused = holdfast("lost", "reconcile", *where, "--ledger", with_password, *asked)
+    refused = holdfast("lost", "reconcile", *where, "--ledger", with_password, *options)
     assert_refused(refused, "--ledger", "PGPASSFILE")
     assert password not in refused.stderr
     dsn = with_password.replace(f":{password}@", "@")
-    done = holdfast("lost", "reconcile", *where, "--ledger", dsn, *asked, environment={"PGPASSWORD": password})
+    done = holdfast("lost", "reconcile", *where, "--ledger", dsn, *options, environment={"PGPASSWORD": password})
     assert done.returncode == 1, done.stderr
-    assert some(json.loads(done.stdout)["entries"]) == {"differs": 1, "nothing to do": 1}
+    assert nonzero(json.loads(done.stdout)["entries"]) == {"differs": 1, "nothing to do": 1}

@@ -1,4 +1,4 @@
-"""Switchovers that are rehearsed, planned, dropped, and that fail on the way."""
+"""Dry-run, scheduled, cancelled and aborted switchovers."""
 
 from __future__ import annotations
 
@@ -21,37 +21,45 @@ from holdfast.ops.switchover import (
 from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_failure_detection import frozen, walreceiver
 from tests.support.cli.runner import holdfast
-from tests.support.e2e.fixtures import WHOLE_S, another, connect, the_leader, the_register, until_whole, watch_register
+from tests.support.e2e.fixtures import (
+    TIMEOUT_S,
+    connect,
+    current_leader,
+    other_node,
+    read_cluster_state,
+    wait_until_healthy,
+    watch_cluster_state,
+)
 
 pytestmark = pytest.mark.live
 
 
-async def noted(cluster: LocalCluster, kind: str, since_ms: float) -> Event:
-    async with asyncio.timeout(WHOLE_S):
+async def wait_for_event(cluster: LocalCluster, kind: str, since_ms: float) -> Event:
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
-            found = [e for e in await cluster.events() if e.kind == kind and e.at_ms >= since_ms]
-            if found:
-                return found[-1]
-            await asyncio.sleep(0.05)  # the journal is read, not watched
+            events = [e for e in await cluster.events() if e.kind == kind and e.at_ms >= since_ms]
+            if events:
+                return events[-1]
+            await asyncio.sleep(0.05)
 
 
-async def test_a_rehearsal_changes_nothing(cluster: LocalCluster) -> None:
-    before = await the_register(cluster)
-    leader = await the_leader(cluster)
-    target = another(cluster, leader)
+async def test_dry_run_changes_nothing(cluster: LocalCluster) -> None:
+    before = await read_cluster_state(cluster)
+    leader = await current_leader(cluster)
+    target = other_node(cluster, leader)
     lines = await dry_run_switchover(cluster, target)
     assert any(f"{leader} shuts down within 5000 ms while {target} is still streaming" in line for line in lines)
     with pytest.raises(HoldfastError, match=f"{leader} is the primary already"):
         await dry_run_switchover(cluster, leader)
     done = await asyncio.to_thread(holdfast, "switchover", "--dir", cluster.layout.root, "--to", target, "--dry-run")
-    lag = re.compile(r"\d+ bytes behind")  # of another moment
+    lag = re.compile(r"\d+ bytes behind")  # differs between the two runs
     assert [lag.sub("", line) for line in done.stdout.splitlines()] == [lag.sub("", line) for line in lines]
-    assert await the_register(cluster) == before
+    assert await read_cluster_state(cluster) == before
 
 
-async def test_a_planned_one_is_shown_can_be_dropped_and_is_done_in_time(cluster: LocalCluster) -> None:
-    leader = await the_leader(cluster)
-    target = another(cluster, leader)
+async def test_scheduled_switchover_is_shown_can_be_cancelled_and_runs_on_time(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
+    target = other_node(cluster, leader)
     await schedule_switchover(cluster, target, datetime.now(UTC) + timedelta(hours=3))
     shown = await asyncio.to_thread(holdfast, "status", "--dir", cluster.layout.root)
     assert f"switchover to {target} at " in shown.stdout
@@ -61,42 +69,42 @@ async def test_a_planned_one_is_shown_can_be_dropped_and_is_done_in_time(cluster
         await cancel_switchover(cluster)
     soon = datetime.now(UTC) + timedelta(seconds=2)
     await schedule_switchover(cluster, target, soon)
-    async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch_register(cluster)) as registers:
-        async for register in registers:
-            if register.leader is not None and register.leader.node == target:
+    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(watch_cluster_state(cluster)) as states:
+        async for state in states:
+            if state.leader is not None and state.leader.node == target:
                 break
-    begun = await noted(cluster, "switchover.started", soon.timestamp() * 1000)
+    begun = await wait_for_event(cluster, "switchover.started", soon.timestamp() * 1000)
     assert begun.detail["target"] == target
     assert await read_scheduled_switchover(cluster) is None
 
 
-async def test_a_planned_one_whose_target_is_not_fit_then_is_not_done(cluster: LocalCluster) -> None:
-    before = await the_register(cluster)
+async def test_scheduled_switchover_is_refused_if_target_is_ineligible(cluster: LocalCluster) -> None:
+    before = await read_cluster_state(cluster)
     soon = datetime.now(UTC) + timedelta(seconds=1)
-    await schedule_switchover(cluster, await the_leader(cluster), soon)
-    refused = await noted(cluster, "switchover.refused", soon.timestamp() * 1000)
+    await schedule_switchover(cluster, await current_leader(cluster), soon)
+    refused = await wait_for_event(cluster, "switchover.refused", soon.timestamp() * 1000)
     assert "is the primary already" in str(refused.detail["reason"])
-    assert (await the_register(cluster)).leader == before.leader
+    assert (await read_cluster_state(cluster)).leader == before.leader
 
 
-async def test_of_two_at_once_one_is_done_and_the_other_is_told_why_not(cluster: LocalCluster) -> None:
-    before = await the_register(cluster)
-    leader = await the_leader(cluster)
+async def test_only_one_of_two_concurrent_switchovers_runs(cluster: LocalCluster) -> None:
+    before = await read_cluster_state(cluster)
+    leader = await current_leader(cluster)
     both = await asyncio.gather(*(switch_over(cluster, None) for _ in range(2)), return_exceptions=True)
-    refused = [said for said in both if isinstance(said, BaseException)]
-    assert all(isinstance(said, HoldfastError) and "try again" in str(said) for said in refused), both
-    after = await the_register(cluster)
+    refused = [result for result in both if isinstance(result, BaseException)]
+    assert all(isinstance(result, HoldfastError) and "try again" in str(result) for result in refused), both
+    after = await read_cluster_state(cluster)
     assert after.epoch == before.epoch + 1
     assert after.leader is not None
     assert after.leader.node != leader
-    await until_whole(cluster)
+    await wait_until_healthy(cluster)
 
 
-async def test_a_target_that_does_not_get_the_last_record_leaves_the_leader_leading(cluster: LocalCluster) -> None:
-    """The fast stop waits for the deaf target, is abandoned, and the leader starts again in the same epoch."""
-    before = await the_register(cluster)
-    leader = await the_leader(cluster)
-    target = another(cluster, leader)
+async def test_switchover_aborts_if_target_misses_shutdown_checkpoint(cluster: LocalCluster) -> None:
+    """The fast shutdown waits for the frozen target and times out. The primary then restarts in the same epoch."""
+    before = await read_cluster_state(cluster)
+    leader = await current_leader(cluster)
+    target = other_node(cluster, leader)
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS gone_on (id int)")
         with frozen(walreceiver(cluster, target)):
@@ -104,6 +112,6 @@ async def test_a_target_that_does_not_get_the_last_record_leaves_the_leader_lead
             with pytest.raises(HoldfastError, match=f"aborted, and {leader} remains primary"):
                 await switch_over(cluster, target)
         await connection.execute("INSERT INTO gone_on VALUES (2)")
-    after = await the_register(cluster)
+    after = await read_cluster_state(cluster)
     assert (after.epoch, after.leader, after.switchover_target) == (before.epoch, before.leader, None)
-    await until_whole(cluster)
+    await wait_until_healthy(cluster)

@@ -1,4 +1,4 @@
-"""Two nodes and a witness: the third vote of a site that has room for two copies only."""
+"""A cluster of two data nodes and a witness."""
 
 from __future__ import annotations
 
@@ -17,8 +17,15 @@ from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
-from tests.e2e.test_failure_detection import frozen, postmaster, wait_until_held, wait_until_led_by_another
-from tests.support.e2e.fixtures import WHOLE_S, connect, noted_by_all, the_leader, the_register, until_whole
+from tests.e2e.test_failure_detection import frozen, postmaster, wait_for_health_state, wait_for_new_leader
+from tests.support.e2e.fixtures import (
+    TIMEOUT_S,
+    connect,
+    current_leader,
+    read_cluster_state,
+    wait_for_events,
+    wait_until_healthy,
+)
 from tests.support.ports import next_window
 
 pytestmark = pytest.mark.live
@@ -27,7 +34,7 @@ HEALTHY = dict.fromkeys(("n1", "n2", "w1"), "healthy")
 
 
 @pytest.fixture(scope="module")
-def two_and_a_witness(installation: Installation) -> Iterator[Path]:
+def witness_cluster(installation: Installation) -> Iterator[Path]:
     next_window()
     cluster = LocalCluster.create(make_temporary_root(2, find_server_user()), nodes=2, temporary=True, witness=True)
 
@@ -45,52 +52,52 @@ def two_and_a_witness(installation: Installation) -> Iterator[Path]:
         remove_cluster(cluster.layout)
 
 
-async def test_the_survivor_takes_over_with_the_witnesss_vote(two_and_a_witness: Path) -> None:
-    cluster = LocalCluster.open(two_and_a_witness)
+async def test_standby_is_promoted_with_witness_vote(witness_cluster: Path) -> None:
+    cluster = LocalCluster.open(witness_cluster)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(cluster.close)
-        await until_whole(cluster)
-        register = await the_register(cluster)
-        assert (register.voters, register.witnesses, register.data_nodes) == (("n1", "n2", "w1"), ("w1",), ("n1", "n2"))
-        async with asyncio.timeout(WHOLE_S):
-            # A machine that has much to do finds its primary slow for a moment.
+        await wait_until_healthy(cluster)
+        state = await read_cluster_state(cluster)
+        assert (state.voters, state.witnesses, state.data_nodes) == (("n1", "n2", "w1"), ("w1",), ("n1", "n2"))
+        async with asyncio.timeout(TIMEOUT_S):
+            # On a busy machine, a voter may briefly consider the primary slow.
             while {v.name: v.health_status for v in (await read_status(cluster)).voters} != HEALTHY:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
-        leader = await the_leader(cluster)
+        leader = await current_leader(cluster)
         async with await connect(cluster.write_dsn) as connection:
             await connection.execute("CREATE TABLE kept AS SELECT 1 AS id")
-        await _lose_the_host_of(cluster, leader)
-        await until_whole(cluster)
-        events = await noted_by_all(
+        await _freeze_host_until_failover(cluster, leader)
+        await wait_until_healthy(cluster)
+        events = await wait_for_events(
             cluster, lambda seen: any(e.rule == "health.unreachable" and e.source == "w1" for e in seen)
         )
         assert [e for e in events if e.kind == "epoch.opened"][-1].source != leader
 
 
-async def _lose_the_host_of(cluster: LocalCluster, node: str) -> None:
-    """Everything on it stands still until another has taken over and a client has written there."""
+async def _freeze_host_until_failover(cluster: LocalCluster, node: str) -> None:
+    """Freeze the node's processes until a client has written to a new primary."""
     agent = cluster.read_supervisor_state().processes[node].process
     assert agent is not None
     server = postmaster(cluster, node)
     with frozen(psutil.Process(agent.pid), server, *server.children(recursive=True)):
-        await wait_until_led_by_another(cluster, node)
-        async with asyncio.timeout(WHOLE_S), await connect(cluster.write_dsn) as connection:
+        await wait_for_new_leader(cluster, node)
+        async with asyncio.timeout(TIMEOUT_S), await connect(cluster.write_dsn) as connection:
             await connection.execute("INSERT INTO kept VALUES (2)")
             cursor = await connection.execute("SELECT count(*) FROM kept")
             assert await cursor.fetchone() == (2,)
 
 
-async def test_without_its_vote_one_node_does_not_take_over(two_and_a_witness: Path) -> None:
-    cluster = LocalCluster.open(two_and_a_witness)
+async def test_standby_is_not_promoted_without_witness_vote(witness_cluster: Path) -> None:
+    cluster = LocalCluster.open(witness_cluster)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(cluster.close)
-        await until_whole(cluster)
-        before, leader = await the_register(cluster), await the_leader(cluster)
+        await wait_until_healthy(cluster)
+        before, leader = await read_cluster_state(cluster), await current_leader(cluster)
         agents = [cluster.read_supervisor_state().processes[name].process for name in (leader, "w1")]
         server = postmaster(cluster, leader)
         away = [psutil.Process(agent.pid) for agent in agents if agent is not None]
         with frozen(*away, server, *server.children(recursive=True)):
-            await wait_until_held(cluster, HealthState.UNREACHABLE, 1)
-            await asyncio.sleep(2 * 1.5)  # nothing is to happen for twice the time that silence takes
-            assert (await the_register(cluster)).epoch == before.epoch
-        await until_whole(cluster)
+            await wait_for_health_state(cluster, HealthState.UNREACHABLE, 1)
+            await asyncio.sleep(2 * 1.5)  # twice the unreachable timeout
+            assert (await read_cluster_state(cluster)).epoch == before.epoch
+        await wait_until_healthy(cluster)

@@ -1,4 +1,4 @@
-"""What is committed names public sources only, no machine, and agrees with itself."""
+"""Committed files refer only to public package sources, contain no machine paths, and have consistent locks."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.support.project_files import ROOT, project_files, relative
 
 LOCKS = ("requirements.lock", "requirements-dev.lock", "requirements-build.lock")
 PUBLIC = {"https://pypi.org/simple", "https://files.pythonhosted.org"}
-# Spelt with a group each, so that this file does not name what it forbids.
+# The groups keep this pattern from matching its own source.
 MACHINE_PATH = re.compile(r"(?<![\w.~*/}-])/(?:(?:work)|(?:root)|(?:home)|(?:opt)|(?:Users))/\w")
 OTHER_INDEX = re.compile(r"(?:index-url|extra-index|find-links|--index)\b[\s=\"']+(\S+)|file:(?://)/\w")
 
 
 def text_of(path: Path) -> str:
-    """Text of a file; nothing for a picture."""
+    """Return the file's text, or an empty string for a binary file."""
     try:
         return path.read_text(encoding="utf-8")
     except UnicodeDecodeError:
@@ -41,12 +41,12 @@ def uv_lock() -> dict[str, Any]:
 
 
 def pinned(lock: str) -> dict[str, str]:
-    """Version of each package in a lock for pip."""
+    """Return the version of each package in a pip lock file."""
     lines = (ROOT / lock).read_text().splitlines()
     return dict(line.split()[0].split("==") for line in lines if re.match(r"[a-z]", line))
 
 
-def test_locks_name_the_public_index_only() -> None:
+def test_locks_use_only_public_index() -> None:
     for name in ("uv.lock", *LOCKS):
         urls = re.findall(r"\w+://[^\"\s]+", (ROOT / name).read_text())
         assert {url for url in urls if not any(url == p or url.startswith(p + "/") for p in PUBLIC)} == set(), name

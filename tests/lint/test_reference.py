@@ -1,4 +1,4 @@
-"""Every setting and every command is documented: the pages are written from the code."""
+"""The generated reference pages are current, and the tests that the documentation cites exist."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.support.project_files import ROOT
 
 
-def test_pages_say_what_the_code_says() -> None:
+def test_generated_reference_pages_are_current() -> None:
     done = subprocess.run(
         [sys.executable, "tools/reference.py", "--check"], cwd=ROOT, capture_output=True, text=True, timeout=380
     )

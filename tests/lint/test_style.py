@@ -1,4 +1,4 @@
-"""House rules that a tool or a count can check."""
+"""Style rules that can be checked automatically."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def run_tool(*command: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def test_ruff_finds_nothing() -> None:
+def test_ruff_check_passes() -> None:
     status, output = run_tool("ruff", "check", "--no-cache", "--output-format=concise", *SOURCES)
     assert status == 0, output
 
@@ -32,26 +32,26 @@ def test_files_are_formatted() -> None:
     assert status == 0, output
 
 
-def test_types_are_strict() -> None:
+def test_mypy_passes() -> None:
     cache = ROOT / ".mypy_cache" if os.access(ROOT, os.W_OK) else Path(tempfile.gettempdir(), "holdfast-mypy-cache")
     status, output = run_tool("mypy", "--no-error-summary", f"--cache-dir={cache}", *SOURCES)
     assert status == 0, output
 
 
 def test_functions_are_short() -> None:
-    found = [found for path in python_files() for found in long_functions(path)]
-    assert not found, "\n".join(found)
+    finding = [finding for path in python_files() for finding in long_functions(path)]
+    assert not finding, "\n".join(finding)
 
 
-def test_every_module_has_a_subject() -> None:
+def test_no_module_has_generic_name() -> None:
     vague = re.compile(r"\A(utils?|helpers?|common|misc|stuff)\Z")
     assert [
         relative(path) for path in python_files() if any(vague.match(part) for part in path.with_suffix("").parts)
     ] == []
 
 
-def test_no_group_is_repeated_possessively() -> None:
-    """Before Python 3.11.5 that matches too little (CPython issue 106052): repeat it within an atomic group."""
+def test_no_regex_group_has_possessive_quantifier() -> None:
+    """Before Python 3.11.5, such a group matches too little (CPython issue 106052). Use an atomic group instead."""
     possessive = re.compile(r"(?<!\\)\)[*+?]\+")
     assert [
         relative(path)
@@ -60,9 +60,9 @@ def test_no_group_is_repeated_possessively() -> None:
     ] == []
 
 
-def test_no_handler_hides_an_error() -> None:
-    found = [found for path in python_files() for found in blind_handlers(path)]
-    assert not found, "\n".join(found)
+def test_no_handler_swallows_all_exceptions() -> None:
+    finding = [finding for path in python_files() for finding in blind_handlers(path)]
+    assert not finding, "\n".join(finding)
 
 
 def long_functions(path: Path) -> Iterator[str]:
@@ -74,7 +74,7 @@ def long_functions(path: Path) -> Iterator[str]:
 
 
 def blind_handlers(path: Path) -> Iterator[str]:
-    """Handlers that catch everything and do not raise again, whatever a comment tells the linter."""
+    """Yield the handlers that catch every exception without raising, even if they have a noqa comment."""
     for node in ast.walk(syntax_of(path)):
         if isinstance(node, ast.ExceptHandler):
             caught = [node.type] if not isinstance(node.type, ast.Tuple) else node.type.elts

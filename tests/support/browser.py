@@ -1,4 +1,4 @@
-"""A headless browser, where there is one (Debian and Ubuntu: the package chromium)."""
+"""Headless browser for report tests (the chromium package on Debian and Ubuntu)."""
 
 from __future__ import annotations
 
@@ -12,30 +12,29 @@ _NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable
 
 
 def find_browser() -> str | None:
-    """Its program; None where there is none."""
     return next((found for name in _NAMES if (found := shutil.which(name)) is not None), None)
 
 
-def the_browser() -> str:
-    """Its program; skips the test where there is none."""
+def require_browser() -> str:
+    """Return the browser's path, or skip the test if none is installed."""
     return find_browser() or pytest.skip("no browser to open the page with: install chromium")
 
 
-def shown(browser: str, page: Path, scratch: Path) -> str:
-    """The document as the browser has it when the page is loaded."""
+def dump_dom(browser: str, page: Path, scratch: Path) -> str:
+    """Return the DOM after the page has loaded."""
     return _run(browser, page, scratch, "--dump-dom")
 
 
-def picture(browser: str, page: Path, scratch: Path) -> Path:
-    """What one would see, as a PNG."""
+def take_screenshot(browser: str, page: Path, scratch: Path) -> Path:
+    """Render the page to a PNG file and return its path."""
     file = scratch / f"{page.stem}.png"
     _run(browser, page, scratch, "--window-size=1100,3200", f"--screenshot={file}")
     return file
 
 
-def _run(browser: str, page: Path, scratch: Path, *what: str) -> str:
+def _run(browser: str, page: Path, scratch: Path, *options: str) -> str:
     profile = f"--user-data-dir={scratch / 'profile'}"
     return subprocess.run(
-        [browser, "--headless", "--no-sandbox", "--disable-gpu", profile, *what, page.as_uri()],
+        [browser, "--headless", "--no-sandbox", "--disable-gpu", profile, *options, page.as_uri()],
         capture_output=True, text=True, timeout=120, check=True,
     ).stdout  # fmt: skip

@@ -1,4 +1,4 @@
-"""The oldest and the newest PostgreSQL here: of the system's, the fetched one and what two variables name."""
+"""Discovery of the PostgreSQL installations to test with."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from holdfast.postgres.installation import (
 from holdfast.system.account import resolve_os_user
 
 TESTED = "HOLDFAST_TESTED_PG_BINDIR"
-"""For tests that try two versions, and for nothing else: the directory of another one's programs."""
+"""Environment variable that names an additional bin directory, for tests that run on two versions."""
 
 
 def oldest_and_newest() -> list[Installation]:
-    """One or two installations; none is no excuse: ./holdfast fetches one."""
+    """Return the oldest and the newest supported installation, which may be the same one."""
     directories = [*(found for place in SYSTEM_BIN_PATTERNS for found in Path("/").glob(place)), FETCHED_BIN_DIR]
     directories += [Path(named) for variable in (ENVIRONMENT_VARIABLE, TESTED) if (named := os.environ.get(variable))]
     found = [i for i in (inspect_bin_dir(d, "test") for d in directories) if isinstance(i, Installation)]
@@ -35,7 +35,7 @@ def oldest_and_newest() -> list[Installation]:
 
 @cache
 def readable(installation: Installation) -> Installation:
-    """The same, or a copy that the servers' user can read: what was fetched may lie below a closed home."""
+    """Return the installation, or a copy of it if the server's OS user cannot read the original."""
     copies = Path(tempfile.mkdtemp(prefix="holdfast-programs-"))
     copies.chmod(0o711)
     atexit.register(shutil.rmtree, copies, ignore_errors=True)
@@ -43,11 +43,10 @@ def readable(installation: Installation) -> Installation:
 
 
 def any_bin_dir() -> Path | None:
-    """The programs for tests that try one version only."""
+    """Return the bin directory for tests that run on one version."""
     found = oldest_and_newest()
     return readable(found[-1]).bin_dir if found else None
 
 
 def version_id(installation: Installation) -> str:
-    """What a test's name says of the version."""
     return f"pg{installation.version[0]}.{installation.version[1]}"

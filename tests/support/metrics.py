@@ -1,4 +1,4 @@
-"""Metrics as Prometheus reads them."""
+"""Parsing of Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 Figures = dict[tuple[str, ...], float]
-"""By the name, without ``holdfast_``, and the values of the labels in the order of their names."""
+"""Sample values, keyed by the metric name without ``holdfast_`` and the label values in label name order."""
 
 
 def parsed(text: str) -> Figures:
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
-    found = {(s.name.removeprefix("holdfast_"), *(v for _, v in sorted(s.labels.items()))): s.value for s in samples}
-    assert len(found) == len(samples), "a series is there twice"
-    return found
+    values = {(s.name.removeprefix("holdfast_"), *(v for _, v in sorted(s.labels.items()))): s.value for s in samples}
+    assert len(values) == len(samples), "duplicate series"
+    return values
 
 
 async def scrape(url: str) -> Figures:

@@ -1,9 +1,8 @@
-"""Ports for the servers of the tests.
+"""Port allocation for test servers.
 
-Every process that runs tests has a slot of ports to itself, so that two of them, or two suites on one machine, never
-draw the same one, and all slots lie beyond the ports of clusters that people make meanwhile. The clusters that tests
-make take theirs from it, too, each from a window of its own: what one of them keeps is free while a process is killed
-and started again, and must not be drawn then.
+Each test process claims its own slot of ports, outside the range that ordinary local clusters use, so that concurrent
+test runs never collide. Each test cluster gets a separate window of the slot, because its ports are briefly free while
+a process restarts and must not be reused then.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from holdfast.sandbox.ports import PORTS_ENV_VAR, is_port_free
 
 _FIRST, _SIZE, _COUNT = 26_000, 400, 15
 _WINDOW = 60
-"""For one cluster; four of these are the second part of a slot, single ports come from the first."""
+"""Ports per cluster. A slot ends with four such windows; single ports come from the rest."""
 
 
 def _claim_slot() -> tuple[socket.socket | None, range]:
-    """A free slot; it is ours until the socket closes, also if we are killed."""
+    """Claim a free slot. It is released when the returned socket closes, even if the process is killed."""
     numbers = list(range(_COUNT))
     secrets.SystemRandom().shuffle(numbers)
     for number in numbers:
         lock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
-            lock.bind(f"\0holdfast-test-ports-{number}")  # abstract: one for each network namespace, as ports are
+            lock.bind(f"\0holdfast-test-ports-{number}")  # abstract sockets, like ports, are per network namespace
         except OSError:
             lock.close()
             continue
@@ -50,12 +49,12 @@ _of_clusters = _windows(_slot[-4 * _WINDOW :])
 
 
 def free_port() -> int:
-    """A free port, which comes again only after many others; none that an outgoing connection could take meanwhile."""
+    """Return a free port that was not used recently and is outside the ephemeral range."""
     return next(filter(is_port_free, _single))
 
 
 def next_window() -> None:
-    """The cluster that is made next, and its processes, draw from another window than the last three."""
+    """Give the next cluster a port window that differs from those of the last three."""
     window = next(_of_clusters)
     os.environ[PORTS_ENV_VAR] = f"{window[0]}-{window[-1]}"
 

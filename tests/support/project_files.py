@@ -1,4 +1,4 @@
-"""The files of the project, for tests that read them."""
+"""Listing of the project's files, for lint tests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CODE_DIRS = ("src", "tests", "tools", "bench")
 
 
 def project_files() -> list[Path]:
-    """Every file of the project: what git tracks, or, where there is no git, what .gitignore does not name."""
+    """Return the files that git tracks or, without git, all files that .gitignore does not match."""
     if (ROOT / ".git").exists():
         try:
             listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True).stdout
@@ -27,13 +27,12 @@ def project_files() -> list[Path]:
 
 
 def python_files() -> list[Path]:
-    """Every Python file, also those that git does not know yet, and the launcher."""
+    """Return all Python files, including untracked ones and the launcher."""
     found = [path for top in CODE_DIRS for path in (ROOT / top).rglob("*.py")]
     return [*sorted(found), ROOT / "holdfast"]
 
 
 def relative(path: Path) -> str:
-    """A file's name as people write it."""
     return path.relative_to(ROOT).as_posix()
 
 
@@ -49,10 +48,10 @@ def _walk() -> Iterator[Path]:
 
 @cache
 def syntax_of(path: Path) -> ast.Module:
-    """A file's syntax tree.
+    """Parse a file.
 
-    Nothing is collected meanwhile: whatever is reported of an object then may parse source itself, and CPython counts
-    the depths of both as one ("AST constructor recursion depth mismatch").
+    Garbage collection is disabled meanwhile: a warning from a finalizer can itself parse source, which makes CPython
+    fail with "AST constructor recursion depth mismatch".
     """
     gc.disable()
     try:

@@ -1,4 +1,4 @@
-"""A drill on hosts of its own, as a person runs it: whole host killed, nothing lost, nothing left behind."""
+"""Drills on simulated hosts, run through the command line."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 from holdfast.drill.hosts.cluster import DIRECTORY_PREFIX, LOCK_FILE
 from holdfast.drill.hosts.namespaces import find_processes_under
-from tests.support.browser import find_browser, picture, shown
+from tests.support.browser import dump_dom, find_browser, take_screenshot
 
 
 def directories_of(pid: int) -> list[Path]:
@@ -36,39 +36,39 @@ def start(report: Path, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
-def check_retrospective(result: dict[str, Any], scratch: Path) -> None:
-    """The failover is told beside the page of the drill, and a browser shows it."""
+def check_incident_report(result: dict[str, Any], scratch: Path) -> None:
+    """Check that the incident report is written next to the drill report and renders in a browser."""
     page = scratch / "report-incident-2.html"
     assert result["incident_reports"] == [str(page)]
     assert page.name in Path(result["report"]).read_text()
     headline = f"{result['old_primary']} failed, and {result['new_primary']} took over."
     assert headline in page.read_text()
     if (browser := find_browser()) is not None:
-        document = shown(browser, page, scratch)
+        document = dump_dom(browser, page, scratch)
         assert headline in document
-        assert ("is lost: proved" if result["no_loss_proven"] else IN_FLIGHT) in document
-        assert picture(browser, page, scratch).stat().st_size > 20_000
+        assert ("was lost: proved" if result["no_loss_proven"] else IN_FLIGHT) in document
+        assert take_screenshot(browser, page, scratch).stat().st_size > 20_000
 
 
 @pytest.mark.live
-def test_a_host_is_lost(tmp_path: Path) -> None:
-    found = tmp_path / "found.json"
-    drill = start(tmp_path, "host-loss", "--seed", "3", "--output", str(found))
+def test_host_loss_drill_loses_nothing_and_cleans_up(tmp_path: Path) -> None:
+    result_file = tmp_path / "found.json"
+    drill = start(tmp_path, "host-loss", "--seed", "3", "--output", str(result_file))
     try:
-        said, errors = drill.communicate(timeout=350)
+        output, errors = drill.communicate(timeout=350)
     finally:
-        drill.kill()  # if it has not ended: the next drill clears up after it
-    assert drill.returncode == 0, said + errors
-    result = json.loads(found.read_text())
+        drill.kill()  # the next drill removes any leftovers
+    assert drill.returncode == 0, output + errors
+    result = json.loads(result_file.read_text())
     assert (result["drill"], result["passed"], result["injected"]) == ("host-loss", True, True)
     assert (result["writes"]["lost"], result["writes"]["duplicated"], result["stale_reads"]) == (0, 0, 0)
     assert (result["split_brain_writes"], result["failovers"]) == (0, 1)
-    doubts = [words for words in result["evidence"] if "cannot prove zero data loss" in words]
+    doubts = [line for line in result["evidence"] if "cannot prove zero data loss" in line]
     assert (result["no_loss_proven"], result["lost_transactions"]) == (not doubts, None)
     assert all(IN_FLIGHT in doubt for doubt in doubts), doubts
-    assert any("refused" in words for words in result["evidence"])
+    assert any("refused" in line for line in result["evidence"])
     assert directories_of(drill.pid) == []
-    check_retrospective(result, tmp_path)
+    check_incident_report(result, tmp_path)
     listed = subprocess.run(
         [sys.executable, "-m", "holdfast.cli", "drill", "history", "--report", str(tmp_path)],
         capture_output=True,
@@ -80,22 +80,22 @@ def test_a_host_is_lost(tmp_path: Path) -> None:
 
 
 @pytest.mark.live
-def test_what_an_asynchronous_cluster_loses_is_listed_and_comes_back(tmp_path: Path) -> None:
-    found = tmp_path / "found.json"
-    drill = start(tmp_path, "asynchronous-crash", "--seed", "4", "--output", str(found))
+def test_asynchronous_crash_drill_reports_and_restores_lost_rows(tmp_path: Path) -> None:
+    result_file = tmp_path / "found.json"
+    drill = start(tmp_path, "asynchronous-crash", "--seed", "4", "--output", str(result_file))
     try:
-        said, errors = drill.communicate(timeout=350)
+        output, errors = drill.communicate(timeout=350)
     finally:
         drill.kill()
-    assert drill.returncode == 0, said + errors
-    result = json.loads(found.read_text())
+    assert drill.returncode == 0, output + errors
+    result = json.loads(result_file.read_text())
     lost = result["lost_transactions"]
     assert lost["matched"] == lost["known"] >= result["writes"]["lost"] > 0
     assert lost["salvaged_rows"] >= lost["listed"] >= lost["known"]
     assert sum(lost["kinds"].values()) > 0
     assert (lost["wrong_rows"], lost["unexpected"], lost["unrestored_rows"]) == (0, 0, 0)
     assert result["no_loss_proven"] is False
-    assert "all of them reported and restored by the salvage script" in said
+    assert "all of them reported and restored by the salvage script" in output
 
 
 HOLDER = """
@@ -108,17 +108,17 @@ time.sleep(600)
 
 
 def remove_leftovers(below: Path) -> str:
-    """As the next drill does it first of all."""
+    """Run the cleanup with which every drill begins."""
     clean = "from holdfast.drill.hosts.cluster import remove_leftovers; remove_leftovers(print)"
     environment = {**os.environ, "TMPDIR": str(below)}
     done = subprocess.run([sys.executable, "-c", clean], env=environment, capture_output=True, text=True, check=True)
     return done.stdout
 
 
-def test_what_a_killed_drill_left_goes_and_what_a_living_one_owns_stays(tmp_path: Path) -> None:
+def test_cleanup_removes_leftovers_of_killed_drill_only(tmp_path: Path) -> None:
     root = tmp_path / f"{DIRECTORY_PREFIX}1-00"
     root.mkdir()
-    # One that was frozen and named the directory, one that only works in it.
+    # One frozen process with the directory in its arguments, and one with it as its working directory.
     frozen = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", str(root / "n1" / "node.toml")])
     inside = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], cwd=root)
     drill = subprocess.Popen([sys.executable, "-u", "-c", HOLDER, str(root / LOCK_FILE)], stdout=subprocess.PIPE)

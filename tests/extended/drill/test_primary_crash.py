@@ -1,4 +1,4 @@
-"""The whole drill on real servers with a failover made by hand: it passes an honest cluster and convicts a liar."""
+"""The primary-crash drill against a scripted failover: it passes a durable cluster and fails a lossy one."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ LOAD = WorkloadSpec(writers=4, idle=10, long_writers=1)
 OPTIONS = DrillOptions(timeouts=DrillTimeouts(warm_up_ms=500, fault_jitter_ms=50, settle_ms=300, rejoin_timeout_s=40))
 
 
-class Steps(NullObserver):
-    """Remembers where the drill went."""
-
+class StageRecorder(NullObserver):
     def __init__(self) -> None:
         self.steps: list[DrillStage] = []
 
@@ -31,9 +29,9 @@ class Steps(NullObserver):
 
 @pytest.mark.live
 @pytest.mark.parametrize("hard", [False, True])
-async def test_nothing_is_lost_with_a_synchronous_standby(open_path: Path, bin_dir: Path, hard: bool) -> None:
+async def test_drill_passes_with_synchronous_standby(open_path: Path, bin_dir: Path, hard: bool) -> None:
     cluster = HandMadeCluster({n: Server(open_path, n, bin_dir) for n in ("n1", "n2")})
-    observer = Steps()
+    observer = StageRecorder()
     report = open_path / "report.html"
     options = dataclasses.replace(OPTIONS, report_path=report)
     if hard:
@@ -60,7 +58,7 @@ async def test_nothing_is_lost_with_a_synchronous_standby(open_path: Path, bin_d
 
 
 @pytest.mark.live
-async def test_a_cluster_that_loses_rows_is_convicted(open_path: Path, bin_dir: Path) -> None:
+async def test_drill_fails_when_rows_are_lost(open_path: Path, bin_dir: Path) -> None:
     cluster = HandMadeCluster({n: Server(open_path, n, bin_dir) for n in ("n1", "n2")}, durable=False)
     try:
         await cluster.start()
@@ -69,13 +67,13 @@ async def test_a_cluster_that_loses_rows_is_convicted(open_path: Path, bin_dir: 
         assert result.writes.lost
         assert any("acknowledged writes are lost" in problem for problem in result.problems)
         kept = await cluster.servers["n2"].sql("SELECT nspname FROM pg_namespace WHERE nspname LIKE 'drill%'")
-        assert len(kept) == 1  # the evidence stays
+        assert len(kept) == 1  # kept as evidence
     finally:
         await cluster.stop()
 
 
 @pytest.mark.live
-async def test_a_cluster_that_is_not_whole_is_left_alone(open_path: Path, bin_dir: Path) -> None:
+async def test_drill_injects_no_fault_into_unhealthy_cluster(open_path: Path, bin_dir: Path) -> None:
     cluster = HandMadeCluster({n: Server(open_path, n, bin_dir) for n in ("n1", "n2")})
     options = dataclasses.replace(OPTIONS, timeouts=DrillTimeouts(healthy_timeout_s=0.5))
     try:

@@ -47,17 +47,17 @@ def wait_for_builds(clone: Clone, count: int) -> list[Path]:
 def test_build_is_cached_and_ignored_after_a_source_changes(compilable: Clone) -> None:
     first = compilable.run("demo")
     assert "in the background" in first.errors
-    assert first.said == {"compiled": False, "value": 1}
+    assert first.invocation == {"compiled": False, "value": 1}
     [build] = wait_for_builds(compilable, 1)
     second = compilable.run("demo")
-    assert (second.errors, second.said) == ("", {"compiled": True, "value": 1})
+    assert (second.errors, second.invocation) == ("", {"compiled": True, "value": 1})
 
     [extension] = build.rglob("*.so")
     (compilable.root / "src/holdfast" / extension.name).write_bytes(extension.read_bytes())
     (compilable.root / "src/holdfast/hot.py").write_text("VALUE = 22\n")
-    assert compilable.run("demo").said == {"compiled": False, "value": 22}
+    assert compilable.run("demo").invocation == {"compiled": False, "value": 22}
     wait_for_builds(compilable, 2)
-    assert compilable.run("status").said == {"compiled": True, "value": 22}
+    assert compilable.run("status").invocation == {"compiled": True, "value": 22}
 
 
 def test_failed_build_is_reported_with_its_log(compilable: Clone) -> None:
@@ -67,11 +67,11 @@ def test_failed_build_is_reported_with_its_log(compilable: Clone) -> None:
     outcome = compilable.run("demo")
     assert f"the build failed; see {log}" in outcome.errors
     assert "Python.h is missing" in log.read_text()
-    assert outcome.said["compiled"] is False
+    assert outcome.invocation["compiled"] is False
 
 
 def test_missing_compiler_is_reported(compilable: Clone) -> None:
     (compilable.machine.bin / "cc").unlink()
     outcome = compilable.run("demo")
     assert "no C compiler was found" in outcome.errors
-    assert outcome.said["compiled"] is False
+    assert outcome.invocation["compiled"] is False

@@ -1,4 +1,4 @@
-"""./holdfast on a machine without PostgreSQL or etcd: stubs of apt-get and conda stand for the world outside."""
+"""The launcher's download of PostgreSQL and etcd, with stubs of apt-get and conda."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NO_COMPILER = (
     "holdfast: the proxy runs uncompiled, which takes about 2.5 times the CPU time: no C compiler was found. "
     "On Debian, install gcc and python3-dev\n"
 )
-NOTES = "import json, sys; open({log!r}, 'a').write(json.dumps(sys.argv[1:]) + '\\n')\n"
+RECORD_CALL = "import json, sys; open({log!r}, 'a').write(json.dumps(sys.argv[1:]) + '\\n')\n"
 APT_GET = """
 if "download" in sys.argv:
     if not {lists} and not any(word.startswith("Dir::State::Lists=") for word in sys.argv):
@@ -45,21 +45,21 @@ OFFLINE = "sys.exit('E: Failed to fetch: temporary failure resolving the name')"
 
 
 class Fetchers:
-    """What a machine can fetch with; each notes what it was asked."""
+    """Stub package managers that record their invocations."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._log = machine.bin.parent / "asked"
 
     def install_apt(self, text: str) -> None:
-        write_program(self._machine.bin / "apt-get", NOTES.format(log=str(self._log)) + text)
+        write_program(self._machine.bin / "apt-get", RECORD_CALL.format(log=str(self._log)) + text)
         write_program(self._machine.bin / "dpkg-deb", DPKG_DEB)
 
     def install_conda(self, name: str, version: str) -> None:
-        write_program(self._machine.bin / name, NOTES.format(log=str(self._log)) + CONDA.format(version=version))
+        write_program(self._machine.bin / name, RECORD_CALL.format(log=str(self._log)) + CONDA.format(version=version))
 
-    def asked(self) -> list[list[str]]:
-        """What was asked since the last call."""
+    def calls(self) -> list[list[str]]:
+        """Return the argument lists recorded since the last call."""
         if not self._log.exists():
             return []
         lines = [json.loads(line) for line in self._log.read_text().splitlines()]
@@ -74,7 +74,7 @@ def fetchers(machine: Machine) -> Fetchers:
 
 
 def etcd_of(clone: Clone) -> Path:
-    """Where the product looks, in the clone's newest environment."""
+    """Return the path at which Holdfast looks for a downloaded etcd."""
     return clone.environments[0] / "holdfast-programs/etcd/bin/etcd"
 
 
@@ -82,57 +82,59 @@ def version_of(program: Path) -> str:
     return subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout.strip()
 
 
-def test_what_the_machine_has_is_not_fetched(clone: Clone, fetchers: Fetchers, machine: Machine) -> None:
+def test_installed_server_is_not_downloaded(clone: Clone, fetchers: Fetchers, machine: Machine) -> None:
     fetchers.install_apt(OFFLINE)
     machine.install_etcd("3.5.21")
     assert "etcd" not in clone.run("demo").errors
     assert clone.run("demo").errors == NO_COMPILER
-    assert fetchers.asked() == []
+    assert fetchers.calls() == []
     (machine.bin / "etcd").unlink()
-    assert "no usable etcd" in clone.run("demo").errors, "it was taken away"
-    assert fetchers.asked()
+    assert "no usable etcd" in clone.run("demo").errors, "etcd was removed"
+    assert fetchers.calls()
     (machine.bin / "apt-get").unlink()
     assert "that takes apt-get, or one of micromamba, mamba, conda" in clone.run("demo").errors
-    assert clone.run("demo", HOLDFAST_ETCD="/somewhere/etcd").errors == NO_COMPILER, "another was named"
+    assert clone.run("demo", HOLDFAST_ETCD="/somewhere/etcd").errors == NO_COMPILER, (
+        "HOLDFAST_ETCD overrides the search"
+    )
 
 
-def test_a_missing_one_is_fetched_once(clone: Clone, fetchers: Fetchers) -> None:
+def test_missing_server_is_downloaded_once(clone: Clone, fetchers: Fetchers) -> None:
     fetchers.install_apt(APT_GET.format(lists=True, version="3.4.23"))
     assert "fetching etcd by apt-get" in clone.run("status").errors
     assert version_of(etcd_of(clone)) == "etcd Version: 3.4.23"
-    assert [words[-2:] for words in fetchers.asked()] == [["download", "etcd-server"]]
+    assert [arguments[-2:] for arguments in fetchers.calls()] == [["download", "etcd-server"]]
     assert sorted(path.name for path in (clone.programs / "etcd").iterdir()) == ["bin", "usr"]
     assert clone.run("demo").errors == NO_COMPILER
 
     lock = clone.root / "requirements.lock"
     lock.write_text(lock.read_text() + "\n# newer\n")
-    assert "fetching" not in clone.run("demo").errors, "another environment has what the first one has"
+    assert "fetching" not in clone.run("demo").errors, "environments share downloads"
     assert {version_of(env / "holdfast-programs/etcd/bin/etcd") for env in clone.environments} == {
         "etcd Version: 3.4.23"
     }
-    assert fetchers.asked() == []
+    assert fetchers.calls() == []
 
 
-def test_without_lists_of_packages_it_reads_its_own(clone: Clone, fetchers: Fetchers) -> None:
+def test_missing_apt_lists_are_downloaded_privately(clone: Clone, fetchers: Fetchers) -> None:
     fetchers.install_apt(APT_GET.format(lists=False, version="3.5.16"))
     assert clone.run("status").status == 0
     assert version_of(etcd_of(clone)) == "etcd Version: 3.5.16"
-    actions = ["update" if "update" in words else words[-2] for words in fetchers.asked()]
+    actions = ["update" if "update" in arguments else arguments[-2] for arguments in fetchers.calls()]
     assert actions == ["download", "update", "download"]
 
 
-def test_a_failure_stops_nothing_and_is_tried_again(clone: Clone, fetchers: Fetchers) -> None:
+def test_failed_download_is_not_fatal_and_is_retried(clone: Clone, fetchers: Fetchers) -> None:
     fetchers.install_apt(OFFLINE)
     first = clone.run("test", "tests/wire")
-    assert first.said["argv"][-1] == "tests/wire"
+    assert first.invocation["argv"][-1] == "tests/wire"
     assert "apt install etcd-server" in first.errors
     assert "temporary failure resolving" in first.errors
-    assert len(fetchers.asked()) == 1
+    assert len(fetchers.calls()) == 1
     assert not (clone.programs / "etcd").exists()
 
-    assert clone.run("status").errors == "", "it needs no servers"
-    assert clone.run("test").errors == "", "many tests need none either"
-    assert fetchers.asked() == []
+    assert clone.run("status").errors == "", "status needs no servers"
+    assert clone.run("test").errors == "", "many tests need no servers"
+    assert fetchers.calls() == []
     os.utime(clone.programs / "found", (0, 0))
     assert "temporary failure resolving" in clone.run("test").errors, "an hour has passed"
 
@@ -141,32 +143,32 @@ def test_a_failure_stops_nothing_and_is_tried_again(clone: Clone, fetchers: Fetc
     assert version_of(etcd_of(clone)) == "etcd Version: 3.4.23"
 
 
-def test_conda_forge_serves_where_the_distribution_does_not(clone: Clone, fetchers: Fetchers) -> None:
+def test_conda_forge_is_used_if_distribution_package_is_too_old(clone: Clone, fetchers: Fetchers) -> None:
     fetchers.install_apt(APT_GET.format(lists=True, version="3.3.25"))  # too old
     fetchers.install_conda("mamba", "3.4.16")
     assert clone.run("status").status == 0
     assert version_of(etcd_of(clone)) == "etcd Version: 3.4.16"
-    _, conda = fetchers.asked()
+    _, conda = fetchers.calls()
     assert conda[-4:] == ["--override-channels", "--channel", "conda-forge", "etcd"]
     assert sorted(path.name for path in clone.programs.iterdir()) == ["etcd", "found"]
     assert clone.run("demo").errors == NO_COMPILER
 
 
-def test_a_weak_one_of_the_system_is_replaced_by_a_better_one_only(
+def test_unsafe_system_etcd_is_replaced_only_by_better_version(
     clone: Clone, fetchers: Fetchers, machine: Machine
 ) -> None:
     machine.install_etcd("3.5.1")
     fetchers.install_conda("micromamba", "3.4.16")
     assert "can lose consistency when it is killed" in clone.run("status").errors
     assert not (clone.programs / "etcd").exists()
-    assert clone.run("demo").errors == NO_COMPILER, "once is enough"
+    assert clone.run("demo").errors == NO_COMPILER, "the warning appears only once"
     (clone.programs / "found").unlink()
     fetchers.install_conda("micromamba", "3.6.7")
     clone.run("demo")
     assert version_of(etcd_of(clone)) == "etcd Version: 3.6.7"
 
 
-def test_a_signal_ends_the_download_and_leaves_nothing(clone: Clone, fetchers: Fetchers) -> None:
+def test_signal_stops_download_and_removes_partial_files(clone: Clone, fetchers: Fetchers) -> None:
     with socket.create_server(("127.0.0.1", 0)) as source:
         source.settimeout(300)
         port = source.getsockname()[1]
@@ -179,11 +181,11 @@ def test_a_signal_ends_the_download_and_leaves_nothing(clone: Clone, fetchers: F
             assert connection.recv(1) == b"", "apt-get has ended"
     assert launcher.returncode == 143, errors
     assert not (clone.programs / "etcd").exists()
-    assert len(clone.environments) == 1, "the environment is whole"
+    assert len(clone.environments) == 1, "the environment is kept"
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root runs servers as another user")
-def test_a_closed_directory_is_refused_where_copies_do_not_run(tmp_path: Path) -> None:
+def test_conda_download_into_private_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "closed").mkdir(mode=0o700)
     with pytest.raises(InstallError) as refused:
         fetch_from_conda("postgresql", str(tmp_path / "closed" / "postgresql"), 0)
@@ -203,13 +205,13 @@ Conf libpq5 (15.18-0 Debian:12 [amd64])
 """
 
 
-def test_of_postgresql_only_programs_and_libraries_are_taken() -> None:
+def test_only_postgresql_programs_and_libraries_are_selected() -> None:
     assert postgresql_packages(PLAN) == ["postgresql-15", "postgresql-client-15", "libicu72", "libpq5"]
     with pytest.raises(InstallError, match="choosing packages"):
         postgresql_packages("postgresql is already the newest version")
 
 
-def test_postgresql_runs_with_the_libraries_that_came_with_it(tmp_path: Path) -> None:
+def test_downloaded_postgresql_uses_its_own_libraries(tmp_path: Path) -> None:
     target = tmp_path / "a place" / "postgresql"
     server = target / "usr/lib/postgresql/15"
     (target / "usr/lib/some-linux").mkdir(parents=True)
@@ -220,8 +222,10 @@ def test_postgresql_runs_with_the_libraries_that_came_with_it(tmp_path: Path) ->
     (server / "bin/postgres").write_text('#!/bin/sh\necho "$0 $LD_LIBRARY_PATH $*"')
     (server / "bin/postgres").chmod(0o755)
     wrap_postgresql(str(target))
-    assert list((server / "lib").iterdir()) == [], "without LLVM its parts are in the way"
+    assert list((server / "lib").iterdir()) == [], "JIT files are removed, because LLVM is not downloaded"
     moved = target.rename(tmp_path / "a place" / "copy")
     environ = {"PATH": os.environ["PATH"], "LD_LIBRARY_PATH": "/mine"}
-    said = subprocess.run([moved / "bin/postgres", "-D", "x"], env=environ, capture_output=True, text=True, check=True)
-    assert said.stdout == f"{moved}/usr/lib/postgresql/15/bin/postgres {moved}/usr/lib/some-linux:/mine -D x\n"
+    result = subprocess.run(
+        [moved / "bin/postgres", "-D", "x"], env=environ, capture_output=True, text=True, check=True
+    )
+    assert result.stdout == f"{moved}/usr/lib/postgresql/15/bin/postgres {moved}/usr/lib/some-linux:/mine -D x\n"

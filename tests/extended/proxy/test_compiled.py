@@ -1,4 +1,4 @@
-"""The compiled modules pass what their sources pass."""
+"""The compiled modules pass the same tests as their sources."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TESTS = (
         "tests/unit/proxy/test_streams.py",
         "tests/unit/proxy/test_tls.py",
     ),
-    *(f"{_FAST}[session-]", f"{_FAST}[transaction-guarded]"),  # of these the sources have more
+    *(f"{_FAST}[session-]", f"{_FAST}[transaction-guarded]"),  # a subset of the parameters
 )
 
 needs_compiler = pytest.mark.skipif(
@@ -48,9 +48,9 @@ def _run(sources: Path, *arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.timeout(1500)  # it compiles, and runs the longest tests once more
+@pytest.mark.timeout(1500)  # compiles, then repeats the longest tests
 @needs_compiler
-def test_compiled_modules_pass_what_their_sources_pass(tmp_path: Path) -> None:
+def test_compiled_modules_pass_unit_tests(tmp_path: Path) -> None:
     sources = tmp_path / "src"
     shutil.copytree(ROOT / "src", sources, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     compile_modules(sources)
@@ -65,7 +65,7 @@ def test_compiled_modules_pass_what_their_sources_pass(tmp_path: Path) -> None:
 
 
 @needs_compiler
-def test_a_module_that_counts_its_branches_works_without_anybody_who_looks(tmp_path: Path) -> None:
+def test_coverage_instrumented_module_runs_without_fuzzer(tmp_path: Path) -> None:
     sources = tmp_path / "src"
     shutil.copytree(ROOT / "src", sources, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     try:
@@ -74,17 +74,17 @@ def test_a_module_that_counts_its_branches_works_without_anybody_who_looks(tmp_p
         if "needs GCC 12" in str(reason):
             pytest.skip("no GCC 12 here")
         raise
-    words = "from holdfast.wire import frames as f; assert f.__file__.endswith('.so'), f.__file__"
-    _run(sources, "-c", f"{words}; assert f.FrameDecoder().feed(bytes((90, 0, 0, 0, 5, 73)))[1]")
+    code = "from holdfast.pgwire import frames as f; assert f.__file__.endswith('.so'), f.__file__"
+    _run(sources, "-c", f"{code}; assert f.FrameDecoder().feed(bytes((90, 0, 0, 0, 5, 73)))[1]")
 
 
-def test_what_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_cython_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     with pytest.raises(CompileError, match="Cython needed"):
         compile_modules(tmp_path)
 
 
-def test_modules_that_were_compiled_here_are_not_older_than_their_sources() -> None:
+def test_in_tree_compiled_modules_are_up_to_date() -> None:
     old = []
     for module in list_instrumented_modules(ROOT / "src"):
         made = ROOT / "src" / compiled_name(module)

@@ -1,4 +1,4 @@
-"""Captures that are sent away: over ssh to a real server, and to storage that checks signatures and digests."""
+"""Capture upload to a real SSH server, and to a fake S3 server that verifies signatures and checksums."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from tests.support.ports import free_port
 CONTENTS = {
     "data/global/pg_control": b"control",
     "data/pg_wal/000000010000000000000001": b"log" * 700_000,
-    "moments/what is [odd] in *a* \"name\"?.json": b"{}",
+    "diagnostics/what is [odd] in *a* \"name\"?.json": b"{}",
     "empty": b"",
 }  # fmt: skip
 
 
-def capture_in(base: Path) -> CaptureManifest:
-    """A small one, ended, as it lies on the disk."""
+def write_capture(base: Path) -> CaptureManifest:
+    """Write a small, complete capture under ``base``."""
     directory = base / "epoch-3-n1-abcd"
     files = []
     for path, content in CONTENTS.items():
@@ -60,21 +60,21 @@ def capture_in(base: Path) -> CaptureManifest:
     return capture
 
 
-def nothing(step: str, share: float | None) -> None:
-    """For whom progress does not matter."""
+def ignore_progress(step: str, share: float | None) -> None:
+    pass
 
 
-def to_storage(place: FakeStorage, base: Path, **more: object) -> CaptureUploader:
+def s3_uploader(place: FakeStorage, base: Path, **more: object) -> CaptureUploader:
     key_file = base / "key"
     key_file.write_text(f"{KEY.access_key_id}\n{KEY.secret}\n")
-    where = {"directory": base, "upload_url": "s3://evidence/clusters/main/"}
-    who = {"s3_endpoint": place.endpoint, "s3_key_file": key_file}
-    found = create_uploader(CaptureSettings.model_validate({**where, **who, **more}), base, "n1")
-    assert found is not None
-    return found
+    destination = {"directory": base, "upload_url": "s3://evidence/clusters/main/"}
+    credentials = {"s3_endpoint": place.endpoint, "s3_key_file": key_file}
+    result = create_uploader(CaptureSettings.model_validate({**destination, **credentials, **more}), base, "n1")
+    assert result is not None
+    return result
 
 
-# -- signatures ------------------------------------------------------------------------------------------------------
+# signatures
 
 AMAZON = S3Credentials("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
 AT = datetime(2013, 5, 24, tzinfo=UTC)
@@ -99,24 +99,22 @@ AT = datetime(2013, 5, 24, tzinfo=UTC)
         ),
     ],
 )  # fmt: skip
-def test_signatures_are_those_of_amazons_examples(
-    method: str, path: str, headers: dict[str, str], signature: str
-) -> None:
+def test_signatures_match_aws_examples(method: str, path: str, headers: dict[str, str], signature: str) -> None:
     signed = {**headers, "host": "examplebucket.s3.amazonaws.com", "x-amz-date": "20130524T000000Z"}
     assert build_authorization_header(AMAZON, "us-east-1", method, path, signed, AT).endswith(f"Signature={signature}")
 
 
-# -- storage ---------------------------------------------------------------------------------------------------------
+# storage
 
 
-async def test_a_capture_arrives_whole_and_its_manifest_last(tmp_path: Path) -> None:
-    capture, shares = capture_in(tmp_path), list[float | None]()
+async def test_all_files_are_uploaded_with_manifest_last(tmp_path: Path) -> None:
+    capture, shares = write_capture(tmp_path), list[float | None]()
     async with storage() as place:
-        sender = to_storage(place, tmp_path)
-        assert await sender.list_pending() == [capture]
-        assert await sender.upload(capture, lambda step, share: shares.append(share)) == len(CONTENTS) + 1
-        assert await sender.list_pending() == []
-        assert await sender.upload(capture, nothing) == 0
+        uploader = s3_uploader(place, tmp_path)
+        assert await uploader.list_pending() == [capture]
+        assert await uploader.upload(capture, lambda step, share: shares.append(share)) == len(CONTENTS) + 1
+        assert await uploader.list_pending() == []
+        assert await uploader.upload(capture, ignore_progress) == 0
     prefix = "/evidence/clusters/main/epoch-3-n1-abcd/"
     assert place.objects == {
         **{f"{prefix}files/{path}": content for path, content in CONTENTS.items()},
@@ -124,69 +122,69 @@ async def test_a_capture_arrives_whole_and_its_manifest_last(tmp_path: Path) -> 
     }
     assert list(place.objects)[-1] == f"{prefix}manifest.json"
     assert shares[-1] == 1.0
-    found = read_capture(Path(capture.directory))
-    assert found == replace(capture, sent_to="s3://evidence/clusters/main")
-    assert verify_capture(Path(capture.directory)) == (found, [])
+    result = read_capture(Path(capture.directory))
+    assert result == replace(capture, sent_to="s3://evidence/clusters/main")
+    assert verify_capture(Path(capture.directory)) == (result, [])
 
 
-async def test_what_broke_off_goes_on_where_it_was(tmp_path: Path) -> None:
-    capture = capture_in(tmp_path)
+async def test_interrupted_upload_resumes(tmp_path: Path) -> None:
+    capture = write_capture(tmp_path)
     async with storage() as place:
         place.refuses_after = 2
         with pytest.raises(HostEnvironmentError, match="503 .*<Code>SlowDown"):
-            await to_storage(place, tmp_path).upload(capture, nothing)
+            await s3_uploader(place, tmp_path).upload(capture, ignore_progress)
         assert len(place.objects) == 2
         assert read_capture(Path(capture.directory)).sent_to is None
         place.refuses_after = None
         place.objects.clear()
-        assert await to_storage(place, tmp_path).upload(capture, nothing) == len(CONTENTS) - 1
-        assert len(place.objects) == len(CONTENTS) - 1, "what had arrived was sent again"
+        assert await s3_uploader(place, tmp_path).upload(capture, ignore_progress) == len(CONTENTS) - 1
+        assert len(place.objects) == len(CONTENTS) - 1, "uploaded files were sent again"
 
 
-async def test_another_place_gets_all_of_it(tmp_path: Path) -> None:
-    capture = capture_in(tmp_path)
+async def test_changed_destination_receives_all_files(tmp_path: Path) -> None:
+    capture = write_capture(tmp_path)
     async with storage() as place:
-        await to_storage(place, tmp_path).upload(capture, nothing)
-        other = to_storage(place, tmp_path, upload_url="s3://elsewhere")
+        await s3_uploader(place, tmp_path).upload(capture, ignore_progress)
+        other = s3_uploader(place, tmp_path, upload_url="s3://elsewhere")
         assert [c.directory for c in await other.list_pending()] == [capture.directory]
-        assert await other.upload(capture, nothing) == len(CONTENTS) + 1
+        assert await other.upload(capture, ignore_progress) == len(CONTENTS) + 1
     assert "/elsewhere/epoch-3-n1-abcd/manifest.json" in place.objects
 
 
-async def test_a_file_that_was_changed_since_is_not_taken(tmp_path: Path) -> None:
-    capture = capture_in(tmp_path)
+async def test_file_modified_after_capture_is_rejected(tmp_path: Path) -> None:
+    capture = write_capture(tmp_path)
     (Path(capture.directory) / FILES_DIR / "data/global/pg_control").write_bytes(b"forged!")
     async with storage() as place:
         with pytest.raises(HostEnvironmentError, match="checksum does not match"):
-            await to_storage(place, tmp_path).upload(capture, nothing)
+            await s3_uploader(place, tmp_path).upload(capture, ignore_progress)
 
 
-async def test_storage_that_is_not_there_is_named(tmp_path: Path) -> None:
+async def test_unreachable_s3_endpoint_is_named_in_error(tmp_path: Path) -> None:
     place = FakeStorage(f"http://127.0.0.1:{free_port()}")
     with pytest.raises(HostEnvironmentError, match=r"could not upload .* to http://127.0.0.1:\d+"):
-        await to_storage(place, tmp_path).upload(capture_in(tmp_path), nothing)
+        await s3_uploader(place, tmp_path).upload(write_capture(tmp_path), ignore_progress)
 
 
-def test_settings_that_lack_something_are_told(tmp_path: Path) -> None:
+def test_incomplete_upload_settings_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"capture\.s3_endpoint and capture\.s3_key_file"):
         create_uploader(CaptureSettings(upload_url="s3://bucket"), tmp_path, "n1")
     key_file = tmp_path / "key"
     key_file.write_text("one-word-that-is-secret")
     settings = CaptureSettings(upload_url="s3://bucket", s3_endpoint="http://127.0.0.1:1", s3_key_file=key_file)
-    with pytest.raises(ConfigurationError, match="must hold two words") as told:
+    with pytest.raises(ConfigurationError, match="must hold two words") as raised:
         create_uploader(settings, tmp_path, "n1")
-    assert "secret" not in str(told.value).replace("its secret", "")
+    assert "secret" not in str(raised.value).replace("its secret", "")
     assert create_uploader(CaptureSettings(), tmp_path, "n1") is None
     with pytest.raises(ValueError, match="upload_url"):
         CaptureSettings(upload_url="ftp://somewhere/else")
 
 
-# -- ssh -------------------------------------------------------------------------------------------------------------
+# ssh
 
 
 @pytest.fixture
 def ssh(tmp_path: Path) -> Iterator[CaptureSettings]:
-    """A real server on loopback, which lets one key in; settings that send to a directory there."""
+    """Run sshd on the loopback interface, and yield settings that upload to it."""
     sshd = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
     if sshd is None or shutil.which("sftp") is None:
         pytest.skip("needs the server and the client of OpenSSH")
@@ -233,26 +231,26 @@ def until_it_listens(port: int, server: subprocess.Popen[bytes]) -> None:
                 return
 
 
-async def test_a_capture_arrives_over_ssh(ssh: CaptureSettings, tmp_path: Path) -> None:
+async def test_capture_is_uploaded_over_ssh(ssh: CaptureSettings, tmp_path: Path) -> None:
     assert ssh.directory is not None
-    capture = capture_in(ssh.directory)
-    sender = create_uploader(ssh, tmp_path, "n1")
-    assert sender is not None
-    assert await sender.upload(capture, nothing) == len(CONTENTS) + 1
-    there = tmp_path / "target/of/n1" / Path(capture.directory).name
-    files = [path for path in (there / FILES_DIR).rglob("*") if path.is_file()]
-    assert {str(path.relative_to(there / FILES_DIR)): path.read_bytes() for path in files} == CONTENTS
-    found, problems = verify_capture(there)
-    assert (found.files, problems) == (capture.files, [])
+    capture = write_capture(ssh.directory)
+    uploader = create_uploader(ssh, tmp_path, "n1")
+    assert uploader is not None
+    assert await uploader.upload(capture, ignore_progress) == len(CONTENTS) + 1
+    uploaded = tmp_path / "target/of/n1" / Path(capture.directory).name
+    files = [path for path in (uploaded / FILES_DIR).rglob("*") if path.is_file()]
+    assert {str(path.relative_to(uploaded / FILES_DIR)): path.read_bytes() for path in files} == CONTENTS
+    result, problems = verify_capture(uploaded)
+    assert (result.files, problems) == (capture.files, [])
     assert read_capture(Path(capture.directory)).sent_to == ssh.upload_url
-    assert await sender.list_pending() == []
+    assert await uploader.list_pending() == []
 
 
-async def test_what_broke_off_over_ssh_goes_on_where_it_was(ssh: CaptureSettings, tmp_path: Path) -> None:
+async def test_interrupted_ssh_upload_resumes(ssh: CaptureSettings, tmp_path: Path) -> None:
     assert ssh.directory is not None
-    capture = capture_in(ssh.directory)
-    sender = create_uploader(ssh, tmp_path, "n1")
-    assert sender is not None
+    capture = write_capture(ssh.directory)
+    uploader = create_uploader(ssh, tmp_path, "n1")
+    assert uploader is not None
     name = Path(capture.directory).name
     in_the_way = tmp_path / "target/of/n1" / name / FILES_DIR / "empty"  # where the last file should go
     in_the_way.parent.mkdir(parents=True)
@@ -262,20 +260,20 @@ async def test_what_broke_off_over_ssh_goes_on_where_it_was(ssh: CaptureSettings
         for path in (in_the_way, *in_the_way.parents[:4]):
             os.chown(path, owner.st_uid, owner.st_gid)
     with pytest.raises(HostEnvironmentError, match="could not upload capture"):
-        await sender.upload(capture, nothing)
+        await uploader.upload(capture, ignore_progress)
     assert read_capture(Path(capture.directory)).sent_to is None
     in_the_way.chmod(0o600)
-    assert await sender.upload(capture, nothing) == 2
+    assert await uploader.upload(capture, ignore_progress) == 2
     assert verify_capture(in_the_way.parents[1])[1] == []
 
 
-async def test_a_host_that_is_not_there_is_named(ssh: CaptureSettings, tmp_path: Path) -> None:
+async def test_unreachable_ssh_host_is_named_in_error(ssh: CaptureSettings, tmp_path: Path) -> None:
     assert ssh.directory is not None
-    elsewhere = ssh.model_copy(update={"upload_url": f"ssh://nobody@127.0.0.1:{free_port()}/captures"})
-    sender = create_uploader(elsewhere, tmp_path, "n1")
-    assert sender is not None
-    with pytest.raises(HostEnvironmentError, match=r"ssh://nobody@127.0.0.1.*Connection refused"):
-        await sender.upload(capture_in(ssh.directory), nothing)
+    elsewhere = ssh.model_copy(update={"upload_url": f"ssh://backup@127.0.0.1:{free_port()}/captures"})
+    uploader = create_uploader(elsewhere, tmp_path, "n1")
+    assert uploader is not None
+    with pytest.raises(HostEnvironmentError, match=r"ssh://backup@127.0.0.1.*Connection refused"):
+        await uploader.upload(write_capture(ssh.directory), ignore_progress)
 
 
 async def test_large_file_is_uploaded_in_parts_only_if_its_checksum_matches(tmp_path: Path) -> None:

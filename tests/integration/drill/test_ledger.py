@@ -1,4 +1,4 @@
-"""Clients that keep books against one real PostgreSQL: what they book is what is there."""
+"""Ledger clients against a real PostgreSQL: their records match the tables."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tests.support.drill.servers import Server
 pytestmark = pytest.mark.live
 
 
-def ended(workload: Workload) -> list[LedgerTransaction]:
+def acknowledged(workload: Workload) -> list[LedgerTransaction]:
     return [
         t for client in workload.ledger_clients for t in client.transactions if t.outcome is WriteOutcome.ACKNOWLEDGED
     ]
 
 
 async def content(dsn: str, schema: str, table: str) -> list[tuple[str | None, ...]]:
-    """Every row, its values as PostgreSQL prints them."""
+    """Return all rows of the table in text format."""
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
         cursor = await connection.execute(sql.SQL("SELECT * FROM {}").format(sql.Identifier(schema, table)))
         result = cursor.pgresult
@@ -34,7 +34,7 @@ async def content(dsn: str, schema: str, table: str) -> list[tuple[str | None, .
         return sorted((tuple(None if c is None else c.decode() for c in row) for row in cells), key=str)
 
 
-async def test_what_is_booked_is_there(open_path: Path, bin_dir: Path) -> None:
+async def test_tables_match_ledger(open_path: Path, bin_dir: Path) -> None:
     server = Server(open_path, "n1", bin_dir)
     server.init()
     with (server.data / "postgresql.conf").open("a") as settings:
@@ -54,13 +54,17 @@ async def test_what_is_booked_is_there(open_path: Path, bin_dir: Path) -> None:
         await server.start()
         await workload.setup()
         await workload.start()
-        await until(lambda: len(ended(workload)) >= 60 and {t.kind for t in ended(workload)} == set(TRANSACTION_KINDS))
+        await until(
+            lambda: (
+                len(acknowledged(workload)) >= 60 and {t.kind for t in acknowledged(workload)} == set(TRANSACTION_KINDS)
+            )
+        )
         await workload.stop()
-        booked = [t for client in workload.ledger_clients for t in client.transactions]
-        assert [t for t in booked if t.outcome is not WriteOutcome.ACKNOWLEDGED] == []
-        assert {t.timeline for t in booked} == {1}
-        assert len({t.xid for t in booked}) == len(booked)
-        for table, expected in compute_expected_tables(booked).items():
+        recorded = [t for client in workload.ledger_clients for t in client.transactions]
+        assert [t for t in recorded if t.outcome is not WriteOutcome.ACKNOWLEDGED] == []
+        assert {t.timeline for t in recorded} == {1}
+        assert len({t.xid for t in recorded}) == len(recorded)
+        for table, expected in compute_expected_tables(recorded).items():
             rows = sorted((tuple(row.values()) for row in expected.values()), key=str)
             assert await content(server.dsn, workload.schema, table) == rows
         assert await server.sql("SELECT gid FROM pg_prepared_xacts") == []
@@ -69,7 +73,7 @@ async def test_what_is_booked_is_there(open_path: Path, bin_dir: Path) -> None:
         server.kill()
 
 
-async def test_a_client_stops_when_something_of_its_own_is_gone(open_path: Path, bin_dir: Path) -> None:
+async def test_client_stops_when_its_earlier_write_is_missing(open_path: Path, bin_dir: Path) -> None:
     server = Server(open_path, "n1", bin_dir)
     server.init()
     with (server.data / "postgresql.conf").open("a") as settings:
@@ -89,7 +93,7 @@ async def test_a_client_stops_when_something_of_its_own_is_gone(open_path: Path,
         await server.start()
         await workload.setup()
         await workload.start()
-        await until(lambda: len(ended(workload)) >= 3)
+        await until(lambda: len(acknowledged(workload)) >= 3)
         await server.sql(f"DELETE FROM {workload.schema}.progress")
         await until(lambda: workload.ledger_clients[0].transactions[-1].outcome is WriteOutcome.ERROR)
         last = workload.ledger_clients[0].transactions[-1]

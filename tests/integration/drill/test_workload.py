@@ -1,4 +1,4 @@
-"""The workload against one real PostgreSQL that is killed and started again in the middle."""
+"""The drill workload against a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def until_acknowledged(workload: Workload, count: int) -> None:
 
 
 @pytest.mark.live
-async def test_a_crash_in_the_middle_loses_nothing_and_is_seen(open_path: Path, bin_dir: Path) -> None:
+async def test_workload_detects_crash_and_loses_no_writes(open_path: Path, bin_dir: Path) -> None:
     server = Server(open_path, "n1", bin_dir)
     server.init()
     workload = workload_on(server.dsn)
@@ -55,19 +55,19 @@ async def test_a_crash_in_the_middle_loses_nothing_and_is_seen(open_path: Path, 
         rows = await workload.fetch_rows(server.dsn)
         stopped_at_ms = workload.stopped_at_ms
         assert stopped_at_ms is not None
-        verdict = check_history(
+        result = check_history(
             workload.history,
             rows,
             fault_at_ms=fault_at_ms,
             stopped_at_ms=stopped_at_ms,
             expected_payload=workload.expected_payload,
         )
-        assert verdict.is_clean, verdict
-        assert verdict.recovered
-        assert verdict.acknowledged >= 600
-        assert verdict.rto_ms > 0
-        assert verdict.unknown == len(verdict.unknown_committed) + len(verdict.unknown_absent)
-        # No proxy here: every session died with the server, and that is noticed.
+        assert result.is_clean, result
+        assert result.recovered
+        assert result.acknowledged >= 600
+        assert result.rto_ms > 0
+        assert result.unknown == len(result.unknown_committed) + len(result.unknown_absent)
+        # Without a proxy, every session ends with the server.
         assert workload.connection_counters.dropped_idle == 5
         assert workload.connection_counters.dropped_writers >= 4
         assert workload.connection_counters.failed_connects > 0
@@ -79,7 +79,7 @@ async def test_a_crash_in_the_middle_loses_nothing_and_is_seen(open_path: Path, 
 
 
 @pytest.mark.live
-async def test_what_errors_prove_and_clear_messages(open_path: Path, bin_dir: Path) -> None:
+async def test_workload_counts_errors_and_reports_setup_failures(open_path: Path, bin_dir: Path) -> None:
     server = Server(open_path, "n1", bin_dir)
     server.init()
     workload = workload_on(server.dsn, idle=3)
@@ -87,7 +87,7 @@ async def test_what_errors_prove_and_clear_messages(open_path: Path, bin_dir: Pa
         await server.start()
         await workload.setup()
         await workload.start()
-        for _ in range(2):  # as two drills, one after the other, do
+        for _ in range(2):  # as two consecutive drills do
             workload.add_writer(server.dsn, 900)
         joined = lambda: {attempt.writer for attempt in workload.history} >= {900, 901}  # noqa: E731
         await until(joined)
@@ -114,10 +114,10 @@ async def test_what_errors_prove_and_clear_messages(open_path: Path, bin_dir: Pa
         )
         with pytest.raises(HoldfastError, match="did not appear on the read-only port"):
             await nowhere.setup()
-        crowd = workload_on(server.dsn, idle=300)
+        oversized = workload_on(server.dsn, idle=300)
         with pytest.raises(HoldfastError, match="max_connections"):
-            await crowd.start()
-        await crowd.close()
+            await oversized.start()
+        await oversized.close()
     finally:
         await workload.close()
         server.kill()
@@ -141,5 +141,5 @@ async def test_what_errors_prove_and_clear_messages(open_path: Path, bin_dir: Pa
         (psycopg.OperationalError, WriteOutcome.UNKNOWN),
     ],
 )
-def test_only_a_proof_makes_an_error(error: type[psycopg.Error], outcome: WriteOutcome) -> None:
-    assert classify_error(error("said by the server")) is outcome
+def test_write_counts_as_failed_only_if_error_proves_it(error: type[psycopg.Error], outcome: WriteOutcome) -> None:
+    assert classify_error(error("server message")) is outcome

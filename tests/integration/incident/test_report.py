@@ -1,4 +1,4 @@
-"""The retrospective: one file that needs nothing else, says what the journal says, and runs nobody's markup."""
+"""The incident report: self-contained, consistent with the event log, and safe against markup injection."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from holdfast.model.event import Event
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
 from holdfast.model.lsn import Lsn
 from holdfast.report.page import write_report_file
-from tests.support.browser import picture, shown, the_browser
+from tests.support.browser import dump_dom, require_browser, take_screenshot
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
-LOCAL = "ANY 0 (n2_00000002, n3_00000003)"
+ASYNCHRONOUS = "ANY 0 (n2_00000002, n3_00000003)"
 HOSTILE = "<script>alert(1)</script> | pipe"
 
 
-def an_incident(*more: Event, quorum: str = "ANY 1 (n2_00000002, n3_00000003)") -> Incident:
+def make_incident(*more: Event, quorum: str = "ANY 1 (n2_00000002, n3_00000003)") -> Incident:
     return build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2, quorum=quorum), *more])[-1]
 
 
-def an_account(transactions: int) -> LostTransactionReport:
+def make_lost_report(transactions: int) -> LostTransactionReport:
     listed = tuple(
         LostTransaction(700 + n, Lsn(n), "2026-01-01 00:00:00", relations={"app.public.pay": TupleCounts(2, 0, 1)})
         for n in range(transactions)
@@ -41,9 +41,9 @@ HELD = event(
 )
 
 
-def test_the_page_says_what_the_incident_says() -> None:
-    page = render_incident_html(an_incident(HELD), "shop", objectives=ServiceObjectives(500, 99.95))
-    for words in (
+def test_page_contains_incident_summary() -> None:
+    page = render_incident_html(make_incident(HELD), "shop", objectives=ServiceObjectives(500, 99.95))
+    for fragment in (
         "n1 failed, and n2 took over.",
         "12 statements had to wait, the longest for 870 ms; 1 refused.",
         "RTO missed: the stall was 870 ms, the objective is 500 ms.",
@@ -52,27 +52,27 @@ def test_the_page_says_what_the_incident_says() -> None:
         "passed the barrier and accepts writes",
         "health.unreachable",
     ):
-        assert words in page, words
+        assert fragment in page, fragment
     assert "shop" in page
 
 
-def test_each_class_is_in_the_page_and_in_the_markdown_with_what_it_took() -> None:
+def test_per_class_impact_appears_in_html_and_markdown() -> None:
     figures: JsonValue = {"held": 12, "refused": 1, "unknown": 2, "rolled_back": 3, "longest_ms": 870}
-    told = event(230, "p1", "clients.held", 2, None, held=12, longest_ms=870, classes={"critical": figures})
+    recorded = event(230, "p1", "clients.held", 2, None, held=12, longest_ms=870, classes={"critical": figures})
     objectives = ServiceObjectives(500, 99.95, 0)
-    page = render_incident_html(an_incident(told), "shop", objectives=objectives)
+    page = render_incident_html(make_incident(recorded), "shop", objectives=objectives)
     assert "<tr><td>critical</td><td>12</td><td>1</td><td>5</td><td>870 ms (missed)</td><td>0.1 %</td></tr>" in page
     assert "RPO met: no acknowledged commit was lost, the objective is no loss." in page
-    markdown = render_incident_markdown(an_incident(told), "shop", (), objectives)
+    markdown = render_incident_markdown(make_incident(recorded), "shop", (), objectives)
     assert "| critical | 12 | 1 | 5 | 870 ms (missed) | 0.1 % |" in markdown
-    assert "by class" not in render_incident_markdown(an_incident(HELD), "shop", (), objectives)
+    assert "by class" not in render_incident_markdown(make_incident(HELD), "shop", (), objectives)
 
 
 def counts(*values: int) -> list[JsonValue]:
     return [*values]
 
 
-COURSE: JsonValue = {
+TRAFFIC: JsonValue = {
     "since_ms": round(HELD.at_ms) - 2230,
     "step_ms": 100,
     "done": counts(*[40] * 20, *[0] * 9, 25, 180, 90, *[41] * 8),
@@ -81,13 +81,13 @@ COURSE: JsonValue = {
 }
 
 
-def with_course(course: JsonValue) -> Incident:
-    told = event(230, "p1", "clients.held", 2, None, held=36, longest_ms=870, traffic=course)
-    return an_incident(told)
+def incident_with_traffic(traffic: JsonValue) -> Incident:
+    recorded = event(230, "p1", "clients.held", 2, None, held=36, longest_ms=870, traffic=traffic)
+    return make_incident(recorded)
 
 
-def test_how_it_went_for_clients_is_drawn_and_told_to_who_cannot_see_it() -> None:
-    page = render_incident_html(with_course(COURSE), "shop")
+def test_traffic_charts_are_drawn_with_text_alternatives() -> None:
+    page = render_incident_html(incident_with_traffic(TRAFFIC), "shop")
     assert (
         'aria-label="completed statements and transactions: at most 1,800 per second; zero in 9 of 40 intervals"'
         in page
@@ -97,47 +97,47 @@ def test_how_it_went_for_clients_is_drawn_and_told_to_who_cannot_see_it() -> Non
     assert "from 2.00 s before to 2.00 s after the start of the incident" in page
     assert page.count("<polygon") == 3
     assert page.count('class="moment"') == 3 * 4
-    assert "Client traffic" not in render_incident_html(an_incident(HELD), "shop")
-    assert "Client traffic" not in render_incident_html(with_course({"since_ms": 0, "step_ms": 1}), "shop")
+    assert "Client traffic" not in render_incident_html(make_incident(HELD), "shop")
+    assert "Client traffic" not in render_incident_html(incident_with_traffic({"since_ms": 0, "step_ms": 1}), "shop")
 
 
-def test_the_page_needs_nothing_from_elsewhere_and_runs_nothing() -> None:
-    page = render_incident_html(an_incident(event(300, "n2", "alarm", 2, None, reason=HOSTILE)), HOSTILE)
+def test_page_has_no_external_resources_or_scripts() -> None:
+    page = render_incident_html(make_incident(event(300, "n2", "alarm", 2, None, reason=HOSTILE)), HOSTILE)
     assert "<script" not in page
     assert not re.search(r"""(src|href)\s*=|url\(|@import""", page)
     assert "default-src 'none'" in page
 
 
-def test_what_was_lost_is_listed_up_to_a_bound() -> None:
-    account = an_account(MAX_LISTED + 3)
-    incident = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2, quorum=LOCAL)], [account])[-1]
-    page = render_incident_html(incident, "shop", [account])
+def test_lost_transaction_list_is_truncated() -> None:
+    report = make_lost_report(MAX_LISTED + 3)
+    incident = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2, quorum=ASYNCHRONOUS)], [report])[-1]
+    page = render_incident_html(incident, "shop", [report])
     assert page.count("app.public.pay: 2 inserted 1 deleted") == MAX_LISTED
     assert "3 more are not shown" in page
     assert "up to 203" in page
 
 
 def test_report_says_unknown_when_divergent_wal_has_client_transactions() -> None:
-    account = an_account(2)
-    synchronous = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2)], [account])[-1]
-    doubted = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2, quorum=LOCAL)], [account])[-1]
-    for tell in (render_incident_html, render_incident_markdown):
-        assert "It is unknown whether acknowledged commits were lost" in tell(synchronous, "shop", [account])
-        assert "did not wait for the quorum" in tell(synchronous, "shop", [account])
-        assert "did not wait for the quorum" not in tell(doubted, "shop", [account])
+    report = make_lost_report(2)
+    synchronous = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2)], [report])[-1]
+    doubted = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2, quorum=ASYNCHRONOUS)], [report])[-1]
+    for render in (render_incident_html, render_incident_markdown):
+        assert "It is unknown whether acknowledged commits were lost" in render(synchronous, "shop", [report])
+        assert "did not wait for the quorum" in render(synchronous, "shop", [report])
+        assert "did not wait for the quorum" not in render(doubted, "shop", [report])
 
 
-def test_markdown_keeps_its_tables_whatever_the_journal_holds() -> None:
-    text = render_incident_markdown(an_incident(HELD, event(300, "n2", "alarm", 2, None, reason=HOSTILE)), "shop")
+def test_markdown_tables_escape_event_text() -> None:
+    text = render_incident_markdown(make_incident(HELD, event(300, "n2", "alarm", 2, None, reason=HOSTILE)), "shop")
     rows = [line for line in text.splitlines() if line.startswith("|")]
     assert {len(re.findall(r"(?<!\\)\|", row)) for row in rows} == {4, 5, 6}
     assert "- n1 failed, and n2 took over." in text
     assert "`holdfast drill run power-loss`" in text
 
 
-def test_the_steps_are_shown_with_their_evidence() -> None:
-    for tell in (render_incident_html, render_incident_markdown):
-        text = tell(an_incident(HELD), "shop")
+def test_playbook_steps_are_shown_with_evidence() -> None:
+    for render in (render_incident_html, render_incident_markdown):
+        text = render(make_incident(HELD), "shop")
         assert "n2 is the primary in epoch 2; writes resumed after 190 ms" in text
         assert "12 statements waited, at most 870 ms; 1 failed" in text
         assert "waits for F" not in text
@@ -147,13 +147,13 @@ def test_the_steps_are_shown_with_their_evidence() -> None:
     assert "waits for F and O" in render_incident_html(early, "shop")
 
 
-def test_one_that_goes_on_can_be_told_too() -> None:
+def test_ongoing_incident_is_rendered() -> None:
     (incident,) = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4]])
     assert "Ongoing" in render_incident_html(incident, "shop")
     assert "no standby has been promoted yet" in render_incident_markdown(incident, "shop")
 
 
-def test_a_page_that_cannot_be_written_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_write_leaves_no_temporary_file(tmp_path: Path) -> None:
     (tmp_path / "taken").mkdir()
     with pytest.raises(HostEnvironmentError, match="could not write report"):
         write_report_file(tmp_path / "taken", "text")
@@ -161,15 +161,17 @@ def test_a_page_that_cannot_be_written_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.live
-def test_a_browser_shows_it_whole(tmp_path: Path) -> None:
-    browser = the_browser()
+def test_page_renders_in_browser(tmp_path: Path) -> None:
+    browser = require_browser()
     page = tmp_path / "incident.html"
-    page.write_text(render_incident_html(with_course(COURSE), "shop", objectives=ServiceObjectives(500, 99.95)))
-    assert "n1 failed, and n2 took over." in shown(browser, page, tmp_path)
-    assert picture(browser, page, tmp_path).stat().st_size > 20_000
+    page.write_text(
+        render_incident_html(incident_with_traffic(TRAFFIC), "shop", objectives=ServiceObjectives(500, 99.95))
+    )
+    assert "n1 failed, and n2 took over." in dump_dom(browser, page, tmp_path)
+    assert take_screenshot(browser, page, tmp_path).stat().st_size > 20_000
 
 
-def test_the_clients_whose_transactions_were_cut_off_are_named() -> None:
+def test_clients_with_interrupted_transactions_are_listed() -> None:
     client: dict[str, JsonValue] = {
         "user": "shop",
         "database": "app",
@@ -180,15 +182,15 @@ def test_the_clients_whose_transactions_were_cut_off_are_named() -> None:
         "at_ms": 1_700_000_000_000,
         "outcome": "unknown",
     }
-    told = event(
+    recorded = event(
         240, "proxy p", "outcomes.unknown", 2, None, unknown=4, rolled_back=0, omitted_count=3, clients=[client]
     )
-    incident = an_incident(told)
+    incident = make_incident(recorded)
     for text in (render_incident_html(incident, "shop"), render_incident_markdown(incident, "shop")):
         assert "Interrupted transactions" in text
         assert "10.0.0.7:51234" in text
         assert "outcome unknown" in text
         assert "3 more are not shown" in text
     assert "<script" not in render_incident_html(incident, "shop")
-    assert "Interrupted transactions" not in render_incident_html(an_incident(), "shop")
-    assert "Interrupted transactions" not in render_incident_markdown(an_incident(), "shop")
+    assert "Interrupted transactions" not in render_incident_html(make_incident(), "shop")
+    assert "Interrupted transactions" not in render_incident_markdown(make_incident(), "shop")

@@ -1,4 +1,4 @@
-"""What an agent does in nftables, tried inside a network namespace: prints one JSON object. Run by test_firewall.py."""
+"""Script that exercises nftables isolation in a network namespace and prints JSON. Run by test_firewall.py."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryDcs
 from tests.unit.ha.test_isolation import BACK, seen_by_n1
 
-NODE, INVESTIGATOR, STRANGER, NEIGHBOUR = (f"10.99.0.{n}" for n in (1, 2, 3, 4))
+NODE, INVESTIGATOR, CLIENT, NEIGHBOUR = (f"10.99.0.{n}" for n in (1, 2, 3, 4))
 POSTGRES, API = 5432, 8008
-MEANWHILE_S = 10
+TIMEOUT_S = 10
 CONFIG = f"""
 [node]
 name = "n1"
@@ -41,84 +41,80 @@ name = "some-cluster"
 """
 
 
-class Stopped:
-    """A server that does not run: there is nothing to settle."""
+class StoppedServer:
+    """Stub of a server that was shut down cleanly."""
 
     def set_isolation(self, hba_rules: Collection[str] | None) -> None:
-        """What its next start would be given."""
+        pass
 
     async def apply_isolation(self) -> None:
-        """Nothing runs."""
+        pass
 
     async def is_crashed_primary(self) -> bool:
-        """It was shut down."""
         return False
 
 
 class Agent:
-    """As much of an agent as cuts its node off."""
+    """The isolation component of an agent, with stub dependencies."""
 
     def __init__(self, directory: Path, *, nftables: bool = True) -> None:
         settings = parse_settings(CONFIG.format(directory=directory), NodeSettings, "here")
         isolation = IsolationSettings(nftables=nftables, investigator_addresses=(INVESTIGATOR,))
-        store = MemoryDcs("some-cluster", owner="n1")
-        self.journal = EventLog(store, "n1", Timeouts())
+        dcs = MemoryDcs("some-cluster", owner="n1")
+        self.event_log = EventLog(dcs, "n1", Timeouts())
         self._done = asyncio.Event()
-        whole = settings.model_copy(update={"isolation": isolation})
-        self.isolation = NodeIsolation(whole, Stopped(), store, self.journal, self._done.set)
+        configured = settings.model_copy(update={"isolation": isolation})
+        self.isolation = NodeIsolation(configured, StoppedServer(), dcs, self.event_log, self._done.set)
 
-    async def lost(self) -> str | None:
-        """Another leads where its node led; what people are told then."""
+    async def lose_leadership(self) -> str | None:
+        """Observe a new leader, and return the isolation description."""
         self._done.clear()
         self.isolation.observe(seen_by_n1())
-        await asyncio.wait_for(self._done.wait(), MEANWHILE_S)
+        await asyncio.wait_for(self._done.wait(), TIMEOUT_S)
         return self.isolation.description
 
-    async def back(self) -> str | None:
-        """Its node streams from who leads."""
+    async def rejoin(self) -> str | None:
+        """Observe that the node streams from the leader, and return the isolation description."""
         self._done.clear()
         self.isolation.observe(seen_by_n1(**BACK))
-        await asyncio.wait_for(self._done.wait(), MEANWHILE_S)
+        await asyncio.wait_for(self._done.wait(), TIMEOUT_S)
         return self.isolation.description
 
 
-async def meets(source: str, host: str, port: int) -> str:
-    """What a new connection meets."""
+async def try_connect(source: str, host: str, port: int) -> str:
     try:
-        async with asyncio.timeout(MEANWHILE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             _, writer = await asyncio.open_connection(host, port, local_addr=(source, 0))
     except ConnectionRefusedError:
         return "refused"
     except TimeoutError:
-        return "silence"
+        return "timeout"
     writer.close()
     return "connected"
 
 
-async def all_meet() -> dict[str, str]:
-    """What everybody meets."""
+async def try_all_connections() -> dict[str, str]:
     return {
-        "investigator": await meets(INVESTIGATOR, NODE, POSTGRES),
-        "stranger": await meets(STRANGER, NODE, POSTGRES),
-        "itself": await meets(NODE, NODE, POSTGRES),
-        "stranger at the agent": await meets(STRANGER, NODE, API),
-        "stranger at a neighbour": await meets(STRANGER, NEIGHBOUR, POSTGRES),
-        "itself at a neighbour": await meets(NODE, NEIGHBOUR, POSTGRES),
+        "investigator": await try_connect(INVESTIGATOR, NODE, POSTGRES),
+        "client": await try_connect(CLIENT, NODE, POSTGRES),
+        "itself": await try_connect(NODE, NODE, POSTGRES),
+        "client to agent": await try_connect(CLIENT, NODE, API),
+        "client to neighbour": await try_connect(CLIENT, NEIGHBOUR, POSTGRES),
+        "itself to neighbour": await try_connect(NODE, NEIGHBOUR, POSTGRES),
     }
 
 
-def nft(words: str) -> str:
-    """Run nft as a person would."""
-    return subprocess.run(["nft", words], capture_output=True, text=True, check=True).stdout
+def nft(command: str) -> str:
+    return subprocess.run(["nft", command], capture_output=True, text=True, check=True).stdout
 
 
 @contextlib.asynccontextmanager
 async def serving() -> AsyncIterator[None]:
-    """PostgreSQL, the agent and a neighbour: they say again what they hear."""
+    """Run echo servers in place of PostgreSQL, the agent and a neighbouring server."""
 
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while said := await reader.read(100):
-            writer.write(said)
+        while data := await reader.read(100):
+            writer.write(data)
         writer.close()
 
     async with contextlib.AsyncExitStack() as stack:
@@ -127,70 +123,68 @@ async def serving() -> AsyncIterator[None]:
         yield
 
 
-async def held_session(agent: Agent) -> str:
-    """What becomes of a session that was there before."""
-    reader, writer = await asyncio.open_connection(NODE, POSTGRES, local_addr=(STRANGER, 0))
+async def try_existing_session(agent: Agent) -> str:
+    """Return the effect of the isolation on an established connection."""
+    reader, writer = await asyncio.open_connection(NODE, POSTGRES, local_addr=(CLIENT, 0))
     writer.write(b"before")
     assert await reader.read(100) == b"before"
-    await agent.lost()
+    await agent.lose_leadership()
     writer.write(b"after")
     try:
-        async with asyncio.timeout(MEANWHILE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return (await reader.read(100)).decode()
     except ConnectionResetError:
         return "reset"
     except TimeoutError:
-        return "silence"
+        return "timeout"
     finally:
         writer.transport.abort()
 
 
 async def trial(directory: Path) -> dict[str, object]:
-    """Everything, one after another."""
-    found: dict[str, object] = {}
-    note = directory / "isolation.json"
+    results: dict[str, object] = {}
+    state_file = directory / "isolation.json"
     nft("add table inet theirs")
     theirs = nft("list ruleset")
     async with serving():
-        found["before"] = await all_meet()
+        results["before"] = await try_all_connections()
         agent = Agent(directory)
         await agent.isolation.prepare()
-        found["held session"] = await held_session(agent)
-        found["isolated"] = await all_meet()
-        found["told"] = agent.isolation.description
-        found["noted"] = note.exists()
+        results["existing session"] = await try_existing_session(agent)
+        results["isolated"] = await try_all_connections()
+        results["description"] = agent.isolation.description
+        results["state file"] = state_file.exists()
 
-        later = Agent(directory)  # the former was killed
+        later = Agent(directory)  # the previous agent was killed
         await later.isolation.prepare()
-        found["shut after a restart"] = later.isolation.blocks_clients
-        found["told after a restart"] = await later.lost()
-        found["resumed"] = [e.detail["resumed"] for e in later.journal.recent]
-        found["still isolated"] = await meets(STRANGER, NODE, POSTGRES)
-        found["told when back"] = await later.back()
-        found["after"] = await all_meet()
-        found["trace"] = (nft("list ruleset") != theirs, note.exists())
-        found["event_log"] = [(e.kind, e.detail.get("measures")) for e in later.journal.recent]
+        results["blocked after restart"] = later.isolation.blocks_clients
+        results["description after restart"] = await later.lose_leadership()
+        results["resumed"] = [e.detail["resumed"] for e in later.event_log.recent]
+        results["still isolated"] = await try_connect(CLIENT, NODE, POSTGRES)
+        results["description after rejoin"] = await later.rejoin()
+        results["after"] = await try_all_connections()
+        results["leftovers"] = (nft("list ruleset") != theirs, state_file.exists())
+        results["event_log"] = [(e.kind, e.detail.get("measures")) for e in later.event_log.recent]
 
         ending = Agent(directory)
         await ending.isolation.prepare()
-        await ending.lost()
+        await ending.lose_leadership()
         await ending.isolation.close()
-        found["trace of one that ended"] = (nft("list ruleset") != theirs, note.exists())
+        results["leftovers after exit"] = (nft("list ruleset") != theirs, state_file.exists())
 
         killed = Agent(directory)
         await killed.isolation.prepare()
-        await killed.lost()
+        await killed.lose_leadership()
         without = Agent(directory, nftables=False)
         await without.isolation.prepare()
-        await without.back()
-        found["trace after the setting was changed"] = (nft("list ruleset") != theirs, note.exists())
-    return found
+        await without.rejoin()
+        results["leftovers after disabling nftables"] = (nft("list ruleset") != theirs, state_file.exists())
+    return results
 
 
 def main() -> None:
-    """Make the addresses, try, and print what was found."""
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    for address in (NODE, INVESTIGATOR, STRANGER, NEIGHBOUR):
+    for address in (NODE, INVESTIGATOR, CLIENT, NEIGHBOUR):
         subprocess.run(["ip", "addr", "add", f"{address}/32", "dev", "lo"], check=True)
     print(json.dumps(asyncio.run(trial(Path(sys.argv[1])))))
 

@@ -1,4 +1,4 @@
-"""A place to send captures to: storage that checks what a real one checks, and can be told to refuse."""
+"""Fake S3 server that verifies signatures and checksums, and can be made to fail."""
 
 from __future__ import annotations
 
@@ -48,16 +48,16 @@ class FakeStorage:
     parts: dict[int, bytes] = field(default_factory=dict)
 
     async def put(self, request: web.Request) -> web.Response:
-        """One object; 503 if it is to be refused, 403 for a wrong signature, 400 for another body than was signed."""
+        """Handle a request. Return 503 when failing, 403 for a wrong signature and 400 for a checksum mismatch."""
         body = await request.read()
         if self.refuses_after is not None:
             if self.refuses_after == 0:
                 return web.Response(status=503, text="<Code>SlowDown</Code>")
             self.refuses_after -= 1
-        found = _SIGNED.search(request.headers["authorization"])
-        if found is None:
+        result = _SIGNED.search(request.headers["authorization"])
+        if result is None:
             return web.Response(status=400)
-        headers = {name: request.headers[name] for name in found[1].split(";")}
+        headers = {name: request.headers[name] for name in result[1].split(";")}
         at = datetime.strptime(request.headers["x-amz-date"], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
         if (
             build_authorization_header(KEY, "us-east-1", request.method, request.raw_path, headers, at)
@@ -82,15 +82,15 @@ class FakeStorage:
 @asynccontextmanager
 async def storage() -> AsyncIterator[FakeStorage]:
     """Run a `FakeStorage` on a free port."""
-    found = FakeStorage()
+    result = FakeStorage()
     app = web.Application(client_max_size=1 << 30)
-    app.router.add_route("*", "/{path:.*}", found.put)
+    app.router.add_route("*", "/{path:.*}", result.put)
     runner = web.AppRunner(app)
     await runner.setup()
     try:
         site = web.TCPSite(runner, "127.0.0.1", 0)
         await site.start()
-        found.endpoint = f"http://127.0.0.1:{runner.addresses[0][1]}"
-        yield found
+        result.endpoint = f"http://127.0.0.1:{runner.addresses[0][1]}"
+        yield result
     finally:
         await runner.cleanup()

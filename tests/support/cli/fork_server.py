@@ -1,8 +1,7 @@
-"""A process that has imported the command already: each command is a fork of it.
+"""Fork server that runs ``holdfast`` commands without the cost of their imports.
 
-A start takes a second of computing, nearly all of it imports, and the tests run hundreds of commands. Run as a script
-with the descriptor of a socket; each datagram there asks for one command, and brings the descriptors for its output and
-for its exit status.
+Imports take about a second, and the tests run hundreds of commands. The script's argument is a socket descriptor. Each
+datagram on it requests one command and carries descriptors for stdout, stderr and the exit status.
 """
 
 from __future__ import annotations
@@ -19,21 +18,20 @@ import sys
 import time
 
 REQUEST_BYTES_MAX = 1 << 17
-OWN = "holdfast.sim"
-"""The simulator, which only one command needs."""
+NOT_PRELOADED = "holdfast.sim"
+"""Package that is not preloaded, because only one command needs it."""
 
 
 def import_all() -> None:
-    """Whatever a command may import later on."""
     import holdfast
 
     for module in pkgutil.walk_packages(holdfast.__path__, "holdfast."):
-        if not (module.name.startswith(OWN) or module.name.endswith("__main__")):
+        if not (module.name.startswith(NOT_PRELOADED) or module.name.endswith("__main__")):
             importlib.import_module(module.name)
 
 
-def become(request: dict[str, object], output: int, errors: int) -> None:
-    """Be the command, in a process of its own."""
+def run_command(request: dict[str, object], output: int, errors: int) -> None:
+    """Run the requested command in this process."""
     os.dup2(output, 1)
     os.dup2(errors, 2)
     os.chdir(str(request["cwd"]))
@@ -42,31 +40,31 @@ def become(request: dict[str, object], output: int, errors: int) -> None:
     os.environ.clear()
     os.environ.update(environ)
     time.tzset()
-    words = request["words"]
-    assert isinstance(words, list)
-    sys.argv = ["holdfast", *words]
+    arguments = request["arguments"]
+    assert isinstance(arguments, list)
+    sys.argv = ["holdfast", *arguments]
     runpy.run_module("holdfast.cli", run_name="__main__", alter_sys=True)
 
 
-def serve(asked: socket.socket) -> None:
-    """Until the tests end."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for those who wait for the commands
+def serve(requests: socket.socket) -> None:
+    """Serve requests until the test process closes the socket."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the intermediate processes automatically
     while True:
-        data, descriptors, _, _ = socket.recv_fds(asked, REQUEST_BYTES_MAX, 3)
+        data, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 3)
         if not data:
             return
-        output, errors, told = descriptors
+        output, errors, status_fd = descriptors
         if os.fork() == 0:
-            asked.close()
+            requests.close()
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             command = os.fork()
             if command == 0:
-                os.close(told)
-                become(json.loads(data), output, errors)
+                os.close(status_fd)
+                run_command(json.loads(data), output, errors)
                 return
-            os.write(told, f"{command}\n".encode())
+            os.write(status_fd, f"{command}\n".encode())
             _, status = os.waitpid(command, 0)
-            os.write(told, str(os.waitstatus_to_exitcode(status)).encode())
+            os.write(status_fd, str(os.waitstatus_to_exitcode(status)).encode())
             os._exit(0)
         for descriptor in descriptors:
             os.close(descriptor)

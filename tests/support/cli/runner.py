@@ -1,4 +1,4 @@
-"""Run the command as people do: as a process."""
+"""Running the ``holdfast`` command as a separate process."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ DEADLINE_S = 300
 
 
 @functools.cache
-def _template() -> socket.socket:
-    """Where `template` takes requests; it ends with this process."""
+def _fork_server() -> socket.socket:
+    """Start the fork server, which exits with this process, and return its request socket."""
     mine, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     script = Path(__file__).with_name("fork_server.py")
     with its:
@@ -30,28 +30,28 @@ def _template() -> socket.socket:
 def holdfast(
     *arguments: object, environment: Mapping[str, str] | None = None, cwd: Path | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run ``holdfast`` to its end."""
-    words = list(map(str, arguments))
+    """Run ``holdfast`` and wait for it to exit."""
+    argv = list(map(str, arguments))
     environ = {**os.environ, **(environment or {})}
-    request = json.dumps({"words": words, "cwd": str(cwd or Path.cwd()), "environ": environ}).encode()
-    told, tells = os.pipe()
-    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors, open(told, "rb") as answer:
-        with open(tells, "wb") as status:
-            socket.send_fds(_template(), [request], [output.fileno(), errors.fileno(), status.fileno()])
+    request = json.dumps({"arguments": argv, "cwd": str(cwd or Path.cwd()), "environ": environ}).encode()
+    read_fd, write_fd = os.pipe()
+    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors, open(read_fd, "rb") as answer:
+        with open(write_fd, "wb") as status:
+            socket.send_fds(_fork_server(), [request], [output.fileno(), errors.fileno(), status.fileno()])
         command = int(answer.readline())
         if not select.select([answer], [], [], DEADLINE_S)[0]:
             os.kill(command, signal.SIGKILL)
-            raise subprocess.TimeoutExpired(words, DEADLINE_S)
+            raise subprocess.TimeoutExpired(argv, DEADLINE_S)
         code = int(answer.read())
         output.seek(0)
         errors.seek(0)
-        return subprocess.CompletedProcess(words, code, output.read().decode(), errors.read().decode())
+        return subprocess.CompletedProcess(argv, code, output.read().decode(), errors.read().decode())
 
 
-def assert_refused(done: subprocess.CompletedProcess[str], *words: str, status: int = 2) -> None:
-    """One clear message with these words, no traceback, the exit status of bad input."""
+def assert_refused(done: subprocess.CompletedProcess[str], *fragments: str, status: int = 2) -> None:
+    """Assert that the command failed with ``status``, without a traceback, and with these fragments in its error."""
     assert done.returncode == status, done.stderr
     assert "Traceback" not in done.stderr
     assert done.stderr.strip().splitlines()[-1].startswith("Error: "), done.stderr
-    for word in words:
-        assert word in done.stderr
+    for fragment in fragments:
+        assert fragment in done.stderr

@@ -1,4 +1,4 @@
-"""What the drills' network does, tried inside: prints one JSON object. Run by test_network.py."""
+"""Script that exercises the drill network in a namespace and prints JSON. Run by test_network.py."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ SERVER = f"import socket; s = socket.create_server(('', {PORT})); print('ready',
 
 
 def serve(host: NamespaceHost) -> subprocess.Popen[bytes]:
-    """A server on a host; returns when it listens."""
+    """Start a server on the host and wait until it listens."""
     server = subprocess.Popen(host.wrap_command(sys.executable, "-c", SERVER), stdout=subprocess.PIPE)
     assert server.stdout is not None
     server.stdout.readline()
     return server
 
 
-async def no_longer_silent(host: NamespaceHost) -> str:
-    """What a host meets new connections with once its neighbours have found it again."""
+async def probe_until_reachable(host: NamespaceHost) -> str:
+    """Probe the host until the connection attempt no longer times out, which takes a new ARP resolution."""
     for _ in range(10):
-        found = await probe_connection(host.address, PORT)
-        if found != "timeout":
-            return found
+        result = await probe_connection(host.address, PORT)
+        if result != "timeout":
+            return result
     return "timeout"
 
 
@@ -42,38 +42,38 @@ async def round_trip_ms(address: str) -> float:
 
 
 async def trial() -> dict[str, object]:
-    found: dict[str, object] = {}
+    result: dict[str, object] = {}
     namespaces.create_network()
     host = NamespaceHost("n1", 1, "10.77.1.1")
     server = serve(host)
-    met = found.setdefault("met", {})
-    assert isinstance(met, dict)
-    met["whole"] = await probe_connection(host.address, PORT)
+    probes = result.setdefault("probes", {})
+    assert isinstance(probes, dict)
+    probes["healthy"] = await probe_connection(host.address, PORT)
     host.disconnect()
-    met["cut"] = await probe_connection(host.address, PORT)
+    probes["cut"] = await probe_connection(host.address, PORT)
     host.restore_network()
-    met["mended"] = await no_longer_silent(host)
+    probes["repaired"] = await probe_until_reachable(host)
     for direction in TrafficDirection:
         host.drop_traffic(direction)
-        met[f"deaf {direction}"] = await probe_connection(host.address, PORT)
+        probes[f"drop {direction}"] = await probe_connection(host.address, PORT)
         host.restore_network()
-    met["mended again"] = await no_longer_silent(host)
+    probes["repaired again"] = await probe_until_reachable(host)
     frozen = host.freeze()
-    await expect_stopped(frozen.processes)  # a signal takes a moment to arrive
-    found["frozen"] = [read_process_state(process) for process in frozen.processes]
+    await expect_stopped(frozen.processes)  # signal delivery is asynchronous
+    result["frozen"] = [read_process_state(process) for process in frozen.processes]
     frozen.thaw()
-    found["killed"] = host.kill()
+    result["killed"] = host.kill()
     server.wait()
-    met["killed"] = await probe_connection(host.address, PORT)
+    probes["killed"] = await probe_connection(host.address, PORT)
     serve_again = serve(host)
     host.power_off()
     serve_again.wait()
-    met["off"] = await probe_connection(host.address, PORT)
+    probes["off"] = await probe_connection(host.address, PORT)
     host.power_on()
-    met["on"] = await no_longer_silent(host)
+    probes["on"] = await probe_until_reachable(host)
     third = serve(host)
-    met["booted"] = await no_longer_silent(host)
-    # Until the kernel has removed a namespace, whose last user is gone, its end of the cable is there.
+    probes["booted"] = await probe_until_reachable(host)
+    # A namespace's veth interface exists until the kernel has removed the namespace; keep it from doing so.
     namespace = os.open(f"/proc/{third.pid}/ns/net", os.O_RDONLY)
     host.close()
     third.wait()
@@ -84,15 +84,15 @@ async def trial() -> dict[str, object]:
     wires = LinkDelayProcess([wired.tap_link], 0.0, seed=1)
     fourth = serve(wired)
     await round_trip_ms(wired.address)
-    found["quick_ms"] = [await round_trip_ms(wired.address) for _ in range(10)]
+    result["quick_ms"] = [await round_trip_ms(wired.address) for _ in range(10)]
     wires.set_jitter(40.0)
-    await asyncio.sleep(0.2)  # the line is on its way to the process between
-    found["round_trips_ms"] = [await round_trip_ms(wired.address) for _ in range(30)]
+    await asyncio.sleep(0.2)  # let the setting reach the delay process
+    result["round_trips_ms"] = [await round_trip_ms(wired.address) for _ in range(30)]
     wired.close()
     fourth.wait()
     wires.close()
     namespaces.remove_network()
-    return found
+    return result
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Real PostgreSQL servers for the drill's own tests, and a failover made by hand with them (no Holdfast involved)."""
+"""Real PostgreSQL servers and a scripted failover, for testing the drills without Holdfast agents."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.ports import free_port
 
 
 class Server:
-    """One PostgreSQL in a directory of its own."""
+    """A PostgreSQL server with its own data directory."""
 
     def __init__(self, home: Path, name: str, bin_dir: Path) -> None:
         self.name = name
@@ -67,7 +67,7 @@ class Server:
         self.run("pg_basebackup", "-D", str(self.data), "-d", conninfo, "-R", "-X", "stream", "-c", "fast", "-N")
 
     async def start(self) -> None:
-        """Start it as our own child, so that nothing outlives the test unnoticed."""
+        """Start the server as a direct child process, so that it cannot outlive the test unnoticed."""
         with (self.home / f"{self.name}.log").open("ab") as output:
             self.process = await asyncio.to_thread(
                 subprocess.Popen,
@@ -86,11 +86,11 @@ class Server:
                 await asyncio.sleep(0.02)
 
     def kill(self) -> float:
-        """SIGKILL the whole process tree; returns when (Unix milliseconds)."""
+        """Send SIGKILL to the process tree, and return the time in Unix milliseconds."""
         at_ms = time.time() * 1000
         if self.process is None or self.process.poll() is not None:
             return at_ms
-        self.process.send_signal(signal.SIGSTOP)  # it forks nobody meanwhile
+        self.process.send_signal(signal.SIGSTOP)  # prevents new children
         tree = [
             p
             for p in map(ProcessHandle.from_pid, (self.process.pid, *find_descendants(self.process.pid)))
@@ -101,15 +101,15 @@ class Server:
         for process in tree:
             process.send_signal(signal.SIGKILL)
         for process in tree:
-            process.wait(60)  # a new server does not start beside what is left of the last one
+            process.wait(60)  # leftover processes would prevent a restart
         remove_shared_memory(shared)
         self.process.wait()
         return at_ms
 
     async def until(self, query: str) -> None:
-        """Ask until the query has rows."""
+        """Poll until the query returns rows."""
         async with asyncio.timeout(60):
-            while not await self.sql(query):  # noqa: ASYNC110 - a table tells nobody
+            while not await self.sql(query):  # noqa: ASYNC110  # polling
                 await asyncio.sleep(0.02)
 
     async def sql(self, query: str) -> list[tuple[object, ...]]:
@@ -119,9 +119,9 @@ class Server:
 
 
 class HandMadeCluster:
-    """Two servers and a failover by hand: what a drill needs of a cluster, with libpq in the place of a proxy.
+    """Two servers with a scripted failover, and a multi-host connection string in place of a proxy.
 
-    ``durable=False`` replicates asynchronously and cuts the standby off just before the kill, so that rows get lost.
+    With ``durable=False``, replication is asynchronous and is cut just before the kill, so that rows are lost.
     """
 
     name = "by hand"
@@ -136,7 +136,7 @@ class HandMadeCluster:
         self._events: list[Event] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._rejoined = True
-        self._register = self._led_by("n1", 1)
+        self._state = self._led_by("n1", 1)
         ports = ",".join(str(server.port) for server in servers.values())
         hosts = ",".join("127.0.0.1" for _ in servers)
         base = f"host={hosts} port={ports} user=postgres dbname=postgres"
@@ -160,7 +160,7 @@ class HandMadeCluster:
             await first.sql(f"ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 ({second.name})'")
             await first.sql("SELECT pg_reload_conf()")
             await first.until("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum'")
-            # As the checkpointer has it, all have it; it looks for such news before it takes up a checkpoint.
+            # The checkpointer publishes the setting to all backends, and reloads before it starts a checkpoint.
             await first.sql("CHECKPOINT")
             await first.sql("CHECKPOINT")
         self.postgresql_version = str((await first.sql("SHOW server_version"))[0][0]).split()[0]
@@ -174,7 +174,7 @@ class HandMadeCluster:
             server.kill()
 
     async def read_cluster_state(self) -> ClusterState | None:
-        return self._register
+        return self._state
 
     async def node_records(self) -> Mapping[str, NodeRecord]:
         return {
@@ -186,7 +186,7 @@ class HandMadeCluster:
         return tuple(self._events)
 
     async def wait_until_healthy(self, deadline_s: float) -> bool:
-        leader = self.servers[self._register.committed.leader.node]
+        leader = self.servers[self._state.committed.leader.node]
         with suppress(TimeoutError):
             async with asyncio.timeout(deadline_s):
                 while True:
@@ -209,7 +209,7 @@ class HandMadeCluster:
         return at_ms
 
     async def _until_written_alone(self, primary: Server) -> None:
-        """The loss itself: until the primary alone has more rows than clients that have not heard of theirs yet."""
+        """Wait until the unreplicated rows outnumber the writes that can still be unacknowledged."""
         await primary.until("SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_stat_replication)")
         ((schema,),) = await primary.sql("SELECT nspname FROM pg_namespace WHERE nspname LIKE 'drill%'")
         rows = f"SELECT count(*) FROM {schema}.writes"
@@ -222,24 +222,24 @@ class HandMadeCluster:
     async def direct_dsn(self, node: str) -> str:
         return self.servers[node].dsn
 
-    def _note(self, source: str, kind: str, rule: str | None = None, **detail: str) -> None:
+    def _record(self, source: str, kind: str, rule: str | None = None, **detail: str) -> None:
         self._events.append(Event(time.time() * 1000, source, kind, 2, rule, dict(detail)))
 
     async def _fail_over(self, dead: Server, standby: Server) -> None:
-        self._note(standby.name, "epoch.opened", "suspect.postmaster-died")
+        self._record(standby.name, "epoch.opened", "suspect.postmaster-died")
         await standby.sql("ALTER SYSTEM SET primary_conninfo = ''")
         await standby.sql("SELECT pg_reload_conf()")
         # A replay that already waits for a reader does not see a lower max_standby_streaming_delay: end the reader.
         await standby.sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE '%long_reader'"
         )
-        self._note(standby.name, "election.joined", node=standby.name, position="0/0")
-        self._note(standby.name, "candidate.chosen", node=standby.name)
+        self._record(standby.name, "election.joined", node=standby.name, position="0/0")
+        self._record(standby.name, "candidate.chosen", node=standby.name)
         await standby.sql("SELECT pg_promote()")
-        self._note(standby.name, "primary.promoted")
-        self._register = self._led_by(standby.name, 2)
-        self._note(standby.name, "epoch.serving")
+        self._record(standby.name, "primary.promoted")
+        self._state = self._led_by(standby.name, 2)
+        self._record(standby.name, "epoch.serving")
         await asyncio.to_thread(dead.clone, standby)
         await dead.start()
         self._rejoined = True
-        self._note(dead.name, "node.rejoined", node=dead.name)
+        self._record(dead.name, "node.rejoined", node=dead.name)

@@ -1,4 +1,4 @@
-"""A whole local cluster for each PostgreSQL version, shared by the tests of a module; each test finds it whole."""
+"""A local cluster per PostgreSQL version and test module. Each test starts with the cluster healthy."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.installations import oldest_and_newest, readable, version_id
 from tests.support.ports import next_window
 
-WHOLE_S = 120.0
+TIMEOUT_S = 120.0
 
 
 @pytest.fixture(scope="module", params=oldest_and_newest(), ids=version_id)
@@ -33,13 +33,13 @@ def installation(request: pytest.FixtureRequest) -> Installation:
 
 @pytest.fixture(scope="module")
 def parameters() -> Mapping[str, str]:
-    """Of PostgreSQL; a module that needs some has a fixture of its own."""
+    """PostgreSQL parameters. A module overrides this fixture to set some."""
     return {}
 
 
 @pytest.fixture(scope="module")
 def running(installation: Installation, parameters: Mapping[str, str]) -> Iterator[Path]:
-    """The directory of a cluster of three that serves."""
+    """Directory of a running three-node cluster."""
     next_window()
     os.environ["HOLDFAST_PG_BINDIR"] = str(installation.bin_dir)
     try:
@@ -65,48 +65,48 @@ def running(installation: Installation, parameters: Mapping[str, str]) -> Iterat
 async def cluster(running: Path) -> AsyncIterator[LocalCluster]:
     opened = LocalCluster.open(running)
     try:
-        await until_whole(opened)
+        await wait_until_healthy(opened)
         yield opened
     finally:
         await opened.close()
 
 
-async def until_whole(cluster: LocalCluster) -> None:
-    """A primary serves and every other node follows; else everything that may explain why not."""
-    if await cluster.wait_until_healthy(WHOLE_S):
+async def wait_until_healthy(cluster: LocalCluster) -> None:
+    """Wait until the primary serves and all standbys stream. On timeout, fail with reports, events and logs."""
+    if await cluster.wait_until_healthy(TIMEOUT_S):
         return
-    told = "\n".join(f"{name}: {report}" for name, report in (await cluster.fetch_reports()).items())
-    journal = "\n".join(map(str, (await cluster.events())[-60:]))
-    logs = "\n".join(_end_of(path) for path in sorted(cluster.layout.root.rglob("*.log")))
-    raise AssertionError(f"not whole: {await cluster.read_cluster_state()}\n{told}\n{journal}\n{logs}")
+    reports = "\n".join(f"{name}: {report}" for name, report in (await cluster.fetch_reports()).items())
+    events = "\n".join(map(str, (await cluster.events())[-60:]))
+    logs = "\n".join(_log_tail(path) for path in sorted(cluster.layout.root.rglob("*.log")))
+    raise AssertionError(f"cluster is not healthy: {await cluster.read_cluster_state()}\n{reports}\n{events}\n{logs}")
 
 
-def _end_of(path: Path) -> str:
+def _log_tail(path: Path) -> str:
     return f"== {path}\n" + "\n".join(path.read_text(errors="replace").splitlines()[-25:])
 
 
-async def noted_by_all(cluster: LocalCluster, wanted: Callable[[tuple[Event, ...]], object]) -> tuple[Event, ...]:
-    """The journal, once it has what is wanted: each agent writes its own entries a little after what they tell of."""
-    async with asyncio.timeout(WHOLE_S):
-        while not wanted(events := await cluster.events()):  # noqa: ASYNC110 - the journal is read, not watched
+async def wait_for_events(cluster: LocalCluster, wanted: Callable[[tuple[Event, ...]], object]) -> tuple[Event, ...]:
+    """Poll the event log until it satisfies ``wanted``, and return it. Agents write their events asynchronously."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not wanted(events := await cluster.events()):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.05)
     return events
 
 
-async def the_register(cluster: LocalCluster) -> ClusterState:
-    register = await cluster.read_cluster_state()
-    assert register is not None
-    return register
+async def read_cluster_state(cluster: LocalCluster) -> ClusterState:
+    state = await cluster.read_cluster_state()
+    assert state is not None
+    return state
 
 
-async def the_leader(cluster: LocalCluster) -> str:
-    leader = (await the_register(cluster)).leader
+async def current_leader(cluster: LocalCluster) -> str:
+    leader = (await read_cluster_state(cluster)).leader
     assert leader is not None
     return leader.node
 
 
-def another(cluster: LocalCluster, *but: str) -> str:
-    return next(n for n in cluster.nodes if n not in but)
+def other_node(cluster: LocalCluster, *excluded: str) -> str:
+    return next(n for n in cluster.nodes if n not in excluded)
 
 
 async def connect(dsn: str) -> psycopg.AsyncConnection[tuple[object, ...]]:
@@ -114,13 +114,13 @@ async def connect(dsn: str) -> psycopg.AsyncConnection[tuple[object, ...]]:
 
 
 async def watch(cluster: LocalCluster, prefix: str) -> AsyncGenerator[WatchEvent, None]:
-    """What happens below a prefix of the store."""
+    """Yield the changes under a DCS prefix."""
     async for change in cluster.dcs().watch(prefix):
         yield change
 
 
-async def watch_register(cluster: LocalCluster) -> AsyncGenerator[ClusterState, None]:
-    """The register as it is, and every change of it."""
+async def watch_cluster_state(cluster: LocalCluster) -> AsyncGenerator[ClusterState, None]:
+    """Yield the current cluster state and every later version."""
     async for change in watch(cluster, DcsKeys(cluster.name).cluster_state):
         entries = change.snapshot.entries if isinstance(change, WatchResync) else ()
         if isinstance(change, KeyPut):
@@ -130,10 +130,10 @@ async def watch_register(cluster: LocalCluster) -> AsyncGenerator[ClusterState, 
 
 
 def children_named(process: psutil.Process, word: str) -> list[psutil.Process]:
-    """Its children with the word in their titles; one that ends while it is looked at is none of them."""
-    found = []
+    """Return the children whose process title contains ``word``, ignoring those that exit meanwhile."""
+    children = []
     for child in process.children():
         with contextlib.suppress(psutil.NoSuchProcess):
             if word in " ".join(child.cmdline()):
-                found.append(child)
-    return found
+                children.append(child)
+    return children

@@ -1,7 +1,7 @@
-"""A small clone on a small machine.
+"""A minimal clone of the repository on a simulated machine.
 
-The clone has the real launcher and Holdfast's own search for servers; the rest of the package is a stub. The machine
-has a PATH of its own, with stubs of PostgreSQL and etcd, and wheels instead of an index.
+The clone has the real launcher and server discovery; the rest of the package is a stub. The machine has its own PATH,
+with stubs of PostgreSQL and etcd, and local wheels in place of a package index.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ print(json.dumps({"argv": sys.argv[1:], "pid": os.getpid(), "prefix": sys.prefix
                   "path": sys.path, "environ": dict(os.environ)}), flush=True)
 sys.exit(3 if "fail" in sys.argv else 0)
 """
-LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # per lock: what it locks, as modules of a wheel
+LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> modules
     "requirements.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic")},
     "requirements-dev.lock": {
         "stubruntime": ("aiohttp", "click", "psycopg", "pydantic"),
@@ -44,11 +44,11 @@ FINDERS = (
     "sandbox/etcd_installation.py",
     "dcs/etcd_version.py",
 )
-"""Of the package: what ./holdfast asks which servers there are."""
+"""Modules that the launcher uses to discover servers."""
 
 
 def write_program(path: Path, text: str) -> Path:
-    """Make a Python script that runs whatever PATH is."""
+    """Write an executable Python script that does not depend on PATH."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!{sys.executable} -I\n{text}\n")
     path.chmod(0o755)
@@ -57,7 +57,7 @@ def write_program(path: Path, text: str) -> Path:
 
 @dataclass(frozen=True)
 class Machine:
-    """What is installed outside of the clone: the only directory on PATH."""
+    """Programs installed outside the clone, in the only directory on PATH."""
 
     bin: Path
 
@@ -66,13 +66,13 @@ class Machine:
         write_program(self.bin / "etcd", f"print('etcd Version: {version}')")
 
     def install_postgresql(self) -> None:
-        """Put a PostgreSQL on PATH that is newer than any other of this machine."""
+        """Put a PostgreSQL on PATH that is newer than any real installation."""
         for program in PROGRAMS:
             write_program(self.bin / program, "print('postgres (PostgreSQL) 99.1')")
 
 
 def write_wheel(directory: Path, name: str, modules: tuple[str, ...], tag: str = "py3-none-any") -> str:
-    """Make a wheel; returns the hash for a lock."""
+    """Write a wheel and return its SHA-256 hash."""
     files = {f"{module}.py": STUB_COMMAND if module == "pytest" else "" for module in modules}
     info = f"{name}-1.0.dist-info"
     files[f"{info}/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\n"
@@ -85,12 +85,11 @@ def write_wheel(directory: Path, name: str, modules: tuple[str, ...], tag: str =
     wheel = directory / f"{name}-1.0-{tag}.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
         for path, text in files.items():
-            archive.writestr(zipfile.ZipInfo(path), text)  # without the time: the same bytes, and so hash, each time
+            archive.writestr(zipfile.ZipInfo(path), text)  # no timestamp, so that the hash is reproducible
     return hashlib.sha256(wheel.read_bytes()).hexdigest()
 
 
 def fastest_installer() -> str:
-    """The quickest way of making an environment that this machine has."""
     if shutil.which("uv"):
         return "uv"
     has_pip = subprocess.run([sys.executable, "-m", "pip", "--version"], capture_output=True, check=False)
@@ -99,7 +98,7 @@ def fastest_installer() -> str:
 
 @dataclass
 class Clone:
-    """A clone in a directory, and the environment variables that it is started with."""
+    """A clone of the repository, and the environment variables with which it is started."""
 
     root: Path
     home: Path
@@ -108,16 +107,16 @@ class Clone:
 
     @property
     def environments(self) -> list[Path]:
-        """What stands in the clone's own place for environments."""
+        """The virtual environments inside the clone."""
         return sorted(path for path in (self.root / ".venv-holdfast").glob("*-*") if path.is_dir())
 
     @property
     def programs(self) -> Path:
-        """Where servers are fetched to."""
+        """The directory for downloaded servers."""
         return self.root / ".venv-holdfast/programs"
 
     def lock(self, lock: str, **hashes: str) -> None:
-        """Write a lock of these packages and hashes."""
+        """Write a lock file with these packages and hashes."""
         lines = [f"{name}==1.0 \\\n    --hash=sha256:{digest}\n" for name, digest in hashes.items()]
         (self.root / lock).write_text("".join(lines))
 
@@ -128,10 +127,9 @@ class Clone:
         self.environ |= {"PIP_INDEX_URL": url, "UV_DEFAULT_INDEX": url, "UV_NO_CONFIG": "1"}
         self.environ |= {"PIP_RETRIES": "1", "UV_HTTP_RETRIES": "0"}
 
-    def start(self, *words: str, cwd: Path | None = None, **environ: str) -> subprocess.Popen[str]:
-        """Start ./holdfast with these words."""
+    def start(self, *arguments: str, cwd: Path | None = None, **environ: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            [sys.executable, str(self.root / "holdfast"), *words],
+            [sys.executable, str(self.root / "holdfast"), *arguments],
             cwd=cwd or self.home,
             env={**self.environ, **environ},
             stdin=subprocess.DEVNULL,
@@ -140,25 +138,23 @@ class Clone:
             text=True,
         )
 
-    def run(self, *words: str, cwd: Path | None = None, **environ: str) -> Outcome:
-        """Run ./holdfast with these words to its end."""
-        process = self.start(*words, cwd=cwd, **environ)
+    def run(self, *arguments: str, cwd: Path | None = None, **environ: str) -> LaunchResult:
+        """Run ./holdfast and wait for it to exit."""
+        process = self.start(*arguments, cwd=cwd, **environ)
         output, errors = process.communicate(timeout=380)
-        return Outcome(process.pid, process.returncode, output, errors)
+        return LaunchResult(process.pid, process.returncode, output, errors)
 
 
 @dataclass(frozen=True)
-class Outcome:
-    """How a start ended."""
-
+class LaunchResult:
     pid: int
     status: int
     output: str
     errors: str
 
     @property
-    def said(self) -> dict[str, Any]:
-        """What the stub of the command saw."""
+    def invocation(self) -> dict[str, Any]:
+        """The arguments and environment that the stub command printed."""
         assert self.output, self.errors
         seen: dict[str, Any] = json.loads(self.output)
         return seen
@@ -166,7 +162,7 @@ class Outcome:
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
-    """A machine with PostgreSQL and etcd, and what the installers need."""
+    """A machine with PostgreSQL, etcd and the programs that the installers need."""
     made = Machine(tmp_path / "bin")
     made.install_etcd("3.5.21")
     made.install_postgresql()

@@ -1,4 +1,4 @@
-"""A place for clusters that is gone after the test, with every process that names it."""
+"""Temporary directory for clusters, removed after the test together with the processes that use it."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from holdfast.sandbox.processes import ProcessHandle, find_descendants
 
 
 def processes_below(directory: Path) -> list[ProcessHandle]:
-    """Processes whose command line names the directory, with their descendants."""
-    found = []
+    """Return the processes whose command line contains the directory, and their descendants."""
+    pids = []
     for entry in os.listdir("/proc"):
         if entry.isdigit() and int(entry) != os.getpid():
             try:
-                words = Path(f"/proc/{entry}/cmdline").read_bytes()
+                cmdline = Path(f"/proc/{entry}/cmdline").read_bytes()
             except OSError:
                 continue
-            if os.fsencode(directory) in words:
-                found.append(int(entry))
-    return [p for p in map(ProcessHandle.from_pid, {*found, *find_descendants(*found)}) if p is not None]
+            if os.fsencode(directory) in cmdline:
+                pids.append(int(entry))
+    return [p for p in map(ProcessHandle.from_pid, {*pids, *find_descendants(*pids)}) if p is not None]
 
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A directory that the servers' user can enter (pytest's own is root's alone)."""
+    """A directory that the server's OS user can enter, unlike pytest's ``tmp_path``."""
     directory = Path(tempfile.mkdtemp(prefix="holdfast-test-"))
     directory.chmod(0o711)
     try:

@@ -1,4 +1,4 @@
-"""A supervisor over small stand-in commands."""
+"""A supervisor that runs small stub processes."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ DEADLINE_S = 60
 
 OBEDIENT = """
 import signal, sys
-name, journal = sys.argv[1:3]
+name, log = sys.argv[1:3]
 def end(number, frame):
-    with open(journal, "a") as file:
+    with open(log, "a") as file:
         file.write(name + "\\n")
     sys.exit(0)
 signal.signal(signal.SIGTERM, end)
@@ -36,21 +36,21 @@ SHORT_LIVED = "import sys; sys.exit(7)"
 
 
 def until(condition: Callable[[], bool], what: str, deadline_s: float = DEADLINE_S) -> None:
-    """Wait for something that can only be looked at."""
+    """Poll until ``condition`` is true; ``what`` describes it in the timeout message."""
     give_up_at = time.monotonic() + deadline_s
     while not condition():
-        assert time.monotonic() < give_up_at, f"waited in vain until {what}"
+        assert time.monotonic() < give_up_at, f"timed out waiting until {what}"
         time.sleep(0.01)
 
 
 def stand_in(place: Path, name: str, code: str = OBEDIENT, *, stage: int = 0, stop_ms: int = 10_000) -> ProcessSpec:
-    """A process of the plan that runs ``code``; an obedient one writes its name into ``place/ended`` as it ends."""
+    """Return a process that runs ``code``. The default code appends its name to ``place/ended`` on SIGTERM."""
     command = (sys.executable, "-S", "-E", "-c", code, name, str(place / "ended"))
     return ProcessSpec(name, command, log_file=str(place / f"{name}.log"), stage=stage, stop_ms=stop_ms)
 
 
 class Supervised:
-    """A running supervisor, as a test sees it."""
+    """Test handle of a supervisor process."""
 
     def __init__(self, place: Path, *specs: ProcessSpec) -> None:
         self.place = place
@@ -62,7 +62,7 @@ class Supervised:
         self.files.plan.write_text(plan.to_json())
 
     def start(self, *options: str, ready: bool = True) -> subprocess.Popen[bytes]:
-        """Start it; returns when every process runs and, if they are stand-ins, is ready."""
+        """Start the supervisor and wait until all processes run and, with ``ready``, have printed "ready"."""
         command = [sys.executable, "-m", "holdfast.cli", "supervise", str(self.root), *options]
         with self.files.log.open("ab") as log:
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True)
@@ -86,6 +86,6 @@ class Supervised:
         return process
 
     def ended(self) -> list[str]:
-        """Who ended on SIGTERM, in order."""
+        """Return the names of the processes that exited on SIGTERM, in order."""
         path = self.place / "ended"
         return path.read_text().split() if path.exists() else []

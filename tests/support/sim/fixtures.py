@@ -1,4 +1,4 @@
-"""Simulated agents say nothing; garbage is collected between tests, not in the middle of a run."""
+"""Fixture that silences simulated agents and defers garbage collection to the end of each test."""
 
 from __future__ import annotations
 
