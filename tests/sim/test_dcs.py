@@ -1,4 +1,4 @@
-"""The simulated store."""
+"""The simulated DCS."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from holdfast.sim.wiring import ComponentFactory
 from holdfast.sim.world import World
 
 
-def test_a_write_that_is_decided_after_its_lease_has_ended_comes_to_nothing() -> None:
+def test_deferred_write_with_expired_lease_has_no_effect() -> None:
     world = World(1, 2, SIMULATED_TIMEOUTS, ComponentFactory())
     service = world.dcs
     try:
         lease = run_sync(service.inner.grant_lease(1))
         run_sync(service.inner.revoke_lease(lease))
         service.set_available(unresponsive=True)
-        for number in range(50):  # some of what waits is lost
+        for number in range(50):  # some deferred writes are dropped at random
             key = service.keys.node(f"n{number}")
             service.defer_write(lambda key=key: run_sync(service.inner.put(key, b"", lease)))  # type: ignore[misc]
         service.set_available()

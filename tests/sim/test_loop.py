@@ -1,4 +1,4 @@
-"""Time that is simulated, and processes in it."""
+"""The simulated event loop and its processes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import contextlib
 from holdfast.sim.loop import SimulatedLoop, SimulatedProcess
 
 
-def world() -> SimulatedLoop:
+def make_loop() -> SimulatedLoop:
     return SimulatedLoop()  # type: ignore[abstract]
 
 
@@ -19,7 +19,7 @@ async def tick(seen: list[float], loop: SimulatedLoop) -> None:
 
 
 def test_time_jumps_to_the_next_timer() -> None:
-    loop = world()
+    loop = make_loop()
     seen: list[float] = []
     loop.spawn(SimulatedProcess("a"), tick(seen, loop))
     loop.run_until(3600.5)
@@ -27,8 +27,8 @@ def test_time_jumps_to_the_next_timer() -> None:
     loop.shut_down()
 
 
-def test_a_frozen_process_goes_on_where_it_was_and_a_killed_one_never() -> None:
-    loop = world()
+def test_frozen_process_resumes_and_killed_process_does_not() -> None:
+    loop = make_loop()
     frozen, killed = SimulatedProcess("frozen"), SimulatedProcess("killed")
     seen: dict[SimulatedProcess, list[float]] = {frozen: [], killed: []}
     for process, times in seen.items():
@@ -42,8 +42,8 @@ def test_a_frozen_process_goes_on_where_it_was_and_a_killed_one_never() -> None:
     loop.shut_down()
 
 
-def test_what_a_killed_process_would_clean_up_is_not_cleaned_up() -> None:
-    loop, process, cleaned = world(), SimulatedProcess("a"), []
+def test_killed_process_runs_no_cleanup() -> None:
+    loop, process, cleaned = make_loop(), SimulatedProcess("a"), []
 
     async def work() -> None:
         try:
@@ -58,8 +58,8 @@ def test_what_a_killed_process_would_clean_up_is_not_cleaned_up() -> None:
     loop.shut_down()
 
 
-def test_who_is_cancelled_first_is_not_chance() -> None:
-    """A task group keeps its tasks in a set, whose order was that of their addresses."""
+def test_task_group_cancellation_order_is_deterministic() -> None:
+    """A task group keeps its tasks in a set, whose order would otherwise depend on memory addresses."""
 
     async def work(number: int, ended: list[int]) -> None:
         try:
@@ -67,19 +67,19 @@ def test_who_is_cancelled_first_is_not_chance() -> None:
         finally:
             ended.append(number)
 
-    async def group(ended: list[int], litter: list[object]) -> None:
+    async def group(ended: list[int], padding: list[object]) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(1), asyncio.TaskGroup() as tasks:
                 for number in range(40):
                     tasks.create_task(work(number, ended))
-                    litter.extend(bytearray(300 + number) for _ in range(number % 7))
+                    padding.extend(bytearray(300 + number) for _ in range(number % 7))
 
     orders: list[list[int]] = []
     for _ in range(2):
-        loop = world()
+        loop = make_loop()
         ended: list[int] = []
-        litter: list[object] = []
-        loop.spawn(SimulatedProcess("a"), group(ended, litter))
+        padding: list[object] = []
+        loop.spawn(SimulatedProcess("a"), group(ended, padding))
         loop.run_until(5.0)
         loop.shut_down()
         orders.append(ended)

@@ -1,4 +1,4 @@
-"""Every rule that is left out is noticed: one seed for each variant that is known to catch it."""
+"""Mutation tests of the protocol: for each disabled rule, a known seed produces a violation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
 from holdfast.sim.plan import generate_plan
 from holdfast.sim.run import run_simulation
 
-CAUGHT = {
+SEED_BY_RULE = {
     "intersect": 7539,
     "revoke-first": 44,
     "best-log": 211,
@@ -38,13 +38,13 @@ CAUGHT = {
 
 
 def test_every_rule_has_a_seed() -> None:
-    assert set(CAUGHT) == set(MUTANT_DESCRIPTIONS)
+    assert set(SEED_BY_RULE) == set(MUTANT_DESCRIPTIONS)
 
 
-@pytest.mark.parametrize("rule", CAUGHT)
-def test_it_is_noticed_when_left_out(rule: str) -> None:
-    """The faults of the seed, under as many other orders of events as it takes when the product has changed since."""
-    plan = generate_plan(CAUGHT[rule])
+@pytest.mark.parametrize("rule", SEED_BY_RULE)
+def test_disabled_rule_causes_violation(rule: str) -> None:
+    """Replay the seed's faults under other schedules too, because code changes can alter the order of events."""
+    plan = generate_plan(SEED_BY_RULE[rule])
     tried = (replace(plan, seed=seed) for seed in (plan.seed, *range(40)))
     caught = next(
         (run_ for p in tried if (run_ := run_simulation(p, create_factory(rule))).violation is not None), None
@@ -52,4 +52,4 @@ def test_it_is_noticed_when_left_out(rule: str) -> None:
     assert caught is not None
     assert caught.violation is not None
     assert caught.violation.kind in PROPERTIES
-    assert run_simulation(caught.plan).violation is None, "it fails without a rule being left out"
+    assert run_simulation(caught.plan).violation is None, "the plan also fails with all rules enabled"

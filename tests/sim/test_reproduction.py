@@ -1,4 +1,4 @@
-"""A seed says everything about a run."""
+"""Determinism of the simulator, shrinking of failures, and the `sim` commands."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from holdfast.sim.shrink import shrink
 
 
 def digest(seed: int, hash_seed: str) -> str:
-    """Of a run in a process of its own, where sets are ordered otherwise and addresses are others."""
+    """Return the digest of a run in a separate process, with different set ordering and addresses."""
     done = subprocess.run(
         [sys.executable, "-m", "holdfast.cli", "sim", "run", "--seed", str(seed)],
         env={**os.environ, "PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, check=True, timeout=380,
     )  # fmt: skip
-    found = re.search(r"digest ([0-9a-f]{16})", done.stdout)
-    assert found, done.stdout
-    return found[1]
+    match = re.search(r"digest ([0-9a-f]{16})", done.stdout)
+    assert match, done.stdout
+    return match[1]
 
 
-def test_nothing_waits_in_a_way_that_depends_on_the_version_of_python() -> None:
-    """Before 3.12 `asyncio.wait_for` may lose a cancellation, and takes more turns of the loop than since then."""
+def test_source_does_not_use_asyncio_wait_for() -> None:
+    """Before Python 3.12, `asyncio.wait_for` can lose a cancellation and takes more event loop iterations."""
     files = list(Path(holdfast.__file__).parent.rglob("*.py"))
     assert files
     assert [str(file) for file in files if "asyncio.wait_for(" in file.read_text()] == []
 
 
 @pytest.mark.parametrize("seed", [3, 4, 200012])
-def test_one_seed_is_one_run_whatever_the_order_of_sets(seed: int) -> None:
+def test_run_is_independent_of_hash_seed(seed: int) -> None:
     assert digest(seed, "1") == digest(seed, "2") == run_simulation(generate_plan(seed)).digest
 
 
@@ -52,7 +52,7 @@ def test_runs_do_not_influence_each_other() -> None:
     assert run_simulation(generate_plan(7)).digest == first
 
 
-def test_a_fault_is_read_as_it_is_written() -> None:
+def test_fault_round_trips_and_rejects_malformed_text() -> None:
     for text in ("at 1500 kill-postgres n1", "at 20 partition n1 dcs for 300", "at 7 dcs-down for 5"):
         assert str(Fault.parse(text)) == text
     for text in ("at 1500", "1500 kill-postgres n1", "at 5 no-such-fault n1"):
@@ -60,16 +60,16 @@ def test_a_fault_is_read_as_it_is_written() -> None:
             Fault.parse(text)
 
 
-def test_a_failing_run_is_made_smaller() -> None:
+def test_failing_run_is_shrunk() -> None:
     too_late = Fault(100_000, "delay", ("5",), 300)
     needless = (Fault(1400, "delay", ("5",), 300), Fault(1600, "loss", ("0.05",), 200), too_late)
     broken = generate_plan(11)
     plan = replace(broken, faults=tuple(sorted((*needless, *broken.faults), key=lambda fault: fault.at_ms)))
-    wiring = create_factory("closed-until-serving")
+    factory = create_factory("closed-until-serving")
     failed = next(
-        r for seed in range(50) if (r := run_simulation(replace(plan, seed=seed), wiring)).violation is not None
+        r for seed in range(50) if (r := run_simulation(replace(plan, seed=seed), factory)).violation is not None
     )
-    small = shrink(failed, wiring)
+    small = shrink(failed, factory)
     assert small.violation is not None
     assert failed.violation is not None
     assert small.violation.kind == failed.violation.kind
@@ -77,25 +77,25 @@ def test_a_failing_run_is_made_smaller() -> None:
     assert too_late not in small.plan.faults
 
 
-def test_figures_are_written_for_programs(tmp_path: Path) -> None:
+def test_output_file_contains_statistics(tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
     done = CliRunner().invoke(main, ["sim", "run", "--seeds", "4", "--jobs", "1", "--output", str(file)])
     assert done.exit_code == 0, done.output
-    figures = json.loads(file.read_text())
-    assert (figures["seeds"], figures["violations"]) == (4, [])
-    assert figures["steps"] > 0
-    assert figures["seeds_per_s"] > 0
-    assert "failovers" in figures
+    stats = json.loads(file.read_text())
+    assert (stats["seeds"], stats["violations"]) == (4, [])
+    assert stats["steps"] > 0
+    assert stats["seeds_per_s"] > 0
+    assert "failovers" in stats
 
 
-def test_ranges_of_seeds_can_be_collected(tmp_path: Path) -> None:
+def test_seed_range_equals_sum_of_single_seeds(tmp_path: Path) -> None:
     def steps(*args: str) -> int:
         file = tmp_path / "figures.json"
         done = CliRunner().invoke(main, ["sim", "run", *args, "--jobs", "1", "--output", str(file)])
         assert done.exit_code == 0, done.output
-        figures = json.loads(file.read_text())
-        assert figures["first"] == int(args[-1])
-        return int(figures["steps"])
+        stats = json.loads(file.read_text())
+        assert stats["first"] == int(args[-1])
+        return int(stats["steps"])
 
     assert steps("--seeds", "2", "--first", "7") == steps("--seed", "7") + steps("--seed", "8")
     for many in ("--seeds", "--first"):
@@ -104,7 +104,7 @@ def test_ranges_of_seeds_can_be_collected(tmp_path: Path) -> None:
         assert "--first" in refused.output
 
 
-def test_rules_can_be_listed_and_unknown_ones_are_refused() -> None:
+def test_rules_are_listed_and_unknown_rule_is_rejected() -> None:
     listed = json.loads(CliRunner().invoke(main, ["sim", "rules", "--json"]).output)
     assert [entry["rule"] for entry in listed] == list(MUTANT_DESCRIPTIONS)
     refused = CliRunner().invoke(main, ["sim", "run", "--break", "none-such"])

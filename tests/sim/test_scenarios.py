@@ -1,4 +1,4 @@
-"""Scenarios as text, one or more for each paragraph of docs/internals/protocol.md; HOLDFAST_REWRITE=1 writes what happens now."""
+"""Scenario files for the sections of docs/internals/protocol.md. HOLDFAST_REWRITE=1 regenerates their traces."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ FILES = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_it_happens_as_it_is_written(file: Path) -> None:
+def test_scenario_produces_expected_trace(file: Path) -> None:
     scenario = SimulationScenario.read(file)
-    result, happened = scenario.run()
+    result, trace = scenario.run()
     assert result.violation is None
     if os.environ.get("HOLDFAST_REWRITE") == "1":
-        scenario.write(file, happened)
-    assert SimulationScenario.read(file).expected == happened, (
-        "explain the difference, then run it with HOLDFAST_REWRITE=1"
+        scenario.write(file, trace)
+    assert SimulationScenario.read(file).expected == trace, (
+        "review the difference, then regenerate with HOLDFAST_REWRITE=1"
     )

@@ -1,4 +1,4 @@
-"""3,000 seeds of the product as it is; `holdfast sim run --seeds N` runs as many as one likes."""
+"""Simulation of 3,000 seeds. Use `holdfast sim run --seeds N` for more."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def test_no_property_is_violated(first: int, tmp_path: Path) -> None:
     file = tmp_path / "tally.json"
     done = holdfast("sim", "run", "--first", first, "--seeds", CHUNK, "--jobs", 1, "--output", file)
     assert done.returncode == 0, done.stdout + done.stderr
-    tally = json.loads(file.read_text())
-    assert tally["seeds"] == CHUNK
-    assert tally["failovers"] > CHUNK // 5, "the faults hardly harm anybody: nothing is tried"
-    assert tally["acknowledged"] > CHUNK * 5
-    assert tally["recovered"] > CHUNK // 2
+    stats = json.loads(file.read_text())
+    assert stats["seeds"] == CHUNK
+    assert stats["failovers"] > CHUNK // 5, "the faults cause too few failovers for a meaningful test"
+    assert stats["acknowledged"] > CHUNK * 5
+    assert stats["recovered"] > CHUNK // 2

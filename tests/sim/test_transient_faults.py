@@ -1,4 +1,7 @@
-"""What is to be sat out is sat out. A needless failover breaks no rule of safety, so no campaign of seeds sees one."""
+"""Transient faults must not cause a failover.
+
+Random seeds cannot detect this, because no safety property is violated.
+"""
 
 from __future__ import annotations
 
@@ -34,37 +37,37 @@ HARMLESS = (
 )
 
 
-def played(seed: int, before: tuple[str, ...], what: str) -> SimulationResult:
-    """With the times of production; the fault comes at any moment of a heartbeat."""
+def simulate(seed: int, before: tuple[str, ...], what: str) -> SimulationResult:
+    """Simulate with production timeouts, injecting the fault at a random point of the heartbeat interval."""
     fault = Fault.parse(f"at {4000 + random.Random(seed).randrange(1000)} {what}")
-    last_word = Fault(fault.at_ms + (fault.duration_ms or 0) + WATCHED_MS, "policy", ("paused=false",))
-    return run_simulation(FaultPlan(seed, 3, (*map(Fault.parse, before), fault, last_word)), timeouts=Timeouts())
+    end_marker = Fault(fault.at_ms + (fault.duration_ms or 0) + WATCHED_MS, "policy", ("paused=false",))
+    return run_simulation(FaultPlan(seed, 3, (*map(Fault.parse, before), fault, end_marker)), timeouts=Timeouts())
 
 
-def harm(result: SimulationResult) -> list[str]:
-    """Each epoch that was opened, and each server that had to be started again."""
+def disruptions(result: SimulationResult) -> list[str]:
+    """Return the trace lines of elections and server restarts."""
     assert (result.violation, result.recovered) == (None, True)
     return [line for line in format_trace(result) if "electing" in line or "postgres.started" in line]
 
 
 @pytest.mark.parametrize("what", HARMLESS)
 @pytest.mark.parametrize("cluster", CLUSTERS)
-def test_the_primary_stays(cluster: str, what: str) -> None:
+def test_transient_fault_causes_no_failover_or_restart(cluster: str, what: str) -> None:
     for seed in SEEDS:
-        result = played(seed, CLUSTERS[cluster], what)
-        assert not harm(result), "\n".join(format_trace(result))
+        result = simulate(seed, CLUSTERS[cluster], what)
+        assert not disruptions(result), "\n".join(format_trace(result))
 
 
-def test_a_primary_that_acknowledges_alone_does_not_outlast_its_agent_by_a_lease() -> None:
-    result = played(0, CLUSTERS["asynchronous"], f"kill-agent n1 for {Timeouts().leader_lease_ms}")
-    assert harm(result)
+def test_asynchronous_primary_stops_if_agent_is_down_for_a_lease() -> None:
+    result = simulate(0, CLUSTERS["asynchronous"], f"kill-agent n1 for {Timeouts().leader_lease_ms}")
+    assert disruptions(result)
 
 
-def test_who_stood_still_together_with_the_primary_asks_it_before_calling_it_silent() -> None:
-    """As on a host of virtual machines; for less than `unreachable_timeout_ms`, but the last answers were not new either."""
+def test_observer_frozen_with_primary_polls_before_reporting_unreachable() -> None:
+    """All nodes freeze for less than `unreachable_timeout_ms`, but the last responses are older."""
     for seed, at_ms in enumerate(range(6500, 7500, 50)):
-        everybody = ("freeze-host n2", "freeze-agent w1", "freeze-host n1")
-        frozen = (f"at {at_ms} {what} for 1300" for what in everybody)
+        freezes = ("freeze-host n2", "freeze-agent w1", "freeze-host n1")
+        frozen = (f"at {at_ms} {what} for 1300" for what in freezes)
         script = ("at 700 policy durability=degrading", *frozen, "at 10000 policy paused=false")
         result = run_simulation(FaultPlan(seed, 2, tuple(map(Fault.parse, script)), witnesses=1), timeouts=Timeouts())
-        assert not harm(result), "\n".join(map(str, result.trace))
+        assert not disruptions(result), "\n".join(map(str, result.trace))

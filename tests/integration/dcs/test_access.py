@@ -1,4 +1,4 @@
-"""Who may use etcd: TLS, client certificates, users and passwords; every wrong setting is named."""
+"""Authentication to etcd with TLS, client certificates and passwords, and errors for wrong settings."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from holdfast.dcs.interface import WatchEvent, WatchResync
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.sandbox.etcd_installation import EtcdInstallation
-from tests.support.dcs.harness import PATIENCE_S, EtcdProcess, Watcher
+from tests.support.dcs.harness import TIMEOUT_S, EtcdProcess, Watcher
 
 Watching = Callable[[AsyncIterator[WatchEvent]], Watcher]
-MakeStore = Callable[..., EtcdDcs]
+MakeClient = Callable[..., EtcdDcs]
 
 NOWHERE = ("http://127.0.0.1:1",)
 SECURE_NOWHERE = ("https://127.0.0.1:1",)
@@ -37,8 +37,8 @@ class Certificates:
     ca: Path
     client: Path
     client_key: Path
-    stranger: Path
-    stranger_key: Path
+    untrusted: Path
+    untrusted_key: Path
     etcd_arguments: tuple[str, ...]
 
 
@@ -50,7 +50,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     for name, leaf in (
         ("server", ca.issue_cert("127.0.0.1")),
         ("client", ca.issue_cert("holdfast", common_name="holdfast")),
-        ("stranger", other_ca.issue_cert("holdfast")),
+        ("untrusted", other_ca.issue_cert("holdfast")),
     ):
         leaf.private_key_pem.write_to_path(str(directory / f"{name}.key"))
         leaf.cert_chain_pems[0].write_to_path(str(directory / f"{name}.pem"))
@@ -64,8 +64,8 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
         directory / "ca.pem",
         directory / "client.pem",
         directory / "client.key",
-        directory / "stranger.pem",
-        directory / "stranger.key",
+        directory / "untrusted.pem",
+        directory / "untrusted.key",
         arguments,
     )
 
@@ -84,11 +84,11 @@ def secure_etcd(
         process.stop()
 
 
-async def until_it_answers(store: EtcdDcs) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+async def wait_until_available(dcs: EtcdDcs) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             try:
-                await store.server_version()
+                await dcs.server_version()
             except DcsUnavailableError:
                 await asyncio.sleep(0.02)
             else:
@@ -96,8 +96,8 @@ async def until_it_answers(store: EtcdDcs) -> None:
 
 
 @pytest.mark.live
-async def test_tls_with_a_client_certificate(
-    secure_etcd: EtcdProcess, certificates: Certificates, keys: DcsKeys, etcd_store: MakeStore, watching: Watching
+async def test_tls_requires_trusted_client_certificate(
+    secure_etcd: EtcdProcess, certificates: Certificates, keys: DcsKeys, etcd_client: MakeClient, watching: Watching
 ) -> None:
     settings = DcsSettings(
         endpoints=(secure_etcd.url,),
@@ -105,42 +105,44 @@ async def test_tls_with_a_client_certificate(
         cert_file=certificates.client,
         key_file=certificates.client_key,
     )
-    store = etcd_store(settings)
-    await until_it_answers(store)
-    watcher = watching(store.watch(keys.prefix))
+    dcs = etcd_client(settings)
+    await wait_until_available(dcs)
+    watcher = watching(dcs.watch(keys.prefix))
     await watcher.until_live()
-    assert await store.compare_and_swap(keys.cluster_state, b"1", 0) is not None
-    lease = await store.grant_lease(60)
-    assert await store.keep_alive(lease)
+    assert await dcs.compare_and_swap(keys.cluster_state, b"1", 0) is not None
+    lease = await dcs.grant_lease(60)
+    assert await dcs.keep_alive(lease)
     await watcher.until(lambda w: w.now == {keys.cluster_state: b"1"})
 
     def changed(**differences: Path | None) -> EtcdDcs:
-        return etcd_store(settings.model_copy(update=differences))
+        return etcd_client(settings.model_copy(update=differences))
 
     with pytest.raises(ConfigurationError, match=r"set dcs\.ca_file"):
         await changed(ca_file=None).get(keys.cluster_state)
     with pytest.raises(ConfigurationError, match=r"set dcs\.cert_file and dcs\.key_file"):
         await changed(cert_file=None, key_file=None).get(keys.cluster_state)
     with pytest.raises(ConfigurationError, match=r"set dcs\.cert_file and dcs\.key_file"):
-        await changed(cert_file=certificates.stranger, key_file=certificates.stranger_key).get(keys.cluster_state)
-    plain = etcd_store(DcsSettings(endpoints=(secure_etcd.url.replace("https", "http"),)))
+        await changed(cert_file=certificates.untrusted, key_file=certificates.untrusted_key).get(keys.cluster_state)
+    plain = etcd_client(DcsSettings(endpoints=(secure_etcd.url.replace("https", "http"),)))
     with pytest.raises(DcsUnavailableError, match=r"dcs\.endpoints.*is it http:// or https://"):
         await plain.get(keys.cluster_state)
 
 
 @pytest.mark.live
-async def test_https_to_an_etcd_without_tls(shared_etcd: EtcdProcess, keys: DcsKeys, etcd_store: MakeStore) -> None:
-    store = etcd_store(DcsSettings(endpoints=(shared_etcd.url.replace("http", "https"),)))
+async def test_https_to_plain_etcd_hints_at_scheme(
+    shared_etcd: EtcdProcess, keys: DcsKeys, etcd_client: MakeClient
+) -> None:
+    dcs = etcd_client(DcsSettings(endpoints=(shared_etcd.url.replace("http", "https"),)))
     with pytest.raises(DcsUnavailableError, match=r"dcs\.endpoints.*is it http:// or https://"):
-        await store.get(keys.cluster_state)
+        await dcs.get(keys.cluster_state)
 
 
 def encoded(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-async def protect(process: EtcdProcess) -> str:
-    """Switch authentication on; user `agent` may use /holdfast/, `nobody` nothing. Returns the root user's token."""
+async def enable_auth(process: EtcdProcess) -> str:
+    """Enable authentication and return root's token. User `agent` may use /holdfast/; user `nobody` has no role."""
     for name, password in (("root", "secret of root"), ("agent", "right"), ("nobody", "right")):
         await process.post("/v3/auth/user/add", {"name": name, "password": password})
     await process.post("/v3/auth/role/add", {"name": "holdfast"})
@@ -153,7 +155,7 @@ async def protect(process: EtcdProcess) -> str:
 
 
 @dataclass
-class Protected:
+class AuthenticatedEtcd:
     process: EtcdProcess
     root_token: str
     password_file: Path
@@ -165,130 +167,130 @@ class Protected:
 
 
 @pytest.fixture
-async def protected(installation: EtcdInstallation, tmp_path: Path) -> AsyncIterator[Protected]:
+async def auth_etcd(installation: EtcdInstallation, tmp_path: Path) -> AsyncIterator[AuthenticatedEtcd]:
     process = EtcdProcess(installation, tmp_path, extra=("--bcrypt-cost=4",))
     try:
         process.start()
         password_file = tmp_path / "password"
         password_file.write_text("right\n")
-        yield Protected(process, await protect(process), password_file)
+        yield AuthenticatedEtcd(process, await enable_auth(process), password_file)
     finally:
         process.stop()
 
 
 @pytest.mark.live
-async def test_user_and_password(
-    protected: Protected, keys: DcsKeys, etcd_store: MakeStore, watching: Watching
+async def test_password_authentication_covers_all_operations(
+    auth_etcd: AuthenticatedEtcd, keys: DcsKeys, etcd_client: MakeClient, watching: Watching
 ) -> None:
-    store = etcd_store(protected.settings())
-    watcher = watching(store.watch(keys.prefix))
+    dcs = etcd_client(auth_etcd.settings())
+    watcher = watching(dcs.watch(keys.prefix))
     await watcher.until_live()
-    await asyncio.gather(*(store.put(keys.node(f"n{i}"), b"") for i in range(10)))
-    lease = await store.grant_lease(60)
-    await store.put(keys.cluster_state, b"1", lease)
-    assert await store.keep_alive(lease)
-    await store.revoke_lease(lease)
-    await store.delete_prefix(keys.nodes)
+    await asyncio.gather(*(dcs.put(keys.node(f"n{i}"), b"") for i in range(10)))
+    lease = await dcs.grant_lease(60)
+    await dcs.put(keys.cluster_state, b"1", lease)
+    assert await dcs.keep_alive(lease)
+    await dcs.revoke_lease(lease)
+    await dcs.delete_prefix(keys.nodes)
     await watcher.until(lambda w: w.now == {} and len(w.puts) == 11)
 
 
 @pytest.mark.live
-async def test_a_token_that_etcd_forgot_is_renewed(
-    protected: Protected, keys: DcsKeys, etcd_store: MakeStore, watching: Watching
+async def test_token_is_renewed_after_etcd_restart(
+    auth_etcd: AuthenticatedEtcd, keys: DcsKeys, etcd_client: MakeClient, watching: Watching
 ) -> None:
-    store = etcd_store(protected.settings())
-    watcher = watching(store.watch(keys.prefix))
+    dcs = etcd_client(auth_etcd.settings())
+    watcher = watching(dcs.watch(keys.prefix))
     await watcher.until_live()
-    first = await store.compare_and_swap(keys.cluster_state, b"1", 0)
+    first = await dcs.compare_and_swap(keys.cluster_state, b"1", 0)
     assert first is not None
-    protected.process.stop()  # its simple tokens live in memory
+    auth_etcd.process.stop()  # simple tokens are kept in memory only
     await watcher.until(lambda w: not w.live)
-    protected.process.start()
-    second = await store.compare_and_swap(keys.cluster_state, b"2", first)
+    auth_etcd.process.start()
+    second = await dcs.compare_and_swap(keys.cluster_state, b"2", first)
     assert second is not None
     await watcher.until(lambda w: w.puts == [b"1", b"2"] and w.live)
     assert watcher.count(WatchResync) == 1
 
 
 @pytest.mark.live
-async def test_a_changed_password_is_read_anew(
-    protected: Protected, keys: DcsKeys, etcd_store: MakeStore, watching: Watching
+async def test_changed_password_file_is_reread(
+    auth_etcd: AuthenticatedEtcd, keys: DcsKeys, etcd_client: MakeClient, watching: Watching
 ) -> None:
-    store = etcd_store(protected.settings())
-    await store.put(keys.cluster_state, b"1")
-    await protected.process.post(
-        "/v3/auth/user/changepw", {"name": "agent", "password": "changed"}, protected.root_token
+    dcs = etcd_client(auth_etcd.settings())
+    await dcs.put(keys.cluster_state, b"1")
+    await auth_etcd.process.post(
+        "/v3/auth/user/changepw", {"name": "agent", "password": "changed"}, auth_etcd.root_token
     )
     with pytest.raises(DcsUnavailableError, match=r"dcs\.password_file|invalid user ID or password"):
-        await store.put(keys.cluster_state, b"2")  # it has worked: the world has changed, not the setting
-    watcher = watching(store.watch(keys.prefix))
+        await dcs.put(keys.cluster_state, b"2")  # not a configuration error, because the password worked before
+    watcher = watching(dcs.watch(keys.prefix))
     await watcher.until(lambda w: bool(w.seen))
     assert not watcher.live
-    protected.password_file.write_text("changed")
+    auth_etcd.password_file.write_text("changed")
     await watcher.until_live()
-    await store.put(keys.cluster_state, b"3")
+    await dcs.put(keys.cluster_state, b"3")
     await watcher.until(lambda w: w.now == {keys.cluster_state: b"3"})
 
 
 @pytest.mark.live
-async def test_an_expired_token_is_renewed(
-    installation: EtcdInstallation, tmp_path: Path, keys: DcsKeys, etcd_store: MakeStore
+async def test_expired_token_is_renewed(
+    installation: EtcdInstallation, tmp_path: Path, keys: DcsKeys, etcd_client: MakeClient
 ) -> None:
     process = EtcdProcess(installation, tmp_path, extra=("--bcrypt-cost=4", "--auth-token-ttl=1"))
     try:
         process.start()
         password_file = tmp_path / "password"
         password_file.write_text("right")
-        await protect(process)
-        store = etcd_store(Protected(process, "", password_file).settings())
-        first = await store.compare_and_swap(keys.cluster_state, b"1", 0)
-        token = store._gateway._token
+        await enable_auth(process)
+        dcs = etcd_client(AuthenticatedEtcd(process, "", password_file).settings())
+        first = await dcs.compare_and_swap(keys.cluster_state, b"1", 0)
+        token = dcs._gateway._token
         assert token is not None
         last: int | None = first
-        async with asyncio.timeout(PATIENCE_S):
-            while store._gateway._token == token:  # etcd looks once a second which have expired
-                # asking with the token prolongs its life, so that there is nothing to ask for but the clock
+        async with asyncio.timeout(TIMEOUT_S):
+            while dcs._gateway._token == token:  # etcd expires tokens once per second
+                # Using the token extends its lifetime, so the test must sleep instead of polling.
                 await asyncio.sleep(2.5)
-                last = await store.compare_and_swap(keys.cluster_state, b"2", last or 0)
+                last = await dcs.compare_and_swap(keys.cluster_state, b"2", last or 0)
                 assert last is not None
     finally:
         process.stop()
 
 
 @pytest.mark.live
-async def test_wrong_access_is_named(
-    protected: Protected, keys: DcsKeys, etcd_store: MakeStore, tmp_path: Path
+async def test_authentication_errors_name_the_setting(
+    auth_etcd: AuthenticatedEtcd, keys: DcsKeys, etcd_client: MakeClient, tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigurationError, match=r"set dcs\.user and dcs\.password_file"):
-        await etcd_store(protected.settings(None)).get(keys.cluster_state)
+        await etcd_client(auth_etcd.settings(None)).get(keys.cluster_state)
     with pytest.raises(ConfigurationError, match=r"'nobody' \(dcs\.user\).*/holdfast/"):
-        await etcd_store(protected.settings("nobody")).get(keys.cluster_state)
-    protected.password_file.write_text("wrong")
+        await etcd_client(auth_etcd.settings("nobody")).get(keys.cluster_state)
+    auth_etcd.password_file.write_text("wrong")
     for user in ("agent", "unknown"):
-        store = etcd_store(protected.settings(user))
+        dcs = etcd_client(auth_etcd.settings(user))
         with pytest.raises(ConfigurationError, match=r"dcs\.password_file") as caught:
-            await store.get(keys.cluster_state)
-        assert str(protected.password_file) in str(caught.value)
+            await dcs.get(keys.cluster_state)
+        assert str(auth_etcd.password_file) in str(caught.value)
         with pytest.raises(ConfigurationError, match=r"dcs\.password_file"):
-            await anext(store.watch(keys.prefix))
+            await anext(dcs.watch(keys.prefix))
 
 
 @pytest.mark.live
-async def test_a_user_for_an_etcd_without_users(
-    shared_etcd: EtcdProcess, keys: DcsKeys, etcd_store: MakeStore, tmp_path: Path
+async def test_user_is_rejected_if_etcd_authentication_is_disabled(
+    shared_etcd: EtcdProcess, keys: DcsKeys, etcd_client: MakeClient, tmp_path: Path
 ) -> None:
     password_file = tmp_path / "password"
     password_file.write_text("right")
     settings = DcsSettings(endpoints=(shared_etcd.url,), user="agent", password_file=password_file)
     with pytest.raises(ConfigurationError, match=r"remove dcs\.user"):
-        await etcd_store(settings).get(keys.cluster_state)
+        await etcd_client(settings).get(keys.cluster_state)
 
 
 def settings_of(endpoints: tuple[str, ...], **values: object) -> DcsSettings:
     return DcsSettings.model_validate({"endpoints": endpoints, **values})
 
 
-def test_wrong_files_are_named_before_anything_is_sent(tmp_path: Path, certificates: Certificates) -> None:
+def test_invalid_credential_files_are_rejected_before_connecting(tmp_path: Path, certificates: Certificates) -> None:
     absent, empty, garbage = tmp_path / "absent", tmp_path / "empty", tmp_path / "garbage"
     empty.write_text("\n")
     garbage.write_bytes(b"\xff\xfe no certificate")
@@ -307,8 +309,8 @@ def test_wrong_files_are_named_before_anything_is_sent(tmp_path: Path, certifica
         (settings_of(SECURE_NOWHERE, cert_file=certificates.client), r"dcs\.key_file is missing"),
         (settings_of(SECURE_NOWHERE, key_file=certificates.client_key), r"dcs\.cert_file is missing"),
         (
-            settings_of(SECURE_NOWHERE, cert_file=certificates.client, key_file=certificates.stranger_key),
-            r"dcs\.cert_file .*client\.pem.* with dcs\.key_file .*stranger\.key.* cannot be used",
+            settings_of(SECURE_NOWHERE, cert_file=certificates.client, key_file=certificates.untrusted_key),
+            r"dcs\.cert_file .*client\.pem.* with dcs\.key_file .*untrusted\.key.* cannot be used",
         ),
     ]
     for settings, message in cases:
@@ -316,7 +318,7 @@ def test_wrong_files_are_named_before_anything_is_sent(tmp_path: Path, certifica
             EtcdDcs(settings, "main", Timeouts())
 
 
-async def test_nobody_there(etcd_store: MakeStore) -> None:
-    store = etcd_store(DcsSettings(endpoints=("http://127.0.0.1:1", "http://no-such-host.invalid:2379")))
+async def test_unreachable_endpoints_are_listed_in_error(etcd_client: MakeClient) -> None:
+    dcs = etcd_client(DcsSettings(endpoints=("http://127.0.0.1:1", "http://no-such-host.invalid:2379")))
     with pytest.raises(DcsUnavailableError, match=r"dcs\.endpoints.*127\.0\.0\.1:1.*no-such-host\.invalid"):
-        await store.get("/holdfast/x")
+        await dcs.get("/holdfast/x")

@@ -1,4 +1,4 @@
-"""What every store must do; runs on the one in memory and on etcd."""
+"""Contract tests that run against both the in-memory DCS and etcd."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from holdfast.dcs.hash_chain import ChainBounds, ChainReport, verify_chains
-from holdfast.dcs.hash_chain import ChainEntry as JournalEntry
+from holdfast.dcs.hash_chain import ChainEntry as ChainEntry
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
     Dcs,
@@ -27,7 +27,7 @@ from holdfast.dcs.interface import (
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.event import ChainHead, Event, HlcTimestamp
-from tests.support.dcs.harness import PATIENCE_S, Watcher, World
+from tests.support.dcs.harness import TIMEOUT_S, DcsHarness, Watcher
 
 Watching = Callable[[AsyncIterator[WatchEvent]], Watcher]
 
@@ -37,116 +37,116 @@ def keys(cluster: str) -> DcsKeys:
     return DcsKeys(cluster)
 
 
-async def test_what_was_put_is_read(world: World, keys: DcsKeys) -> None:
-    store = world.connect()
-    assert await store.get(keys.cluster_state) is None
-    revision = await store.put(keys.cluster_state, b"\x00\xff value")
-    assert await store.get(keys.cluster_state) == DcsEntry(keys.cluster_state, b"\x00\xff value", revision)
-    assert await world.connect().get(keys.cluster_state) == DcsEntry(keys.cluster_state, b"\x00\xff value", revision)
-    assert await store.put(keys.cluster_state, b"") > revision
-    entry = await store.get(keys.cluster_state)
+async def test_get_returns_value_and_revision_of_put(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()
+    assert await dcs.get(keys.cluster_state) is None
+    revision = await dcs.put(keys.cluster_state, b"\x00\xff value")
+    assert await dcs.get(keys.cluster_state) == DcsEntry(keys.cluster_state, b"\x00\xff value", revision)
+    assert await harness.connect().get(keys.cluster_state) == DcsEntry(keys.cluster_state, b"\x00\xff value", revision)
+    assert await dcs.put(keys.cluster_state, b"") > revision
+    entry = await dcs.get(keys.cluster_state)
     assert entry is not None
     assert entry.value == b""
 
 
-async def test_list_is_one_prefix_at_one_revision(world: World, keys: DcsKeys) -> None:
-    store = world.connect()
+async def test_list_returns_one_prefix_at_one_revision(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()
     for name in ("n2", "n1", "n3"):
-        await store.put(keys.node(name), name.encode())
-    last = await store.put(f"{keys.prefix}nodesx", b"a neighbour of the prefix")
-    snapshot = await store.list(keys.nodes)
+        await dcs.put(keys.node(name), name.encode())
+    last = await dcs.put(f"{keys.prefix}nodesx", b"a neighbour of the prefix")
+    snapshot = await dcs.list(keys.nodes)
     assert [(e.key, e.value) for e in snapshot.entries] == [(keys.node(n), n.encode()) for n in ("n1", "n2", "n3")]
     assert snapshot.revision >= last
-    assert (await store.list(f"{keys.prefix}nothing/")).entries == ()
+    assert (await dcs.list(f"{keys.prefix}nothing/")).entries == ()
 
 
-async def test_delete(world: World, keys: DcsKeys) -> None:
-    store = world.connect()
-    await store.put(keys.node("n1"), b"1")
-    await store.put(keys.node("n2"), b"2")
-    await store.put(keys.cluster_state, b"r")
-    await store.delete(keys.node("n1"))
-    await store.delete(keys.node("n1"))
-    assert [e.key for e in (await store.list(keys.prefix)).entries] == [keys.node("n2"), keys.cluster_state]
-    await store.delete_prefix(keys.nodes)
-    await store.delete_prefix(keys.nodes)
-    assert [e.key for e in (await store.list(keys.prefix)).entries] == [keys.cluster_state]
+async def test_delete_and_delete_prefix_are_idempotent(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()
+    await dcs.put(keys.node("n1"), b"1")
+    await dcs.put(keys.node("n2"), b"2")
+    await dcs.put(keys.cluster_state, b"r")
+    await dcs.delete(keys.node("n1"))
+    await dcs.delete(keys.node("n1"))
+    assert [e.key for e in (await dcs.list(keys.prefix)).entries] == [keys.node("n2"), keys.cluster_state]
+    await dcs.delete_prefix(keys.nodes)
+    await dcs.delete_prefix(keys.nodes)
+    assert [e.key for e in (await dcs.list(keys.prefix)).entries] == [keys.cluster_state]
 
 
-async def test_compare_and_swap(world: World, keys: DcsKeys) -> None:
-    store = world.connect()
-    assert await store.compare_and_swap(keys.cluster_state, b"1", 12345) is None
-    first = await store.compare_and_swap(keys.cluster_state, b"1", ABSENT_REVISION)
+async def test_compare_and_swap_requires_current_revision(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()
+    assert await dcs.compare_and_swap(keys.cluster_state, b"1", 12345) is None
+    first = await dcs.compare_and_swap(keys.cluster_state, b"1", ABSENT_REVISION)
     assert first is not None
-    assert await store.compare_and_swap(keys.cluster_state, b"2", ABSENT_REVISION) is None
-    second = await store.compare_and_swap(keys.cluster_state, b"2", first)
+    assert await dcs.compare_and_swap(keys.cluster_state, b"2", ABSENT_REVISION) is None
+    second = await dcs.compare_and_swap(keys.cluster_state, b"2", first)
     assert second is not None
     assert second > first
-    assert await store.compare_and_swap(keys.cluster_state, b"3", first) is None
-    assert await store.get(keys.cluster_state) == DcsEntry(keys.cluster_state, b"2", second)
-    await store.delete(keys.cluster_state)
-    assert await store.compare_and_swap(keys.cluster_state, b"3", second) is None
-    assert await store.compare_and_swap(keys.cluster_state, b"3", ABSENT_REVISION) is not None
+    assert await dcs.compare_and_swap(keys.cluster_state, b"3", first) is None
+    assert await dcs.get(keys.cluster_state) == DcsEntry(keys.cluster_state, b"2", second)
+    await dcs.delete(keys.cluster_state)
+    assert await dcs.compare_and_swap(keys.cluster_state, b"3", second) is None
+    assert await dcs.compare_and_swap(keys.cluster_state, b"3", ABSENT_REVISION) is not None
 
 
-async def test_exactly_one_of_fifty_wins(world: World, keys: DcsKeys) -> None:
-    stores = [world.connect() for _ in range(5)]
-    base = await stores[0].put(keys.cluster_state, b"start")
+async def test_exactly_one_concurrent_swap_succeeds(harness: DcsHarness, keys: DcsKeys) -> None:
+    clients = [harness.connect() for _ in range(5)]
+    base = await clients[0].put(keys.cluster_state, b"start")
     outcomes = await asyncio.gather(
-        *(stores[i % 5].compare_and_swap(keys.cluster_state, str(i).encode(), base) for i in range(50))
+        *(clients[i % 5].compare_and_swap(keys.cluster_state, str(i).encode(), base) for i in range(50))
     )
     winners = [i for i, revision in enumerate(outcomes) if revision is not None]
     assert len(winners) == 1
-    entry = await stores[0].get(keys.cluster_state)
+    entry = await clients[0].get(keys.cluster_state)
     assert entry == DcsEntry(keys.cluster_state, str(winners[0]).encode(), outcomes[winners[0]] or 0)
 
 
-async def test_keys_leave_with_their_lease(world: World, keys: DcsKeys, watching: Watching) -> None:
-    store = world.connect()
-    watcher = watching(world.connect().watch(keys.nodes))
+async def test_keys_expire_with_their_lease(harness: DcsHarness, keys: DcsKeys, watching: Watching) -> None:
+    dcs = harness.connect()
+    watcher = watching(harness.connect().watch(keys.nodes))
     await watcher.until_live()
-    lease = await store.grant_lease(4)
+    lease = await dcs.grant_lease(4)
     assert lease.ttl_s >= 4
-    await store.put(keys.node("n1"), b"1", lease)
-    await store.put(keys.node("n2"), b"2", lease)
-    await store.put(keys.node("n3"), b"3")
-    await store.put(keys.node("n2"), b"without the lease now")
-    assert await store.keep_alive(lease)
+    await dcs.put(keys.node("n1"), b"1", lease)
+    await dcs.put(keys.node("n2"), b"2", lease)
+    await dcs.put(keys.node("n3"), b"3")
+    await dcs.put(keys.node("n2"), b"without the lease now")
+    assert await dcs.keep_alive(lease)
     await watcher.until(lambda w: w.deleted == [keys.node("n1")])
-    assert not await store.keep_alive(lease)
-    assert [e.key for e in (await store.list(keys.nodes)).entries] == [keys.node("n2"), keys.node("n3")]
+    assert not await dcs.keep_alive(lease)
+    assert [e.key for e in (await dcs.list(keys.nodes)).entries] == [keys.node("n2"), keys.node("n3")]
     with pytest.raises(LeaseExpiredError):
-        await store.put(keys.node("n1"), b"1", lease)
-    assert await store.get(keys.node("n1")) is None
+        await dcs.put(keys.node("n1"), b"1", lease)
+    assert await dcs.get(keys.node("n1")) is None
 
 
-async def test_a_revoked_lease_ends_at_once(world: World, keys: DcsKeys, watching: Watching) -> None:
-    store = world.connect()
-    watcher = watching(store.watch(keys.nodes))
+async def test_revoking_lease_deletes_keys_immediately(harness: DcsHarness, keys: DcsKeys, watching: Watching) -> None:
+    dcs = harness.connect()
+    watcher = watching(dcs.watch(keys.nodes))
     await watcher.until_live()
-    lease = await store.grant_lease(300)
-    await store.put(keys.node("n1"), b"1", lease)
-    await store.revoke_lease(lease)
-    await store.revoke_lease(lease)
+    lease = await dcs.grant_lease(300)
+    await dcs.put(keys.node("n1"), b"1", lease)
+    await dcs.revoke_lease(lease)
+    await dcs.revoke_lease(lease)
     await watcher.until(lambda w: w.deleted == [keys.node("n1")])
-    assert not await store.keep_alive(lease)
+    assert not await dcs.keep_alive(lease)
 
 
-async def test_a_lease_that_is_kept_alive_stays(world: World, keys: DcsKeys) -> None:
-    store = world.connect()
-    kept, left = await store.grant_lease(3), await store.grant_lease(5)  # not kept alive, it would go first
-    await store.put(keys.node("kept"), b"", kept)
-    await store.put(keys.node("left"), b"", left)
-    async with asyncio.timeout(PATIENCE_S):
-        while await store.get(keys.node("left")) is not None:
-            assert await store.keep_alive(kept)
-    assert await store.get(keys.node("kept")) is not None
+async def test_renewed_lease_does_not_expire(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()
+    kept, left = await dcs.grant_lease(3), await dcs.grant_lease(5)  # without renewal, `kept` expires first
+    await dcs.put(keys.node("kept"), b"", kept)
+    await dcs.put(keys.node("left"), b"", left)
+    async with asyncio.timeout(TIMEOUT_S):
+        while await dcs.get(keys.node("left")) is not None:
+            assert await dcs.keep_alive(kept)
+    assert await dcs.get(keys.node("kept")) is not None
 
 
-async def test_a_watch_begins_with_how_it_is_now(world: World, keys: DcsKeys, watching: Watching) -> None:
-    store = world.connect()
-    revision = await store.put(keys.node("n1"), b"1")
-    watcher = watching(store.watch(keys.nodes))
+async def test_watch_starts_with_snapshot(harness: DcsHarness, keys: DcsKeys, watching: Watching) -> None:
+    dcs = harness.connect()
+    revision = await dcs.put(keys.node("n1"), b"1")
+    watcher = watching(dcs.watch(keys.nodes))
     await watcher.until_live()
     assert isinstance(watcher.seen[0], WatchResync)
     assert watcher.seen[0].snapshot.entries == (DcsEntry(keys.node("n1"), b"1", revision),)
@@ -154,26 +154,26 @@ async def test_a_watch_begins_with_how_it_is_now(world: World, keys: DcsKeys, wa
     assert len(watcher.seen) == 2
 
 
-async def test_a_watch_sees_its_prefix_and_nothing_else(world: World, keys: DcsKeys, watching: Watching) -> None:
-    store = world.connect()
-    watcher = watching(store.watch(keys.nodes))
+async def test_watch_reports_only_its_prefix(harness: DcsHarness, keys: DcsKeys, watching: Watching) -> None:
+    dcs = harness.connect()
+    watcher = watching(dcs.watch(keys.nodes))
     await watcher.until_live()
-    await store.put(keys.cluster_state, b"elsewhere")
-    await store.put(keys.node("n1"), b"1")
-    await store.delete(keys.node("n1"))
-    await store.delete(keys.node("n1"))
-    await store.put(f"{keys.prefix}nodesx", b"elsewhere")
-    revision = await store.put(keys.node("n1"), b"2")
+    await dcs.put(keys.cluster_state, b"elsewhere")
+    await dcs.put(keys.node("n1"), b"1")
+    await dcs.delete(keys.node("n1"))
+    await dcs.delete(keys.node("n1"))
+    await dcs.put(f"{keys.prefix}nodesx", b"elsewhere")
+    revision = await dcs.put(keys.node("n1"), b"2")
     await watcher.until(lambda w: len(w.puts) == 2)
     assert (watcher.puts, watcher.deleted) == ([b"1", b"2"], [keys.node("n1")])
     assert watcher.revisions[-1] == revision
 
 
 async def test_watches_are_complete_and_in_order_under_concurrent_writes(
-    world: World, keys: DcsKeys, watching: Watching
+    harness: DcsHarness, keys: DcsKeys, watching: Watching
 ) -> None:
-    watchers = [watching(world.connect().watch(keys.prefix)) for _ in range(3)]
-    writers = [world.connect() for _ in range(8)]
+    watchers = [watching(harness.connect().watch(keys.prefix)) for _ in range(3)]
+    writers = [harness.connect() for _ in range(8)]
 
     async def write(number: int) -> None:
         for i in range(25):
@@ -186,22 +186,22 @@ async def test_watches_are_complete_and_in_order_under_concurrent_writes(
         assert watcher.revisions == sorted(set(watcher.revisions))
         for number in range(8):
             own = [value for value in watcher.puts if value.startswith(f"{number}.".encode())]
-            # what was written before the first list is in that list, the rest follows without a gap
+            # Earlier writes are in the initial snapshot; the rest must follow without a gap.
             assert own == [f"{number}.{i}".encode() for i in range(25)][25 - len(own) :]
 
 
-async def test_a_watch_survives_a_restart(world: World, keys: DcsKeys, watching: Watching) -> None:
-    store = world.connect()
-    watcher = watching(store.watch(keys.prefix))
+async def test_watch_survives_dcs_restart(harness: DcsHarness, keys: DcsKeys, watching: Watching) -> None:
+    dcs = harness.connect()
+    watcher = watching(dcs.watch(keys.prefix))
     await watcher.until_live()
     for i in range(5):
-        await store.put(keys.cluster_state, b"before %d" % i)
-    world.take_down()
+        await dcs.put(keys.cluster_state, b"before %d" % i)
+    harness.take_down()
     with pytest.raises(DcsUnavailableError):
-        await store.put(keys.cluster_state, b"nobody sees this")
+        await dcs.put(keys.cluster_state, b"never stored")
     await watcher.until(lambda w: not w.live)
-    world.bring_back()
-    other = world.connect()
+    harness.bring_back()
+    other = harness.connect()
     for i in range(5):
         await other.put(keys.cluster_state, b"after %d" % i)
     await other.delete(keys.cluster_state)
@@ -209,19 +209,19 @@ async def test_a_watch_survives_a_restart(world: World, keys: DcsKeys, watching:
     assert watcher.puts == [b"before %d" % i for i in range(5)] + [b"after %d" % i for i in range(5)]
     assert watcher.count(WatchResync) == 1
     assert watcher.count(WatchDisconnected) == 1
-    assert await store.put(keys.cluster_state, b"the old client goes on") > 0
+    assert await dcs.put(keys.cluster_state, b"from the old client") > 0
 
 
-async def test_a_resumed_watch_is_live_only_when_it_has_caught_up(world: World, keys: DcsKeys) -> None:
-    store = world.connect()
-    await store.put(keys.node("old"), b"")
+async def test_resumed_watch_is_connected_only_after_catching_up(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()
+    await dcs.put(keys.node("old"), b"")
     for deletion_only in (False, True):
-        changes = store.watch(keys.nodes)
+        changes = dcs.watch(keys.nodes)
         assert isinstance(await anext(changes), WatchResync)
         assert isinstance(await anext(changes), WatchConnected)
-        world.take_down()
-        world.bring_back()
-        other = world.connect()
+        harness.take_down()
+        harness.bring_back()
+        other = harness.connect()
         written = 0
         if not deletion_only:
             for i in range(5):
@@ -229,7 +229,7 @@ async def test_a_resumed_watch_is_live_only_when_it_has_caught_up(world: World, 
             written = 5
         await other.delete(keys.node("n1" if deletion_only else "old"))
         await other.put(keys.cluster_state, b"elsewhere")
-        # nobody has asked this watch for anything since: it finds the broken connection and all of it now
+        # The watch has not been read since the restart, so it only now detects the broken connection.
         seen: list[WatchEvent] = []
         while sum(isinstance(change, KeyPut | KeyDeleted) for change in seen) < written + 1:
             seen.append(await anext(changes))
@@ -238,67 +238,67 @@ async def test_a_resumed_watch_is_live_only_when_it_has_caught_up(world: World, 
             assert isinstance(await anext(changes), WatchConnected)
 
 
-async def test_a_watch_that_missed_compacted_history_resyncs(world: World, keys: DcsKeys, watching: Watching) -> None:
-    store = world.connect()
-    await store.put(keys.node("n1"), b"1")
-    watcher = watching(store.watch(keys.nodes))
+async def test_watch_resyncs_after_compaction(harness: DcsHarness, keys: DcsKeys, watching: Watching) -> None:
+    dcs = harness.connect()
+    await dcs.put(keys.node("n1"), b"1")
+    watcher = watching(dcs.watch(keys.nodes))
     await watcher.until_live()
-    slow = store.watch(keys.nodes)
+    slow = dcs.watch(keys.nodes)
     assert isinstance(await anext(slow), WatchResync)
     assert isinstance(await anext(slow), WatchConnected)
-    world.take_down()
-    world.bring_back()
-    other = world.connect()
+    harness.take_down()
+    harness.bring_back()
+    other = harness.connect()
     await other.delete(keys.node("n1"))
     await other.put(keys.node("n2"), b"2")
-    await world.compact()
+    await harness.compact()
     await other.put(keys.node("n3"), b"3")
-    # `slow` did not come back between the restart and the compaction: nobody asked it for anything
+    # `slow` was not read, and so did not reconnect, between the restart and the compaction.
     late = watching(slow)
     await late.until(lambda w: w.count(WatchResync) == 1 and w.now == {keys.node("n2"): b"2", keys.node("n3"): b"3"})
     await watcher.until(lambda w: w.now == {keys.node("n2"): b"2", keys.node("n3"): b"3"})
 
 
-async def test_a_store_that_is_away_from_the_start(world: World, keys: DcsKeys, watching: Watching) -> None:
-    world.take_down()
-    store = world.connect()
+async def test_watch_connects_after_initial_outage(harness: DcsHarness, keys: DcsKeys, watching: Watching) -> None:
+    harness.take_down()
+    dcs = harness.connect()
     with pytest.raises(DcsUnavailableError):
-        await store.get(keys.cluster_state)
-    watcher = watching(store.watch(keys.prefix))
+        await dcs.get(keys.cluster_state)
+    watcher = watching(dcs.watch(keys.prefix))
     await watcher.until(lambda w: bool(w.seen))
     assert isinstance(watcher.seen[0], WatchDisconnected)
-    world.bring_back()
+    harness.bring_back()
     await watcher.until_live()
     assert [type(change) for change in watcher.seen] == [WatchDisconnected, WatchResync, WatchConnected]
 
 
-async def test_every_method_says_when_the_store_is_away(world: World, keys: DcsKeys) -> None:
-    store = world.connect()
-    lease = await store.grant_lease(60)
-    world.take_down()
+async def test_every_method_raises_while_dcs_is_unavailable(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()
+    lease = await dcs.grant_lease(60)
+    harness.take_down()
     event = Event(1.0, "n1", "test.event", 1)
     for attempt in (
-        lambda: store.get(keys.cluster_state),
-        lambda: store.list(keys.prefix),
-        lambda: store.put(keys.cluster_state, b""),
-        lambda: store.compare_and_swap(keys.cluster_state, b"", ABSENT_REVISION),
-        lambda: store.delete(keys.cluster_state),
-        lambda: store.delete_prefix(keys.prefix),
-        lambda: store.grant_lease(1),
-        lambda: store.keep_alive(lease),
-        lambda: store.revoke_lease(lease),
-        lambda: store.append_event(event),
-        lambda: store.read_events(),
+        lambda: dcs.get(keys.cluster_state),
+        lambda: dcs.list(keys.prefix),
+        lambda: dcs.put(keys.cluster_state, b""),
+        lambda: dcs.compare_and_swap(keys.cluster_state, b"", ABSENT_REVISION),
+        lambda: dcs.delete(keys.cluster_state),
+        lambda: dcs.delete_prefix(keys.prefix),
+        lambda: dcs.grant_lease(1),
+        lambda: dcs.keep_alive(lease),
+        lambda: dcs.revoke_lease(lease),
+        lambda: dcs.append_event(event),
+        lambda: dcs.read_events(),
     ):
         with pytest.raises(DcsUnavailableError):
             await attempt()
-    world.bring_back()
-    assert (await world.connect().list(keys.prefix)).entries == ()
+    harness.bring_back()
+    assert (await harness.connect().list(keys.prefix)).entries == ()
 
 
-async def test_the_journal_keeps_the_order_of_writing(world: World, keys: DcsKeys) -> None:
-    writers = [world.connect() for _ in range(4)]
-    reader = world.connect()
+async def test_event_log_keeps_append_order(harness: DcsHarness, keys: DcsKeys) -> None:
+    writers = [harness.connect() for _ in range(4)]
+    reader = harness.connect()
     assert await reader.read_events() == ()
     for i in range(12):  # the writers' clocks disagree
         await writers[i % 4].append_event(Event(1000.0 - i, f"n{i % 4}", "test.event", i, detail={"i": i}))
@@ -309,8 +309,8 @@ async def test_the_journal_keeps_the_order_of_writing(world: World, keys: DcsKey
     assert replace(newest, link=None) == Event(989.0, "n3", "test.event", 11, detail={"i": 11})
 
 
-async def test_no_entry_of_the_journal_is_overwritten(world: World) -> None:
-    writers = [world.connect() for _ in range(4)]
+async def test_concurrent_appends_overwrite_no_event(harness: DcsHarness) -> None:
+    writers = [harness.connect() for _ in range(4)]
     events = [Event(5.0, "n1", "test.event", 1, timestamp=HlcTimestamp(5000, i)) for i in range(40)]
     await asyncio.gather(*(writers[i % 4].append_event(event) for i, event in enumerate(events)))
     kept = await writers[0].read_events()
@@ -318,68 +318,68 @@ async def test_no_entry_of_the_journal_is_overwritten(world: World) -> None:
     assert sorted(event.link.number for event in kept if event.link) == list(range(1, 41))
 
 
-async def test_the_journal_is_bounded(world: World) -> None:
-    store = world.connect()  # keeps 200 entries
+async def test_event_log_is_bounded(harness: DcsHarness) -> None:
+    dcs = harness.connect()  # keeps 200 entries
     for i in range(384):
-        await store.append_event(Event(float(i), "n1", "test.event", i))
-    events = await store.read_events()
+        await dcs.append_event(Event(float(i), "n1", "test.event", i))
+    events = await dcs.read_events()
     assert [event.epoch for event in events] == list(range(184, 384))
 
 
-async def read_chains(store: Dcs, keys: DcsKeys) -> tuple[ChainReport, ...]:
-    found = (await store.list(keys.event_log_prefix)).entries
+async def read_chains(dcs: Dcs, keys: DcsKeys) -> tuple[ChainReport, ...]:
+    stored = (await dcs.list(keys.event_log_prefix)).entries
     heads, bases = (
-        {e.key.removeprefix(prefix): ChainHead.from_json(e.value) for e in found if e.key.startswith(prefix)}
+        {e.key.removeprefix(prefix): ChainHead.from_json(e.value) for e in stored if e.key.startswith(prefix)}
         for prefix in (keys.event_heads, keys.event_bases)
     )
-    entries = [JournalEntry.parse(e.value) for e in found if e.key.startswith(keys.events)]
+    entries = [ChainEntry.parse(e.value) for e in stored if e.key.startswith(keys.events)]
     return verify_chains(entries, ChainBounds(heads, bases))
 
 
-async def test_each_source_has_a_chain_that_outlives_its_process(world: World, keys: DcsKeys) -> None:
-    for life in range(3):
-        store = world.connect()
+async def test_hash_chain_continues_across_client_restarts(harness: DcsHarness, keys: DcsKeys) -> None:
+    for run in range(3):
+        dcs = harness.connect()
         for i in range(4):
-            kept = [await store.append_event(Event(float(i), source, "test.event", life)) for source in ("n1", "p 1")]
-        assert [event.link and event.link.number for event in kept] == [4 * (life + 1)] * 2
-        await store.close()
-    chains = await read_chains(world.connect(), keys)
+            kept = [await dcs.append_event(Event(float(i), source, "test.event", run)) for source in ("n1", "p 1")]
+        assert [event.link and event.link.number for event in kept] == [4 * (run + 1)] * 2
+        await dcs.close()
+    chains = await read_chains(harness.connect(), keys)
     assert [(c.source, c.first, c.last, c.is_intact) for c in chains] == [("n1", 1, 12, True), ("p 1", 1, 12, True)]
 
 
-async def test_a_chain_can_be_checked_from_where_the_journal_begins(world: World, keys: DcsKeys) -> None:
-    stores = [world.connect() for _ in range(3)]  # each keeps 200 entries
-    await stores[2].append_event(Event(0.0, "n9", "test.event", 0))
+async def test_hash_chain_verifies_after_pruning(harness: DcsHarness, keys: DcsKeys) -> None:
+    clients = [harness.connect() for _ in range(3)]  # each keeps 200 entries
+    await clients[2].append_event(Event(0.0, "n9", "test.event", 0))
     for i in range(400):
-        await asyncio.gather(*(store.append_event(Event(float(i), f"n{n}", "t", i)) for n, store in enumerate(stores)))
-    chains = await read_chains(stores[0], keys)
+        await asyncio.gather(*(dcs.append_event(Event(float(i), f"n{n}", "t", i)) for n, dcs in enumerate(clients)))
+    chains = await read_chains(clients[0], keys)
     assert [c.source for c in chains if not c.is_intact] == []
     assert {c.source: c.last for c in chains} == {"n0": 400, "n1": 400, "n2": 400, "n9": None}
     assert all(c.first is None or c.first > 250 for c in chains)
 
 
-async def test_an_entry_that_is_asked_for_again_is_there_once(world: World, keys: DcsKeys) -> None:
-    store, lose = await world.connect_lossy()
+async def test_retried_append_stores_event_once(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs, lose = await harness.connect_lossy()
     event = Event(1.0, "n1", "test.event", 1)
-    await store.append_event(event)
+    await dcs.append_event(event)
     lose(True)
     for _ in range(3):
         with pytest.raises(DcsUnavailableError):
-            await store.append_event(replace(event, epoch=2))
+            await dcs.append_event(replace(event, epoch=2))
     lose(False)
-    kept = await store.append_event(replace(event, epoch=2))
-    assert (await store.read_events())[1:] == (kept,)
-    assert all(chain.is_intact for chain in await read_chains(store, keys))
+    kept = await dcs.append_event(replace(event, epoch=2))
+    assert (await dcs.read_events())[1:] == (kept,)
+    assert all(chain.is_intact for chain in await read_chains(dcs, keys))
 
 
 def has_value(key: str, value: bytes, watcher: Watcher) -> bool:
     return watcher.now.get(key) == value
 
 
-async def test_a_write_brings_the_clock_of_who_wrote_before_what_he_wrote(
-    world: World, keys: DcsKeys, watching: Watching
+async def test_write_publishes_writer_clock_before_value(
+    harness: DcsHarness, keys: DcsKeys, watching: Watching
 ) -> None:
-    writer, late, reader = world.connect("n1"), world.connect("n2"), world.connect()
+    writer, late, reader = harness.connect("n1"), harness.connect("n2"), harness.connect()
     watcher = watching(reader.watch(keys.prefix))
     await watcher.until_live()
     for attempt in range(3):
@@ -406,23 +406,23 @@ async def test_a_write_brings_the_clock_of_who_wrote_before_what_he_wrote(
         await writer.put(keys.node("n1"), b"4", DcsLease(4711, 60))
 
 
-async def test_a_closed_store_is_closed(world: World, keys: DcsKeys, watching: Watching) -> None:
-    store = world.connect()
-    watcher = watching(store.watch(keys.prefix))
+async def test_close_ends_watches_and_rejects_requests(harness: DcsHarness, keys: DcsKeys, watching: Watching) -> None:
+    dcs = harness.connect()
+    watcher = watching(dcs.watch(keys.prefix))
     await watcher.until_live()
-    await store.close()
-    await store.close()
-    async with asyncio.timeout(PATIENCE_S):
+    await dcs.close()
+    await dcs.close()
+    async with asyncio.timeout(TIMEOUT_S):
         await asyncio.wait([watcher._task])
     assert watcher._task.exception() is None
     with pytest.raises(DcsUnavailableError, match="closed"):
-        await store.get(keys.cluster_state)
+        await dcs.get(keys.cluster_state)
 
 
-async def test_a_watch_that_is_left_behind_leaves_nothing(world: World, keys: DcsKeys) -> None:
-    store = world.connect()
-    changes = store.watch(keys.prefix)
+async def test_client_is_usable_after_closing_watch(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()
+    changes = dcs.watch(keys.prefix)
     assert isinstance(await anext(changes), WatchResync)
     assert isinstance(await anext(changes), WatchConnected)
     await changes.aclose()  # type: ignore[attr-defined]
-    assert await store.get(keys.cluster_state) is None
+    assert await dcs.get(keys.cluster_state) is None

@@ -21,7 +21,7 @@ from holdfast.model.cluster_state import Member
 from holdfast.model.node_report import HealthState, HealthStatus
 from holdfast.postgres.server import Server
 from holdfast.system.clock import monotonic_ms
-from tests.support.ha.builders import observation, peer, register
+from tests.support.ha.builders import make_state, observation, peer
 from tests.support.postgres.lab import Lab, new_incarnation
 from tests.support.postgres.tcp_relay import Relay
 
@@ -156,7 +156,7 @@ async def run_slot_manager(half_open: HalfOpenConnection, **observed: object) ->
     dcs = MemoryDcs("main")
     event_log = EventLog(dcs, "a", timeouts)
     peers = PeerMonitor("a", timeouts, HttpPeerClient(timeouts, "token"), dict, lambda: None)
-    nodes = replace(register(), voters=("a", "b"))
+    nodes = replace(make_state(), voters=("a", "b"))
     leader = observation(
         Member("a", "00000001"), server=await half_open.primary.poll(), cluster_state=nodes, **observed
     )

@@ -11,7 +11,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import WatchEvent
 from holdfast.sandbox.etcd_installation import EtcdInstallation, find_etcd
-from tests.support.dcs.harness import EtcdProcess, EtcdWorld, MemoryWorld, Watcher, World
+from tests.support.dcs.harness import DcsHarness, EtcdHarness, EtcdProcess, MemoryHarness, Watcher
 from tests.support.ports import free_port
 
 _clusters = itertools.count(1)
@@ -24,7 +24,7 @@ def installation() -> EtcdInstallation:
 
 @pytest.fixture(scope="session")
 def shared_etcd(installation: EtcdInstallation, tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdProcess]:
-    """One etcd for all tests; each has a cluster, and so a prefix, of its own."""
+    """Run one etcd for the session; tests are isolated by their cluster's key prefix."""
     process = EtcdProcess(installation, tmp_path_factory.mktemp("etcd"))
     try:
         process.start()
@@ -35,7 +35,7 @@ def shared_etcd(installation: EtcdInstallation, tmp_path_factory: pytest.TempPat
 
 @pytest.fixture
 def own_etcd(installation: EtcdInstallation, tmp_path: Path) -> Iterator[EtcdProcess]:
-    """An etcd of the test's own, to freeze, to fill, to restore."""
+    """Run a dedicated etcd that the test may freeze, fill or restore."""
     process = EtcdProcess(installation, tmp_path)
     try:
         process.start()
@@ -46,7 +46,6 @@ def own_etcd(installation: EtcdInstallation, tmp_path: Path) -> Iterator[EtcdPro
 
 @pytest.fixture
 def three_members(installation: EtcdInstallation, tmp_path: Path) -> Iterator[list[EtcdProcess]]:
-    """A cluster of three etcd members."""
     ports = {f"m{i}": free_port() for i in range(3)}
     members = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in ports.items())
     processes = []
@@ -79,19 +78,19 @@ def cluster() -> str:
 
 
 @pytest.fixture(params=["memory", pytest.param("etcd", marks=pytest.mark.live)])
-async def world(request: pytest.FixtureRequest, cluster: str) -> AsyncIterator[World]:
-    made: World
+async def harness(request: pytest.FixtureRequest, cluster: str) -> AsyncIterator[DcsHarness]:
+    instance: DcsHarness
     if request.param == "memory":
-        made = MemoryWorld(cluster)
+        instance = MemoryHarness(cluster)
     else:
-        made = EtcdWorld(cluster, request.getfixturevalue("shared_etcd"))
-    yield made
-    await made.close()
+        instance = EtcdHarness(cluster, request.getfixturevalue("shared_etcd"))
+    yield instance
+    await instance.close()
 
 
 @pytest.fixture
 async def watching() -> AsyncIterator[Callable[[AsyncIterator[WatchEvent]], Watcher]]:
-    """Starts watchers and ends them with the test."""
+    """Provide a factory of watchers that are closed after the test."""
     watchers: list[Watcher] = []
 
     def start(changes: AsyncIterator[WatchEvent]) -> Watcher:
@@ -104,14 +103,14 @@ async def watching() -> AsyncIterator[Callable[[AsyncIterator[WatchEvent]], Watc
 
 
 @pytest.fixture
-async def etcd_store(cluster: str) -> AsyncIterator[Callable[..., EtcdDcs]]:
-    """Makes stores on given settings and closes them with the test."""
-    stores: list[EtcdDcs] = []
+async def etcd_client(cluster: str) -> AsyncIterator[Callable[..., EtcdDcs]]:
+    """Provide a factory of etcd clients that are closed after the test."""
+    clients: list[EtcdDcs] = []
 
     def make(settings: DcsSettings, timeouts: Timeouts | None = None) -> EtcdDcs:
-        stores.append(EtcdDcs(settings, cluster, timeouts or Timeouts()))
-        return stores[-1]
+        clients.append(EtcdDcs(settings, cluster, timeouts or Timeouts()))
+        return clients[-1]
 
     yield make
-    for store in stores:
-        await store.close()
+    for dcs in clients:
+        await dcs.close()

@@ -1,4 +1,4 @@
-"""What the store's tests run: etcd processes, watchers, worlds that a test can break."""
+"""Test harnesses for the DCS: etcd processes, fault injection and watch collectors."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from holdfast.sandbox.etcd_installation import EtcdInstallation
 from holdfast.sandbox.etcd_server import PrivateEtcd
 from tests.support.ports import free_port
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 QUICK = Timeouts(dcs_request_timeout_ms=300)
 
 
@@ -68,14 +68,14 @@ class EtcdProcess:
 
     def wait_until_healthy(self) -> None:
         if self.url.startswith("https://"):
-            return  # the client under test waits for itself
-        deadline = time.monotonic() + PATIENCE_S
+            return  # the client under test polls for readiness
+        deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             assert self._process is not None
             assert self._process.poll() is None, self.log_file.read_text()[-2000:]
             try:
-                with urllib.request.urlopen(f"{self.url}/health", timeout=2) as answer:
-                    if answer.status == 200:
+                with urllib.request.urlopen(f"{self.url}/health", timeout=2) as reply:
+                    if reply.status == 200:
                         return
             except OSError:
                 time.sleep(0.01)
@@ -104,17 +104,17 @@ class EtcdProcess:
         headers = {"Authorization": token} if token else {}
         async with aiohttp.ClientSession() as http, http.post(self.url + path, json=body, headers=headers) as response:
             assert response.status == 200, await response.text()
-            answer = await response.json()
-            assert isinstance(answer, dict)
-            return answer
+            reply = await response.json()
+            assert isinstance(reply, dict)
+            return reply
 
     async def compact(self) -> None:
         revision = (await self.post("/v3/kv/range", {"key": "AA=="}))["header"]["revision"]
         await self.post("/v3/kv/compaction", {"revision": revision})
 
 
-class LossyRelay:
-    """Between a store and its etcd; on demand it loses the answers to transactions, which have taken effect."""
+class LossyProxy:
+    """HTTP proxy in front of etcd that can drop the responses to committed transactions."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -123,9 +123,9 @@ class LossyRelay:
         self._http: aiohttp.ClientSession | None = None
 
     async def start(self) -> str:
-        """Its address."""
+        """Start the proxy and return its URL."""
         app = web.Application()
-        app.router.add_route("*", "/{path:.*}", self._pass_on)
+        app.router.add_route("*", "/{path:.*}", self._forward)
         self._http = aiohttp.ClientSession()
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await self._runner.setup()
@@ -141,23 +141,23 @@ class LossyRelay:
             await self._runner.cleanup()
             await self._http.close()
 
-    async def _pass_on(self, request: web.Request) -> web.Response:
+    async def _forward(self, request: web.Request) -> web.Response:
         assert self._http is not None
         body = await request.read()
-        async with self._http.request(request.method, f"{self._url}{request.path}", data=body) as answer:
-            whole = await answer.read()
+        async with self._http.request(request.method, f"{self._url}{request.path}", data=body) as reply:
+            payload = await reply.read()
         if self._lossy and request.path.endswith("/txn") and request.transport is not None:
             request.transport.close()
-        return web.Response(status=answer.status, body=whole, content_type="application/json")
+        return web.Response(status=reply.status, body=payload, content_type="application/json")
 
 
-class World(Protocol):
-    """A store with its surroundings: a test connects to it and breaks it."""
+class DcsHarness(Protocol):
+    """DCS backend that a test can connect to and inject faults into."""
 
     def connect(self, owner: str | None = None) -> Dcs: ...
 
     async def connect_lossy(self) -> tuple[Dcs, Callable[[bool], None]]:
-        """A store, and what says whether the answers to its writes are lost on the way back."""
+        """Return a client and a function that switches the loss of its write responses on or off."""
         ...
 
     async def compact(self) -> None: ...
@@ -169,21 +169,21 @@ class World(Protocol):
     async def close(self) -> None: ...
 
 
-class MemoryWorld:
+class MemoryHarness:
     def __init__(self, cluster: str) -> None:
         self.backend = MemoryBackend()
         self._cluster = cluster
         self._stores: list[Dcs] = []
 
     def connect(self, owner: str | None = None) -> Dcs:
-        store = MemoryDcs(self._cluster, self.backend, max_events=200, owner=owner)
-        self._stores.append(store)
-        return store
+        dcs = MemoryDcs(self._cluster, self.backend, max_events=200, owner=owner)
+        self._stores.append(dcs)
+        return dcs
 
     async def connect_lossy(self) -> tuple[Dcs, Callable[[bool], None]]:
-        store = MemoryDcs(self._cluster, self.backend, QUICK)
-        self._stores.append(store)
-        return store, lambda lossy: store.set_fault(DcsFault.RESPONSE_LOST if lossy else DcsFault.NONE)
+        dcs = MemoryDcs(self._cluster, self.backend, QUICK)
+        self._stores.append(dcs)
+        return dcs, lambda lossy: dcs.set_fault(DcsFault.RESPONSE_LOST if lossy else DcsFault.NONE)
 
     async def compact(self) -> None:
         self.backend.compact()
@@ -195,29 +195,29 @@ class MemoryWorld:
         self.backend.set_fault(DcsFault.NONE)
 
     async def close(self) -> None:
-        for store in self._stores:
-            await store.close()
+        for dcs in self._stores:
+            await dcs.close()
 
 
-class EtcdWorld:
+class EtcdHarness:
     def __init__(self, cluster: str, process: EtcdProcess) -> None:
         self._cluster = cluster
         self._process = process
         self._stores: list[Dcs] = []
-        self._relays: list[LossyRelay] = []
+        self._relays: list[LossyProxy] = []
         self._down = False
 
     def connect(self, owner: str | None = None) -> Dcs:
-        store = EtcdDcs(self._process.settings(), self._cluster, Timeouts(), max_events=200, owner=owner)
-        self._stores.append(store)
-        return store
+        dcs = EtcdDcs(self._process.settings(), self._cluster, Timeouts(), max_events=200, owner=owner)
+        self._stores.append(dcs)
+        return dcs
 
     async def connect_lossy(self) -> tuple[Dcs, Callable[[bool], None]]:
-        relay = LossyRelay(self._process.url)
+        relay = LossyProxy(self._process.url)
         self._relays.append(relay)
-        store = EtcdDcs(DcsSettings(endpoints=(await relay.start(),)), self._cluster, QUICK)
-        self._stores.append(store)
-        return store, relay.lose
+        dcs = EtcdDcs(DcsSettings(endpoints=(await relay.start(),)), self._cluster, QUICK)
+        self._stores.append(dcs)
+        return dcs, relay.lose
 
     async def compact(self) -> None:
         await self._process.compact()
@@ -231,8 +231,8 @@ class EtcdWorld:
         self._down = False
 
     async def close(self) -> None:
-        for store in self._stores:
-            await store.close()
+        for dcs in self._stores:
+            await dcs.close()
         for relay in self._relays:
             await relay.close()
         if self._down:
@@ -240,31 +240,31 @@ class EtcdWorld:
 
 
 class Watcher:
-    """Collects a watch's changes in the background; `until` waits for what a test wants to see."""
+    """Background collector of watch events."""
 
     def __init__(self, changes: AsyncIterator[WatchEvent]) -> None:
         self.seen: list[WatchEvent] = []
         self._changes = changes
-        self._news = asyncio.Condition()
+        self._changed = asyncio.Condition()
         self._task = asyncio.create_task(self._collect())
 
     async def _collect(self) -> None:
         try:
             async for change in self._changes:
-                async with self._news:
+                async with self._changed:
                     self.seen.append(change)
-                    self._news.notify_all()
+                    self._changed.notify_all()
         finally:
-            async with self._news:
-                self._news.notify_all()
+            async with self._changed:
+                self._changed.notify_all()
 
     async def until(self, condition: Callable[[Watcher], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_S), self._news:
+        async with asyncio.timeout(TIMEOUT_S), self._changed:
             while not condition(self):
                 if self._task.done():
                     self._task.result()
                     raise AssertionError(f"the watch ended: {self.seen}")
-                await self._news.wait()
+                await self._changed.wait()
 
     async def until_live(self) -> None:
         await self.until(lambda w: w.live)
@@ -292,7 +292,7 @@ class Watcher:
 
     @property
     def now(self) -> dict[str, bytes]:
-        """The keys as the changes so far add up to."""
+        """The keys and values that result from the events received so far."""
         keys: dict[str, bytes] = {}
         for change in self.seen:
             if isinstance(change, WatchResync):

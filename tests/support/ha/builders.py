@@ -1,4 +1,4 @@
-"""Values for the tests of decisions, valid unless a test says otherwise."""
+"""Builders of valid HA inputs, with defaults that tests override."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ BOTH = Quorum(frozenset({N2, N3}), 1)
 BARRIER = f"ANY 1 ({BARRIER_NAME})"
 
 
-def register(epoch: int = 1, phase: EpochPhase = EpochPhase.SERVING, candidate: Member | None = None) -> ClusterState:
-    """N1 led last, in epoch 1, with ANY 1 (N2, N3)."""
+def make_state(epoch: int = 1, phase: EpochPhase = EpochPhase.SERVING, candidate: Member | None = None) -> ClusterState:
+    """Return a cluster state whose last leader was N1, in epoch 1, with ANY 1 (N2, N3)."""
     committed = LeaderConfiguration(N1, 1, BOTH)
     return ClusterState("main", "id", "sys", epoch, phase, candidate, ("n1", "n2", "n3"), committed)
 
 
-def new_register() -> ClusterState:
-    """A cluster that N1 has just created."""
-    nobody = LeaderConfiguration(N1, 0, NO_QUORUM)
-    return ClusterState("main", "id", "sys", 1, EpochPhase.PROMOTING, N1, ("n1", "n2", "n3"), nobody)
+def make_initial_state() -> ClusterState:
+    """Return the state of a cluster that N1 has just created."""
+    unconfigured = LeaderConfiguration(N1, 0, NO_QUORUM)
+    return ClusterState("main", "id", "sys", 1, EpochPhase.PROMOTING, N1, ("n1", "n2", "n3"), unconfigured)
 
 
 def at(timeline: int, lsn: int) -> WalPosition:
@@ -65,12 +65,12 @@ def streaming(member: Member, flush: int) -> Replica:
     return Replica(member, "streaming", Lsn(flush), True)
 
 
-def recruit(member: Member, epoch: int, timeline: int, lsn: int) -> ElectionParticipant:
+def participant(member: Member, epoch: int, timeline: int, lsn: int) -> ElectionParticipant:
     return ElectionParticipant(member, epoch, at(timeline, lsn), ())
 
 
 def report(member: Member, **changes: object) -> NodeReport:
-    plain = NodeReport(
+    default = NodeReport(
         node=member.node,
         member=member,
         cluster_id="id",
@@ -92,20 +92,20 @@ def report(member: Member, **changes: object) -> NodeReport:
         alarm=None,
         version="0",
     )
-    return replace(plain, **changes)  # type: ignore[arg-type]
+    return replace(default, **changes)  # type: ignore[arg-type]
 
 
 def peer(member: Member, answered_ms: int = NOW_MS, **changes: object) -> PeerState:
     return PeerState(report(member, **changes), responded_ms=answered_ms, polled_ms=answered_ms)
 
 
-def verdict(kind: HealthState, about: Member = N1, epoch: int = 1) -> HealthStatus:
-    return HealthStatus(about, epoch, kind, "as the test says")
+def make_health(kind: HealthState, about: Member = N1, epoch: int = 1) -> HealthStatus:
+    return HealthStatus(about, epoch, kind, "test evidence")
 
 
 def observation(member: Member | None = N2, **changes: object) -> Observation:
-    """A standby of N1 in a healthy cluster of three."""
-    plain = Observation(
+    """Return the observation of a standby of N1 in a healthy three-node cluster."""
+    default = Observation(
         now_ms=NOW_MS,
         node=member.node if member is not None else "n2",
         timeouts=TIMEOUTS,
@@ -115,8 +115,8 @@ def observation(member: Member | None = N2, **changes: object) -> Observation:
         persisted_version=(99, 0),
         server=standby(1, 100, "n1:1"),
         leader_address="n1:1",
-        cluster_state=register(),
+        cluster_state=make_state(),
         phase_since_ms=NOW_MS - 60_000,
         progress_ms=NOW_MS - 60_000,
     )
-    return replace(plain, **changes)  # type: ignore[arg-type]
+    return replace(default, **changes)  # type: ignore[arg-type]

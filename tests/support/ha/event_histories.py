@@ -1,4 +1,4 @@
-"""Journals of clusters that changed their leader."""
+"""Event logs of clusters that failed over."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ def event(at: int, source: str, kind: str, epoch: int, rule: str | None = None, 
     return Event(T0 + at, source, kind, epoch, rule, detail)
 
 
-def verdict(at: int, source: str, kind: str, about: str = "n1", epoch: int = 1) -> Event:
+def health_event(at: int, source: str, kind: str, about: str = "n1", epoch: int = 1) -> Event:
     readings: list[JsonValue] = [{"source": "fresh session", "age_ms": 1600, "message": "answered in 3 ms"}]
-    words: dict[str, JsonValue] = {
+    detail: dict[str, JsonValue] = {
         "about": about,
         "state": kind,
         "evidence": "as the test says",
         "readings": readings,
     }
-    return event(at, source, "health_status.changed", epoch, "health.unreachable", **words)
+    return event(at, source, "health_status.changed", epoch, "health.unreachable", **detail)
 
 
 def failover(at: int, old: str, new: str, epoch: int, quorum: str = "ANY 1 (n2_00000002, n3_00000003)") -> list[Event]:
     return [
-        verdict(at, "n2", "unreachable", old, epoch - 1),
-        verdict(at + 40, "n3", "unreachable", old, epoch - 1),
+        health_event(at, "n2", "unreachable", old, epoch - 1),
+        health_event(at + 40, "n3", "unreachable", old, epoch - 1),
         event(
             at + 50,
             "n3",

@@ -18,14 +18,16 @@ from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
 async def test_only_unlogged_tables_found_soon_after_promotion_count_for_previous_epoch(
     code: str, empty_checks: int, epochs: list[int]
 ) -> None:
-    found = [HealthFinding(code, Severity.WARNING, "weakened")]
-    results: list[list[HealthFinding]] = [*([] for _ in range(empty_checks)), found, found]
+    findings = [HealthFinding(code, Severity.WARNING, "weakened")]
+    results: list[list[HealthFinding]] = [*([] for _ in range(empty_checks)), findings, findings]
 
     async def inspect(*, scan_functions: bool) -> list[HealthFinding]:
         return results.pop(0)
 
-    journal, agent = Mock(), Mock(control=Mock(epoch=2))
-    monitor = DurabilityMonitor(Mock(inspect=inspect), agent, journal, Mock(durability_check_interval_ms=0))
+    event_log, agent = Mock(), Mock(control=Mock(epoch=2))
+    monitor = DurabilityMonitor(Mock(inspect=inspect), agent, event_log, Mock(durability_check_interval_ms=0))
     with pytest.raises(IndexError):
         await asyncio.wait_for(monitor.run(), 60)
-    assert [call.args for call in journal.record.call_args_list] == [("durability.weakened", epoch) for epoch in epochs]
+    assert [call.args for call in event_log.record.call_args_list] == [
+        ("durability.weakened", epoch) for epoch in epochs
+    ]

@@ -14,15 +14,15 @@ FULL = HealthFinding("disk_full", Severity.ALARM, "the disk is full", "1 byte is
 
 
 async def test_finding_with_changing_detail_is_recorded_once_and_cleared_once() -> None:
-    journal = EventLog(MemoryDcs("main"), "n1", TIMEOUTS)
-    findings = HealthFindings(journal, lambda: 7)
+    event_log = EventLog(MemoryDcs("main"), "n1", TIMEOUTS)
+    findings = HealthFindings(event_log, lambda: 7)
     findings.replace("disk", [FULL])
     findings.replace("disk", [replace(FULL, detail="2 bytes are free.")])
     assert [finding.detail for finding in findings.current] == ["2 bytes are free."]
     findings.replace("disk", [])
     findings.replace("disk", [])
     assert not findings.current
-    assert [(e.kind, e.epoch, e.detail["message"]) for e in journal.recent] == [
+    assert [(e.kind, e.epoch, e.detail["message"]) for e in event_log.recent] == [
         ("health.raised", 7, "the disk is full. DETAIL: 1 byte is free. HINT: Free space."),
         ("health.cleared", 7, "the disk is full"),
     ]

@@ -47,9 +47,9 @@ def settings(tmp_path: Path) -> WitnessSettings:
 
 
 def compose(settings: WitnessSettings) -> tuple[Witness, AgentApi]:
-    store, timeouts = MemoryDcs("main"), settings.timeouts
-    reach = HttpPeerClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
-    witness = Witness(settings, store, *reach, EventLog(store, "w", timeouts))
+    dcs, timeouts = MemoryDcs("main"), settings.timeouts
+    clients = HttpPeerClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
+    witness = Witness(settings, dcs, *clients, EventLog(dcs, "w", timeouts))
     return witness, AgentApi(settings.api, "operator", witness, build_service_routes(), read_token="reader", events={})
 
 
@@ -93,7 +93,7 @@ async def test_failing_etcd_watch_ends_the_ha_loop(settings: WitnessSettings, mo
 
 
 async def test_api_answers_with_more_idle_sockets_than_file_descriptors(settings: WitnessSettings) -> None:
-    async def answers() -> bool:
+    async def responds() -> bool:
         assert process.returncode is None
         try:
             return (await exchange(settings.api.port, b"GET /node HTTP/1.0\r\n\r\n")).startswith(b"HTTP/1.1 200")
@@ -104,11 +104,11 @@ async def test_api_answers_with_more_idle_sockets_than_file_descriptors(settings
     process = await asyncio.create_subprocess_exec(*command, cwd=ROOT / "src")
     descriptors = Path(f"/proc/{process.pid}/fd")
     try:
-        await until(answers)
+        await until(responds)
         for payload in (b"G", b""):
             async with flood(settings.api.port, [payload] * 1100) as sockets:
                 assert await read_until_closed(sockets[0]) == b""
-                assert await answers()
+                assert await responds()
                 assert len(await asyncio.to_thread(lambda: list(descriptors.iterdir()))) < 200
     finally:
         process.kill()

@@ -1,4 +1,4 @@
-"""What an agent remembers from look to look."""
+"""State that the observer keeps between polls."""
 
 from __future__ import annotations
 
@@ -21,58 +21,68 @@ from tests.support.ha.builders import (
     NOW_MS,
     TIMEOUTS,
     at,
+    make_state,
     peer,
     primary,
-    register,
     standby,
     streaming,
 )
 
-PROMISE = PersistentState("main", "id", 1, N1.incarnation)
+PERSISTED = PersistentState("main", "id", 1, N1.incarnation)
 LEADER = NodeRecord(N1, NodeState.PRIMARY, 1, "n1", 1, "http://n1")
 
 
-def look(server: ServerView, now_ms: int = NOW_MS, peers: dict[str, PeerState] | None = None) -> PollResult:
+def poll(server: ServerView, now_ms: int = NOW_MS, peers: dict[str, PeerState] | None = None) -> PollResult:
     return PollResult(
-        now_ms=now_ms, server=server, system_identifier="sys", persistent_state=PROMISE, bootstrapping=False, rebuilding=False,
-        cluster_state=register(), cluster_state_revision=7, unreadable=False, participants=(), nodes={"n1": LEADER},
-        peers=peers or {}, probe=SqlProbeState(),
-    )  # fmt: skip
+        now_ms=now_ms,
+        server=server,
+        system_identifier="sys",
+        persistent_state=PERSISTED,
+        bootstrapping=False,
+        rebuilding=False,
+        cluster_state=make_state(),
+        cluster_state_revision=7,
+        unreadable=False,
+        participants=(),
+        nodes={"n1": LEADER},
+        peers=peers or {},
+        probe=SqlProbeState(),
+    )
 
 
 def leading(names: str, lsn: int) -> ServerView:
     return primary(1, lsn, names, (streaming(N2, lsn), streaming(N3, lsn)))
 
 
-def test_what_was_settled_is_not_once_the_names_change_by_whomever() -> None:
-    """A failure after PostgreSQL took the new names must not leave a position from before them."""
+def test_quorum_applied_lsn_resets_when_standby_names_change() -> None:
+    """A failure after PostgreSQL applied the new names must not leave an LSN from before the change."""
     observer = Observer("n1", TIMEOUTS)
 
-    def settled(names: str, lsn: int, *, taken: bool) -> Lsn | None:
-        return observer.observe(look(replace(leading(names, lsn), standby_names_applied=taken))).quorum_applied_lsn
+    def applied_lsn(names: str, lsn: int, *, applied: bool) -> Lsn | None:
+        return observer.observe(poll(replace(leading(names, lsn), standby_names_applied=applied))).quorum_applied_lsn
 
-    assert settled(str(BOTH), 100, taken=False) is None
-    assert settled(str(BOTH), 110, taken=True) == Lsn(110)
-    assert settled(str(BOTH), 120, taken=True) == Lsn(110)
+    assert applied_lsn(str(BOTH), 100, applied=False) is None
+    assert applied_lsn(str(BOTH), 110, applied=True) == Lsn(110)
+    assert applied_lsn(str(BOTH), 120, applied=True) == Lsn(110)
     narrower = "ANY 1 (n2_00000002)"
-    assert settled(narrower, 500, taken=False) is None
-    assert settled(narrower, 600, taken=False) is None
-    assert settled(narrower, 700, taken=True) == Lsn(700)
+    assert applied_lsn(narrower, 500, applied=False) is None
+    assert applied_lsn(narrower, 600, applied=False) is None
+    assert applied_lsn(narrower, 700, applied=True) == Lsn(700)
 
 
-def test_who_was_frozen_does_not_take_its_own_silence_for_the_leaders() -> None:
+def test_frozen_observer_does_not_blame_leader_for_gap() -> None:
     observer = Observer("n2", TIMEOUTS)
 
     def seen(now_ms: int, heard_ms: int) -> HealthState:
         heard = peer(N1, heard_ms, status=ServerStatus.PRIMARY, position=at(1, 200))
         following = replace(
-            look(standby(1, 100, "n1:1"), now_ms, {"n1": heard}), probe=SqlProbeState(responded_ms=heard_ms)
+            poll(standby(1, 100, "n1:1"), now_ms, {"n1": heard}), probe=SqlProbeState(responded_ms=heard_ms)
         )
-        verdict = observer.observe(
-            replace(following, persistent_state=replace(PROMISE, incarnation=N2.incarnation))
+        status = observer.observe(
+            replace(following, persistent_state=replace(PERSISTED, incarnation=N2.incarnation))
         ).health_status
-        assert verdict is not None
-        return verdict.state
+        assert status is not None
+        return status.state
 
     assert seen(NOW_MS, NOW_MS) is HealthState.HEALTHY
     woken_ms = NOW_MS + 60_000
@@ -83,43 +93,43 @@ def test_who_was_frozen_does_not_take_its_own_silence_for_the_leaders() -> None:
     assert seen(last_ms, NOW_MS) is HealthState.UNREACHABLE
 
 
-def test_who_follows_and_does_not_stream_is_started_again_then_cloned() -> None:
+def test_standby_that_never_streams_is_restarted_then_cloned() -> None:
     observer = Observer("n2", TIMEOUTS)
     late_ms = TIMEOUTS.rejoin_timeout_ms
 
-    def deaf(now_ms: int, *, leader_answers: bool = True) -> PollResult:
+    def not_streaming(now_ms: int, *, leader_answers: bool = True) -> PollResult:
         server = replace(standby(1, 100, "n1:1"), streaming=False)
         answered = peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200))
         seen = replace(answered, seen_primary_ms=now_ms if leader_answers else None)
         return replace(
-            look(server, now_ms, {"n1": seen}), persistent_state=replace(PROMISE, incarnation=N2.incarnation)
+            poll(server, now_ms, {"n1": seen}), persistent_state=replace(PERSISTED, incarnation=N2.incarnation)
         )
 
-    assert not observer.observe(deaf(NOW_MS)).is_streaming_stuck
-    o = observer.observe(deaf(NOW_MS + late_ms))
+    assert not observer.observe(not_streaming(NOW_MS)).is_streaming_stuck
+    o = observer.observe(not_streaming(NOW_MS + late_ms))
     assert (o.is_streaming_stuck, o.needs_reinit) == (True, False)
     observer.on_started()
-    assert not observer.observe(deaf(NOW_MS + late_ms + 1)).is_streaming_stuck
-    o = observer.observe(deaf(NOW_MS + 2 * late_ms + 1))
+    assert not observer.observe(not_streaming(NOW_MS + late_ms + 1)).is_streaming_stuck
+    o = observer.observe(not_streaming(NOW_MS + 2 * late_ms + 1))
     assert (o.is_streaming_stuck, o.needs_reinit) == (False, True)
     observer.on_cloned()
-    assert not observer.observe(deaf(NOW_MS + 2 * late_ms + 2)).needs_reinit
-    patient = Observer("n2", TIMEOUTS)
-    patient.observe(deaf(NOW_MS, leader_answers=False))
-    assert not patient.observe(deaf(NOW_MS + late_ms, leader_answers=False)).is_streaming_stuck
+    assert not observer.observe(not_streaming(NOW_MS + 2 * late_ms + 2)).needs_reinit
+    without_leader = Observer("n2", TIMEOUTS)
+    without_leader.observe(not_streaming(NOW_MS, leader_answers=False))
+    assert not without_leader.observe(not_streaming(NOW_MS + late_ms, leader_answers=False)).is_streaming_stuck
 
 
-def test_a_register_from_before_is_not_obeyed_within_its_epoch_either() -> None:
-    """A store put back to a backup names a quorum that has changed since; an agent started anew knows it, too."""
-    older = register()
+def test_older_cluster_state_is_rejected_within_same_epoch() -> None:
+    """A DCS restored from a backup has an outdated quorum. A restarted agent must detect this too."""
+    older = make_state()
     newer = older.with_quorum(BOTH)
-    before, now = look(standby(1, 100, "n1:1")), replace(look(standby(1, 100, "n1:1")), cluster_state=newer)
+    before, now = poll(standby(1, 100, "n1:1")), replace(poll(standby(1, 100, "n1:1")), cluster_state=newer)
     observer = Observer("n2", TIMEOUTS)
     assert observer.observe(before).state_problem is None
     assert observer.observe(now).state_problem is None
     assert observer.observe(before).state_problem is ClusterStateProblem.OLDER_THAN_SEEN
     assert observer.observe(now).state_problem is None
-    remembered = replace(PROMISE, epoch=1, generation=newer.generation)
+    remembered = replace(PERSISTED, epoch=1, generation=newer.generation)
     assert (
         Observer("n2", TIMEOUTS).observe(replace(before, persistent_state=remembered)).state_problem
         is ClusterStateProblem.OLDER_THAN_SEEN
@@ -127,15 +137,15 @@ def test_a_register_from_before_is_not_obeyed_within_its_epoch_either() -> None:
     assert Observer("n2", TIMEOUTS).observe(replace(now, persistent_state=remembered)).state_problem is None
 
 
-def test_a_rewound_node_is_given_its_time_from_when_it_is_up() -> None:
-    """What the rewind made it replay may take longer than that; a copy of everything takes longer still."""
+def test_rejoin_timeout_after_rewind_starts_when_server_is_up() -> None:
+    """Replay after a rewind may exceed the timeout, but a clone would take longer still."""
     late_ms = TIMEOUTS.rejoin_timeout_ms
     up_ms = NOW_MS + 3 * late_ms
 
     def seen(server: ServerView, now_ms: int) -> PollResult:
         answers = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), seen_primary_ms=now_ms)
         return replace(
-            look(server, now_ms, {"n1": answers}), persistent_state=replace(PROMISE, incarnation=N2.incarnation)
+            poll(server, now_ms, {"n1": answers}), persistent_state=replace(PERSISTED, incarnation=N2.incarnation)
         )
 
     rewound = Observer("n2", TIMEOUTS)
@@ -152,7 +162,7 @@ def test_a_rewound_node_is_given_its_time_from_when_it_is_up() -> None:
 
     broken = Observer("n2", TIMEOUTS)
     broken.on_rewound()
-    broken.on_starting(NOW_MS)  # and comes to nothing, again and again
+    broken.on_starting(NOW_MS)  # every start fails
     broken.on_starting(NOW_MS + late_ms // 2)
     assert not broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms - 1)).needs_reinit
     assert broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms)).needs_reinit
@@ -161,30 +171,30 @@ def test_a_rewound_node_is_given_its_time_from_when_it_is_up() -> None:
     untried.on_rewound()
     assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 10 * late_ms)).needs_reinit
     untried.on_starting(NOW_MS + 10 * late_ms)
-    untried.on_rewound()  # once more: it is another log now
+    untried.on_rewound()  # a second rewind resets the timer
     assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 20 * late_ms)).needs_reinit
 
 
-def test_who_is_killed_for_its_silence_in_vain_is_given_longer_each_time() -> None:
-    """On a machine that is too busy to answer, a standby would be started for ever and never catch up."""
+def test_kill_timeout_of_unresponsive_standby_backs_off() -> None:
+    """Otherwise a standby on an overloaded host would be restarted forever and never catch up."""
     observer, now_ms = Observer("n2", TIMEOUTS), NOW_MS
 
-    def killed_after(silent: ServerView) -> int:
+    def killed_after(unresponsive: ServerView) -> int:
         nonlocal now_ms
         since_ms = now_ms
-        while not NODE_RULES["follow.unresponsive"].build_actions(observer.observe(look(silent, now_ms))):
+        while not NODE_RULES["follow.unresponsive"].build_actions(observer.observe(poll(unresponsive, now_ms))):
             now_ms += 100
         lasted_ms = now_ms - since_ms
-        observer.observe(look(ServerView(ServerStatus.STOPPED), now_ms))
+        observer.observe(poll(ServerView(ServerStatus.STOPPED), now_ms))
         now_ms += 1000
-        observer.observe(look(ServerView(ServerStatus.STARTING), now_ms))
+        observer.observe(poll(ServerView(ServerStatus.STARTING), now_ms))
         return lasted_ms
 
-    silent, hang_timeout_ms = ServerView(ServerStatus.UNRESPONSIVE), TIMEOUTS.hang_timeout_ms
-    assert [killed_after(silent) for _ in range(7)] == [hang_timeout_ms * n for n in (1, 2, 4, 8, 16, 32, 32)]
-    observer.observe(look(standby(1, 100, "n1:1"), now_ms))
-    assert killed_after(silent) == 32 * hang_timeout_ms  # one answer is no recovery
-    observer.observe(look(standby(1, 100, "n1:1"), now_ms))
+    unresponsive, hang_timeout_ms = ServerView(ServerStatus.UNRESPONSIVE), TIMEOUTS.hang_timeout_ms
+    assert [killed_after(unresponsive) for _ in range(7)] == [hang_timeout_ms * n for n in (1, 2, 4, 8, 16, 32, 32)]
+    observer.observe(poll(standby(1, 100, "n1:1"), now_ms))
+    assert killed_after(unresponsive) == 32 * hang_timeout_ms  # one response does not reset the back-off
+    observer.observe(poll(standby(1, 100, "n1:1"), now_ms))
     now_ms += 32 * hang_timeout_ms
-    observer.observe(look(standby(1, 100, "n1:1"), now_ms))
-    assert killed_after(silent) == hang_timeout_ms
+    observer.observe(poll(standby(1, 100, "n1:1"), now_ms))
+    assert killed_after(unresponsive) == hang_timeout_ms

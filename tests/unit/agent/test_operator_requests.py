@@ -1,4 +1,4 @@
-"""What people ask of an agent, when its picture of the store is old or others ask at the same time."""
+"""Operator requests to agents with a stale DCS cache, and concurrent requests."""
 
 from __future__ import annotations
 
@@ -13,57 +13,57 @@ from holdfast.config.policy import Durability, Policy
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryBackend, MemoryDcs
 from holdfast.model.dcs_keys import DcsKeys
-from tests.support.ha.builders import TIMEOUTS, register
+from tests.support.ha.builders import TIMEOUTS, make_state
 
 KEYS = DcsKeys("main")
 
 
 @pytest.fixture
-def store() -> MemoryDcs:
+def dcs() -> MemoryDcs:
     return MemoryDcs("main", MemoryBackend())
 
 
-def one_who_sees_no_news(store: MemoryDcs, name: str) -> ClusterControl:
-    """An agent that knows the register, and that nothing of what is written later has reached."""
-    registry = DcsCache(store, KEYS, lambda: None)
-    registry.update_cluster_state(register(), 1)
-    journal = EventLog(store, name, TIMEOUTS)
-    return ClusterControl(cast(SupportsCheckpoint, None), store, registry, KEYS, journal, TIMEOUTS, lambda: None)
+def stale_control(dcs: MemoryDcs, name: str) -> ClusterControl:
+    """Return the control of an agent whose cache has the cluster state but receives no later updates."""
+    cache = DcsCache(dcs, KEYS, lambda: None)
+    cache.update_cluster_state(make_state(), 1)
+    event_log = EventLog(dcs, name, TIMEOUTS)
+    return ClusterControl(cast(SupportsCheckpoint, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: None)
 
 
-async def stored(store: MemoryDcs) -> Policy:
-    entry = await store.get(KEYS.policy)
+async def stored(dcs: MemoryDcs) -> Policy:
+    entry = await dcs.get(KEYS.policy)
     assert entry is not None
     return Policy.from_json(entry.value)
 
 
-async def test_a_policy_that_was_changed_through_another_agent_is_changed_further(store: MemoryDcs) -> None:
-    one, other = (one_who_sees_no_news(store, name) for name in ("n1", "n2"))
+async def test_policy_change_preserves_change_made_through_another_agent(dcs: MemoryDcs) -> None:
+    one, other = (stale_control(dcs, name) for name in ("n1", "n2"))
     assert (await one.set_policy({"durability": "degrading"}))[0]
     assert (await other.set_policy({"max_failover_lag_bytes": 1234}))[0]
-    after = await stored(store)
+    after = await stored(dcs)
     assert (after.durability, after.max_failover_lag_bytes) == (Durability.DEGRADING, 1234)
 
 
-async def test_what_an_agent_still_takes_for_the_policy_is_no_reason_to_do_nothing(store: MemoryDcs) -> None:
-    one, other = (one_who_sees_no_news(store, name) for name in ("n1", "n2"))
+async def test_policy_change_is_written_even_if_stale_cache_matches(dcs: MemoryDcs) -> None:
+    one, other = (stale_control(dcs, name) for name in ("n1", "n2"))
     assert (await one.set_policy({"durability": "degrading"}))[0]
     assert (await other.set_policy({"durability": "strict"}))[0]
-    assert (await stored(store)).durability is Durability.STRICT
+    assert (await stored(dcs)).durability is Durability.STRICT
 
 
-async def test_changes_at_the_same_time_are_all_made(store: MemoryDcs) -> None:
+async def test_concurrent_policy_changes_are_all_applied(dcs: MemoryDcs) -> None:
     keys = ("max_failover_lag_bytes", "breaker_open_ms", "capture_timeout_s", "standby_readmit_delay_ms")
-    agents = [one_who_sees_no_news(store, f"n{i}") for i in range(len(keys))]
+    agents = [stale_control(dcs, f"n{i}") for i in range(len(keys))]
     done = await asyncio.gather(*(agent.set_policy({key: 77}) for agent, key in zip(agents, keys, strict=True)))
     assert all(ok for ok, _ in done), done
-    assert [getattr(await stored(store), key) for key in keys] == [77] * len(keys)
+    assert [getattr(await stored(dcs), key) for key in keys] == [77] * len(keys)
 
 
-async def test_a_policy_of_a_newer_version_is_not_written_over(store: MemoryDcs) -> None:
-    await store.put(KEYS.policy, b'{"format": 99}')
-    done, words = await one_who_sees_no_news(store, "n1").set_policy({"durability": "degrading"})
-    assert (done, "upgrade" in words) == (False, True)
-    entry = await store.get(KEYS.policy)
+async def test_policy_in_newer_format_is_not_overwritten(dcs: MemoryDcs) -> None:
+    await dcs.put(KEYS.policy, b'{"format": 99}')
+    done, message = await stale_control(dcs, "n1").set_policy({"durability": "degrading"})
+    assert (done, "upgrade" in message) == (False, True)
+    entry = await dcs.get(KEYS.policy)
     assert entry is not None
     assert entry.value == b'{"format": 99}'

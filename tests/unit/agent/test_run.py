@@ -1,4 +1,4 @@
-"""How an agent is composed."""
+"""Agent startup."""
 
 from __future__ import annotations
 
@@ -49,21 +49,21 @@ def build_settings(open_path: Path, **postgres: object) -> NodeSettings:
 
 
 async def version_used(open_path: Path, **postgres: object) -> str:
-    """Of the agent's PostgreSQL; it ends for want of a token before it does anything."""
+    """Return the PostgreSQL version that the agent selects; a missing token file stops it right afterwards."""
     with capture_logs() as logs, pytest.raises(ConfigurationError, match="read_token_file"):
         await run_node(build_settings(open_path, **postgres), MemoryDcs("main"), bootstrap=False)
     return next(str(entry["postgresql"]) for entry in logs if entry["event"] == "agent.started")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root runs PostgreSQL as somebody else")
-async def test_the_programs_need_only_be_open_to_the_user_that_runs_them(open_path: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root runs PostgreSQL as another user")
+async def test_binaries_need_to_be_accessible_only_to_os_user(open_path: Path) -> None:
     programs, owner = fake(open_path / "programs", "17.2"), pwd.getpwnam(OWNER)
     os.chown(programs, owner.pw_uid, owner.pw_gid)
     programs.chmod(0o700)
     assert await version_used(open_path, bin_dir=programs, os_user=OWNER) == "17.2"
 
 
-async def test_a_data_directory_stays_with_the_version_that_made_it(
+async def test_existing_data_directory_selects_matching_major_version(
     open_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(installation.ENVIRONMENT_VARIABLE, raising=False)

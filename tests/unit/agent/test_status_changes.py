@@ -1,4 +1,4 @@
-"""Which changes of mind reach the journal."""
+"""Recording of health status changes in the event log."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from holdfast.agent.status_changes import HealthStatusRecorder
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.node_report import HealthState, HealthStatus
-from tests.support.ha.builders import N2, TIMEOUTS, verdict
+from tests.support.ha.builders import N2, TIMEOUTS, make_health
 
-HEALTHY, SLOW, HUNG = (verdict(k) for k in (HealthState.HEALTHY, HealthState.OVERLOADED, HealthState.HUNG))
-
-
-async def noted(*held: HealthStatus | None) -> list[object]:
-    journal = EventLog(MemoryDcs("main"), "n2", TIMEOUTS)
-    notes = HealthStatusRecorder(journal)
-    for each in held:
-        notes.record(each)
-    return [event.detail["state"] for event in journal.recent]
+HEALTHY, SLOW, HUNG = (make_health(k) for k in (HealthState.HEALTHY, HealthState.OVERLOADED, HealthState.HUNG))
 
 
-async def test_what_is_well_from_the_start_or_not_known_is_not_worth_an_entry() -> None:
-    assert await noted(None, verdict(HealthState.UNKNOWN), HEALTHY, HEALTHY) == []
+async def recorded(*statuses: HealthStatus | None) -> list[object]:
+    event_log = EventLog(MemoryDcs("main"), "n2", TIMEOUTS)
+    recorder = HealthStatusRecorder(event_log)
+    for status in statuses:
+        recorder.record(status)
+    return [event.detail["state"] for event in event_log.recent]
 
 
-async def test_each_change_to_or_from_something_bad_is_noted_at_once() -> None:
-    assert await noted(HEALTHY, HUNG, HUNG, HEALTHY, HUNG) == ["hung", "healthy", "hung"]
-    assert await noted(HUNG, replace(HEALTHY, member=N2)) == ["hung"]
+async def test_initial_healthy_or_unknown_status_is_not_recorded() -> None:
+    assert await recorded(None, make_health(HealthState.UNKNOWN), HEALTHY, HEALTHY) == []
 
 
-async def test_slow_and_well_in_turns_is_noted_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await noted(HEALTHY, *[SLOW, HEALTHY] * 10) == ["overloaded"]
+async def test_change_to_or_from_failure_is_recorded_immediately() -> None:
+    assert await recorded(HEALTHY, HUNG, HUNG, HEALTHY, HUNG) == ["hung", "healthy", "hung"]
+    assert await recorded(HUNG, replace(HEALTHY, member=N2)) == ["hung"]
+
+
+async def test_flapping_overload_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert await recorded(HEALTHY, *[SLOW, HEALTHY] * 10) == ["overloaded"]
     monkeypatch.setattr(status_changes, "MIN_RECORD_INTERVAL_MS", 0)
-    assert await noted(HEALTHY, *[SLOW, HEALTHY] * 2) == ["overloaded", "healthy", "overloaded", "healthy"]
+    assert await recorded(HEALTHY, *[SLOW, HEALTHY] * 2) == ["overloaded", "healthy", "overloaded", "healthy"]

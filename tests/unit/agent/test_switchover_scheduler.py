@@ -1,4 +1,4 @@
-"""A planned switchover whose time has come."""
+"""Execution of a scheduled switchover."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ KEYS = DcsKeys("main")
 TIMEOUTS = Timeouts(dcs_request_timeout_ms=100, loop_interval_ms=20)
 
 
-async def test_a_plan_that_the_store_takes_without_an_answer_is_not_lost_in_silence() -> None:
+async def test_lost_dcs_response_records_missed_switchover() -> None:
     backend = MemoryBackend()
-    store = MemoryDcs("main", backend, TIMEOUTS)
-    await store.put(KEYS.planned_switchover, PlannedSwitchover("n2", 1).to_json())
-    registry, journal = DcsCache(store, KEYS, lambda: None), EventLog(store, "n1", TIMEOUTS)
-    control = ClusterControl(cast(SupportsCheckpoint, None), store, registry, KEYS, journal, TIMEOUTS, lambda: None)
-    appointment = SwitchoverScheduler(store, registry, KEYS, TIMEOUTS, control, journal, lambda: True, lambda: 2)
-    following = asyncio.create_task(registry.run())
-    await registry.synced.wait()
+    dcs = MemoryDcs("main", backend, TIMEOUTS)
+    await dcs.put(KEYS.planned_switchover, PlannedSwitchover("n2", 1).to_json())
+    cache, event_log = DcsCache(dcs, KEYS, lambda: None), EventLog(dcs, "n1", TIMEOUTS)
+    control = ClusterControl(cast(SupportsCheckpoint, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: None)
+    scheduler = SwitchoverScheduler(dcs, cache, KEYS, TIMEOUTS, control, event_log, lambda: True, lambda: 2)
+    cache_task = asyncio.create_task(cache.run())
+    await cache.synced.wait()
     backend.set_fault(DcsFault.RESPONSE_LOST)
-    keeping = asyncio.create_task(appointment.run())
+    scheduler_task = asyncio.create_task(scheduler.run())
     async with asyncio.timeout(10):
-        while not journal.recent:
+        while not event_log.recent:
             await asyncio.sleep(0.01)
             if KEYS.planned_switchover not in backend._state.entries:
                 backend.set_fault(DcsFault.NONE)
-    for task in (following, keeping):
+    for task in (cache_task, scheduler_task):
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
-    (event,) = journal.recent
+    (event,) = event_log.recent
     assert (event.kind, event.detail["target"]) == ("switchover.missed", "n2")

@@ -1,4 +1,4 @@
-"""The arithmetic of bench/proxy.py and the shape of what it writes."""
+"""Statistics and JSON output of the proxy benchmark."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from cells import (
 CELL = BenchCase("select-only", "simple", 32, False, "transaction")
 
 
-def sample(pooler: str, turn: int, tps: float, cpu_us: float, cell: BenchCase = CELL) -> BenchSample:
-    return BenchSample(cell, pooler, turn, tps=tps, p50_ms=1.0, p99_ms=tps / 1000, cpu_us=cpu_us)
+def sample(pooler: str, round_index: int, tps: float, cpu_us: float, cell: BenchCase = CELL) -> BenchSample:
+    return BenchSample(cell, pooler, round_index, tps=tps, p50_ms=1.0, p99_ms=tps / 1000, cpu_us=cpu_us)
 
 
 ROUNDS = [
@@ -41,13 +41,13 @@ ROUNDS = [
 ]
 
 
-def test_ratios_are_those_within_a_round() -> None:
+def test_ratios_are_computed_within_each_round() -> None:
     assert compute_ratios(ROUNDS, "tps")[CELL, COMPILED] == [1.1, 1.5, 0.7]
     assert compute_ratios(ROUNDS, "cpu_us")[CELL, COMPILED] == [0.5, 0.75, 1.2]
     assert compute_ratios(ROUNDS, "cpu_us")[CELL, PGBOUNCER] == [1, 1, 1]
 
 
-def test_rounds_and_cells_without_the_baseline_have_no_ratio() -> None:
+def test_samples_without_baseline_have_no_ratio() -> None:
     other = replace(CELL, tls=True)
     assert compute_ratios(
         [*ROUNDS, sample(COMPILED, 3, 1, 1), sample(COMPILED, 0, 1, 1, other)], "tps"
@@ -55,7 +55,7 @@ def test_rounds_and_cells_without_the_baseline_have_no_ratio() -> None:
     assert compute_ratios([sample(PGBOUNCER, 0, 0, 0), sample(COMPILED, 0, 1, 1)], "tps") == {}
 
 
-def test_medians_and_spreads() -> None:
+def test_rows_report_median_and_spread() -> None:
     line = next(line for line in build_rows(ROUNDS) if line.pooler == COMPILED)
     assert (line.rounds, line.tps, line.cpu_us) == (3, 1100, 30)
     assert line.cpu_ratio is not None
@@ -71,16 +71,16 @@ def test_percentiles_are_nearest_ranks() -> None:
         percentile([], 0.5)
 
 
-def test_what_ended_in_a_turn_counts_and_what_began_there_too_has_a_latency() -> None:
+def test_pgbench_log_counts_by_end_time_and_measures_latency_within_window() -> None:
     log = [
-        "0 1 2000 0 99 999999",  # before the first turn
-        "0 2 9000 0 100 0",  # at its beginning: still before it
-        "0 3 2500 0 100 1000",  # it had begun before the turn
+        "0 1 2000 0 99 999999",  # before the first window
+        "0 2 9000 0 100 0",  # ends exactly at its start: excluded
+        "0 3 2500 0 100 1000",  # began before the window
         "1 1 1500 0 101 999999",
         "1 2 skipped 0 101 5",
         "1 3 3000 0 102 0 17",
-        "1 4 8000 0 103 1",  # between the turns
-        "0 4 2000000 0 104 5000",  # it was begun in the first turn and ended in the second
+        "1 4 8000 0 103 1",  # between the windows
+        "0 4 2000000 0 104 5000",  # began in the first window and ended in the second
         "0 5 4000 0 104 5000",
         "0 6 4000 0 105 1",
         "0 7 40",
@@ -88,7 +88,7 @@ def test_what_ended_in_a_turn_counts_and_what_began_there_too_has_a_latency() ->
     assert parse_pgbench_log(log, [(100.0, 102.0), (104.0, 105.0)]) == (5, [1.5, 3.0, 4.0])
 
 
-def test_what_is_written() -> None:
+def test_json_output_has_cells_peers_memory_and_samples() -> None:
     memory = [
         MemorySample(PGBOUNCER, False, 10, 2000),
         MemorySample(COMPILED, False, 10, 6000),

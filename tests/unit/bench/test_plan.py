@@ -1,4 +1,4 @@
-"""In which order bench/proxy.py measures what."""
+"""Order of the proxy benchmark's runs, and discovery of the poolers to compare."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def cell(clients: int = 8, tls: bool = False, pooling: str = "transaction") -> B
     return BenchCase("tpcb", "simple", clients, tls, pooling)
 
 
-def test_each_round_begins_with_another() -> None:
+def test_pooler_order_rotates_each_round() -> None:
     plan = BenchPlan([cell()], [PGBOUNCER, COMPILED, HAPROXY], rounds=3, max_sessions=8)
     assert [names for _, _, names in plan.runs()] == [
         [PGBOUNCER, COMPILED, HAPROXY],
@@ -32,12 +32,12 @@ def test_each_round_begins_with_another() -> None:
         (cell(8, tls=True), {PGBOUNCER, COMPILED}),
     ],
 )
-def test_who_cannot_take_a_load_is_left_out(load: BenchCase, names: set[str]) -> None:
+def test_pooler_is_skipped_for_unsupported_case(load: BenchCase, names: set[str]) -> None:
     plan = BenchPlan([load], [PGBOUNCER, COMPILED, HAPROXY], rounds=1, max_sessions=8)
     assert {name for _, _, measured in plan.runs() for name in measured} == names
 
 
-def test_a_peer_is_found_or_it_is_said_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_is_found_or_install_hint_is_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(peers, "SYSTEM", tmp_path)
     assert peers.find("pgbouncer", tmp_path) is None
@@ -48,5 +48,5 @@ def test_a_peer_is_found_or_it_is_said_what_to_do(tmp_path: Path, monkeypatch: p
     library = tmp_path / "root" / "usr" / "lib" / "here" / "libcares.so.2"
     library.parent.mkdir(parents=True)
     library.touch()
-    found = peers.find("pgbouncer", tmp_path)
-    assert found == peers.PeerProgram(fetched, {"LD_LIBRARY_PATH": str(library.parent)})
+    program = peers.find("pgbouncer", tmp_path)
+    assert program == peers.PeerProgram(fetched, {"LD_LIBRARY_PATH": str(library.parent)})

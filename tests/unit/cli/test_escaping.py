@@ -1,4 +1,4 @@
-"""Names that database users choose, in the output of commands."""
+"""Escaping of user-controlled names in command output."""
 
 from __future__ import annotations
 
@@ -20,6 +20,6 @@ def test_a_formatted_name_is_one_unambiguous_line() -> None:
     assert format_name("a.b", "c\n") == '"a.b".U&"c\\000a"'
 
 
-def test_a_database_cannot_pass_for_the_schema_of_holdfast() -> None:
+def test_database_name_cannot_impersonate_holdfast_schema() -> None:
     relations = {format_name("postgres.holdfast", "public", "t"): TupleCounts(inserted=1)}
     assert not LostTransaction(7, Lsn(1), "then", relations=relations).is_internal

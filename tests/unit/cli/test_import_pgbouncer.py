@@ -1,4 +1,4 @@
-"""`holdfast config import-pgbouncer`: a proxy's configuration made of PgBouncer's."""
+"""Conversion of pgbouncer.ini by `holdfast config import-pgbouncer`."""
 
 from __future__ import annotations
 
@@ -51,34 +51,34 @@ def ini(tmp_path: Path) -> Path:
     return path
 
 
-def test_the_result_is_a_configuration_and_every_setting_has_its_word(ini: Path) -> None:
+def test_import_yields_valid_config_and_reports_every_setting(ini: Path) -> None:
     output = ini.with_name("proxy.toml")
-    told = json.loads(run(str(ini), "--dcs", "http://10.0.0.9:2379", "--output", str(output), "--json").stdout)
-    assert output.read_text() == told["configuration"]
+    report = json.loads(run(str(ini), "--dcs", "http://10.0.0.9:2379", "--output", str(output), "--json").stdout)
+    assert output.read_text() == report["configuration"]
     settings = parse_settings(output.read_text(), ProxySettings, "proxy.toml")
     proxy = settings.proxy
     assert (proxy.host, proxy.write_port, proxy.read_port) == ("0.0.0.0", 7432, 7433)
     assert (proxy.pool_mode, proxy.max_client_conn, proxy.server_lifetime_s) == ("transaction", 1000, 1800)
     assert (proxy.default_pool_size, settings.timeouts) == (20, Timeouts())
     assert proxy.admin_users == ("postgres", "ops")
-    assert [proxy.get_pool_mode(*who) for who in (("app", "app"), ("app", "legacy"), ("batch", "app"))] == [
+    assert [proxy.get_pool_mode(*login) for login in (("app", "app"), ("app", "legacy"), ("batch", "app"))] == [
         *("transaction", "session", "session")
     ]
     assert settings.dcs.endpoints == ("http://10.0.0.9:2379",)
-    different = {remark["setting"]: remark["message"] for remark in told["needs_review"]}
-    assert different["query_timeout"] == "run `holdfast policy set classes.normal.statement_timeout_ms=30000`"
-    assert "cannot be disabled" in different["query_wait_timeout"]
-    assert different["default_pool_size"] == "left at its default: expected a number, not 'many'"
-    assert "one cluster" in different["[databases]"]
-    assert {name for name in different if "legacy" in name} == {
+    review = {remark["setting"]: remark["message"] for remark in report["needs_review"]}
+    assert review["query_timeout"] == "run `holdfast policy set classes.normal.statement_timeout_ms=30000`"
+    assert "cannot be disabled" in review["query_wait_timeout"]
+    assert review["default_pool_size"] == "left at its default: expected a number, not 'many'"
+    assert "one cluster" in review["[databases]"]
+    assert {name for name in review if "legacy" in name} == {
         f"[databases] legacy: {key}" for key in ("dbname", "password", "connect_query")
     }
-    assert "it's" not in told["configuration"]
-    named = {remark["setting"] for kind in ("imported", "needs_review", "ignored") for remark in told[kind]}
+    assert "it's" not in report["configuration"]
+    named = {remark["setting"] for kind in ("imported", "needs_review", "ignored") for remark in report[kind]}
     assert set(PgBouncerIni.parse(INI.replace("%include more.ini", "")).settings) <= named
 
 
-def test_nothing_is_overwritten(ini: Path) -> None:
+def test_existing_output_file_is_not_overwritten(ini: Path) -> None:
     before = ini.read_text()
     result = run(str(ini), "--output", str(ini))
     assert result.exit_code == 2
@@ -86,38 +86,40 @@ def test_nothing_is_overwritten(ini: Path) -> None:
     assert ini.read_text() == before
 
 
-def test_a_mode_for_all_other_databases() -> None:
-    """``*`` means those without a line of their own."""
+def test_wildcard_database_sets_default_pool_mode() -> None:
+    """`*` applies to databases without an entry of their own."""
     databases = "[databases]\none = host=a\n* = host=a pool_mode=transaction\n"
     proxy = import_config(PgBouncerIni.parse(databases + "[users]\nu = pool_mode=session")).proxy
     assert proxy["pool_mode"] == "transaction"
     assert proxy["pool_mode_overrides"] == {"@one": "session", "u": "session"}
 
 
-def test_who_encrypts_is_taken_over() -> None:
-    words = "client_tls_sslmode = verify-full\nclient_tls_ca_file = ca.pem\nserver_tls_sslmode = allow"
-    carried = import_config(PgBouncerIni.parse(f"[pgbouncer]\n{words}"))
-    modes = {name: value for name, value in carried.proxy.items() if "tls" in name}
+def test_tls_settings_are_imported() -> None:
+    lines = "client_tls_sslmode = verify-full\nclient_tls_ca_file = ca.pem\nserver_tls_sslmode = allow"
+    imported = import_config(PgBouncerIni.parse(f"[pgbouncer]\n{lines}"))
+    modes = {name: value for name, value in imported.proxy.items() if "tls" in name}
     assert modes == {"tls_mode": "verify-ca", "tls_ca_file": Path("ca.pem"), "server_tls_mode": "prefer"}
-    assert not carried.needs_review
+    assert not imported.needs_review
 
 
-def test_how_users_are_looked_up_is_taken_over() -> None:
-    databases = "[databases]\nauth = dbname=logins\n* = auth_user=asker\nold = auth_user=other\n"
-    words = "auth_query = SELECT * FROM login_of($1)\nauth_dbname = auth"
-    carried = import_config(PgBouncerIni.parse(f"{databases}[pgbouncer]\n{words}"))
-    settings = {name: value for name, value in carried.proxy.items() if name.startswith("auth_")}
+def test_auth_query_settings_are_imported() -> None:
+    databases = "[databases]\nauth = dbname=logins\n* = auth_user=lookup\nold = auth_user=other\n"
+    lines = "auth_query = SELECT * FROM login_of($1)\nauth_dbname = auth"
+    imported = import_config(PgBouncerIni.parse(f"{databases}[pgbouncer]\n{lines}"))
+    settings = {name: value for name, value in imported.proxy.items() if name.startswith("auth_")}
     assert settings == {
-        "auth_user": "asker",
+        "auth_user": "lookup",
         "auth_query": "SELECT * FROM login_of($1)",
         "auth_dbname": "logins",
     }
-    assert {remark.setting for remark in carried.needs_review} == {
+    assert {remark.setting for remark in imported.needs_review} == {
         "[databases] old: auth_user",
         "[databases] auth: dbname",
     }
-    (told,) = import_config(PgBouncerIni.parse(f"[pgbouncer]\nauth_user = asker\n{words.splitlines()[0]}")).needs_review
-    assert "proxy.auth_dbname" in told.message
+    (report,) = import_config(
+        PgBouncerIni.parse(f"[pgbouncer]\nauth_user = lookup\n{lines.splitlines()[0]}")
+    ).needs_review
+    assert "proxy.auth_dbname" in report.message
 
 
 @pytest.mark.parametrize(
@@ -131,7 +133,7 @@ def test_how_users_are_looked_up_is_taken_over() -> None:
         ("%include none.ini", "none.ini: No such file or directory"),
     ],
 )
-def test_wrong_files_are_told_where(tmp_path: Path, text: str, message: str) -> None:
+def test_syntax_error_names_its_location(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "pgbouncer.ini"
     path.write_text(text)
     result = run(str(path))

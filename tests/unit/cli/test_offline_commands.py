@@ -1,4 +1,4 @@
-"""Commands that need no cluster, and how a command ends when we are at fault."""
+"""Commands that need no running cluster, and exit statuses."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from holdfast import __version__
 from holdfast.cli import main
 from holdfast.cli.exit_status import report_errors
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
-from holdfast.sandbox import layout as rooms
+from holdfast.sandbox import layout as sandbox_layout
 from holdfast.sandbox.layout import ClusterLayout
 from tests.support.cli.runner import holdfast
 from tests.unit.sandbox.test_layout import cluster_file
 
 
-def test_version() -> None:
+def test_version_is_printed_as_text_and_json() -> None:
     assert holdfast("version").stdout.startswith(f"holdfast {__version__} ")
     assert json.loads(holdfast("version", "--json").stdout)["holdfast"] == __version__
     assert holdfast("--version").stdout == f"holdfast {__version__}\n"
 
 
-def test_version_waits_for_nothing_that_it_does_not_need() -> None:
+def test_version_imports_no_heavy_modules() -> None:
     code = "import sys; from holdfast.cli.version import version; import holdfast.cli; print(*sys.modules)"
     import subprocess
 
@@ -37,14 +37,14 @@ def test_version_waits_for_nothing_that_it_does_not_need() -> None:
     }
 
 
-def test_help_lists_every_command_but_the_hidden() -> None:
+def test_help_lists_all_but_hidden_commands() -> None:
     text = holdfast("--help").stdout
     for command in ("up", "down", "status", "switchover", "demo", "drill", "rules", "version", "agent", "proxy"):
         assert f"\n  {command} " in text
     assert "supervise" not in text
 
 
-def test_explain_prints_every_rule() -> None:
+def test_rules_prints_every_rule() -> None:
     from holdfast.ops.rule_tables import list_rules
 
     text = holdfast("rules").stdout
@@ -52,18 +52,18 @@ def test_explain_prints_every_rule() -> None:
     assert len(json.loads(holdfast("rules", "--json").stdout)) == len(list_rules())
 
 
-def test_drill_list() -> None:
+def test_drill_list_prints_text_and_json() -> None:
     assert "primary-crash" in holdfast("drill", "list").stdout
     assert json.loads(holdfast("drill", "list", "--json").stdout)[0]["name"] == "primary-crash"
 
 
-def test_status_and_down_of_a_cluster_that_does_not_run(place: Path) -> None:
+def test_status_and_down_handle_stopped_cluster(place: Path) -> None:
     layout = ClusterLayout.from_directory(place / "c")
-    rooms.make_directories(layout, cluster_file(), None)
+    sandbox_layout.make_directories(layout, cluster_file(), None)
     done = holdfast("status", "--dir", layout.root, "--json")
     assert done.returncode == 1
-    found = json.loads(done.stdout)
-    assert (found["running"], found["healthy"], found["tolerates"]) == (False, False, "the cluster is stopped")
+    status = json.loads(done.stdout)
+    assert (status["running"], status["healthy"], status["tolerates"]) == (False, False, "the cluster is stopped")
     done = holdfast("status", "--dir", layout.root)
     assert done.returncode == 1
     assert "stopped" in done.stdout
@@ -82,7 +82,7 @@ def test_status_and_down_of_a_cluster_that_does_not_run(place: Path) -> None:
         (RuntimeError("x"), 70),
     ],
 )
-def test_exit_status(error: BaseException, status: int) -> None:
+def test_exit_status_depends_on_error_type(error: BaseException, status: int) -> None:
     @click.command()
     @click.pass_context
     def command(ctx: click.Context) -> None:
@@ -99,12 +99,12 @@ def test_exit_status(error: BaseException, status: int) -> None:
             path.unlink()
 
 
-def test_the_group_is_what_the_entry_point_names() -> None:
+def test_entry_point_is_command_group() -> None:
     assert isinstance(main, click.Group)
 
 
-def test_the_fingerprint_of_a_statement() -> None:
-    said = holdfast("quarantine", "fingerprint", "SELECT * FROM prices WHERE product = 4711")
-    assert re.fullmatch(r"[0-9a-f]{12}  select \* from prices where product = \?", said.stdout.strip())
-    told = json.loads(holdfast("quarantine", "fingerprint", "select * from prices where product=$1", "--json").stdout)
-    assert said.stdout.startswith(told["id"])
+def test_fingerprint_ignores_literals_and_case() -> None:
+    plain = holdfast("quarantine", "fingerprint", "SELECT * FROM prices WHERE product = 4711")
+    assert re.fullmatch(r"[0-9a-f]{12}  select \* from prices where product = \?", plain.stdout.strip())
+    parsed = json.loads(holdfast("quarantine", "fingerprint", "select * from prices where product=$1", "--json").stdout)
+    assert plain.stdout.startswith(parsed["id"])

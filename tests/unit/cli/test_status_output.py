@@ -1,4 +1,4 @@
-"""What `holdfast status` shows beside the table, read as text."""
+"""Text output of `holdfast status`."""
 
 from __future__ import annotations
 
@@ -20,32 +20,32 @@ from holdfast.model.node_report import CacheReport
 from holdfast.ops.status import ClusterStatus, NodeStatus
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
-COPIED = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")
-NOW = ClusterStatus(
+CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")
+STATUS = ClusterStatus(
     directory="/data", running=True, supervised=True, dcs_reachable=True, epoch=3, phase="serving", primary="n1",
     primary_lost=None,
     durability="ANY 1 of n2, n3", quorum="ANY 1", paused=False,
     unreadable_nodes=(), wait_reason=None, tolerates_primary=True,
     tolerates_standbys=1, tolerates="the primary", write_address="127.0.0.1:1", read_address="127.0.0.1:2",
-    healthy=True, nodes=(PRIMARY, COPIED), voters=(), votes_needed=2, planned_switchover=None, blockers=(),
+    healthy=True, nodes=(PRIMARY, CLONING), voters=(), votes_needed=2, planned_switchover=None, blockers=(),
     proxy_restrictions=(), problems=(),
 )  # fmt: skip
 
 
-def shown(now: ClusterStatus) -> list[str]:
+def render(status: ClusterStatus) -> list[str]:
     page = io.StringIO()
-    Console(file=page, width=200, highlight=False).print(_render_status(now))
+    Console(file=page, width=200, highlight=False).print(_render_status(status))
     return page.getvalue().splitlines()
 
 
-def test_how_warm_caches_are_is_told_and_what_is_missing_for_it_once() -> None:
+def test_cache_warmth_is_shown_and_missing_extension_reported_once() -> None:
     cache = CacheReport(hot_blocks=1000, missing_blocks=30, missing_extensions=("CREATE EXTENSION pg_prewarm",))
-    page = shown(
+    page = render(
         replace(
-            NOW,
+            STATUS,
             nodes=(
                 replace(PRIMARY, cache=CacheReport(missing_extensions=cache.missing_extensions)),
-                replace(COPIED, cache=cache),
+                replace(CLONING, cache=cache),
             ),
         )
     )
@@ -53,24 +53,24 @@ def test_how_warm_caches_are_is_told_and_what_is_missing_for_it_once() -> None:
     assert "caches      n2 has 97 % of the primary's hot blocks" in page
 
 
-def test_a_copy_under_way_says_how_far_it_is() -> None:
-    assert "n2: copying 34%" in shown(NOW)
+def test_clone_progress_is_shown() -> None:
+    assert "n2: copying 34%" in render(STATUS)
 
 
-def test_a_cluster_without_its_supervisor_is_not_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_without_supervisor_is_not_shown_as_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOLDFAST_COMMAND", "./holdfast")
-    lines = shown(replace(NOW, supervised=False, healthy=False))
+    lines = render(replace(STATUS, supervised=False, healthy=False))
     assert lines[0] == "/data: epoch 3, serving"
     assert "the supervisor is not running: restart it with `./holdfast up --dir /data`" in lines
-    assert shown(replace(NOW, running=False, supervised=False))[0] == "/data: stopped"
+    assert render(replace(STATUS, running=False, supervised=False))[0] == "/data: stopped"
 
 
-def test_a_failover_under_way_reads_as_one() -> None:
-    silent = replace(PRIMARY, agent_alive=False)
-    lines = shown(replace(NOW, primary_lost="unreachable", nodes=(silent, COPIED)))
+def test_failover_in_progress_is_shown() -> None:
+    unresponsive = replace(PRIMARY, agent_alive=False)
+    lines = render(replace(STATUS, primary_lost="unreachable", nodes=(unresponsive, CLONING)))
     assert lines[0] == "/data: epoch 3, n1 has failed (unreachable)"
     assert any(line.startswith("n1") and "was primary" in line and "no response" in line for line in lines)
-    assert shown(replace(NOW, epoch=4, phase="promoting"))[0].endswith(
+    assert render(replace(STATUS, epoch=4, phase="promoting"))[0].endswith(
         "promoting: the chosen standby is being promoted"
     )
 
@@ -78,13 +78,13 @@ def test_a_failover_under_way_reads_as_one() -> None:
 @click.command()
 @directory_option
 def hinting(directory: Path) -> None:
-    """Hints of four kinds."""
+    """Print four kinds of hint."""
     click.echo(
         expand_commands("`holdfast approve`, `holdfast policy set a=b`, `holdfast up --dir x`, `holdfast version`")
     )
 
 
-def test_hints_can_be_typed_for_the_cluster_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hints_include_selected_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(_COMMANDS, "hinting", f"{__name__}:hinting")
     plain = CliRunner().invoke(main, ["hinting"]).output
     elsewhere = CliRunner().invoke(main, ["hinting", "--dir", "/data/my cluster"]).output
@@ -95,28 +95,26 @@ def test_hints_can_be_typed_for_the_cluster_that_was_asked_for(monkeypatch: pyte
     )
 
 
-def test_troubles_and_alarms_are_told_once() -> None:
+def test_problems_and_alarms_are_shown_once() -> None:
     dead = "n3: does not stay up (exit status 2): no such setting; its log is /data/n3/log/agent.log"
-    alarm = (
-        "n2: ALARM: the register is older than this node's promise: run `holdfast dcs rebuild`; its log is /data/log"
-    )
+    alarm = "n2: ALARM: the cluster state is outdated: run `holdfast dcs rebuild`; its log is /data/log"
     nodes = (
         PRIMARY,
-        replace(COPIED, alarm="the register is older than this node's promise: run `holdfast dcs rebuild`"),
+        replace(CLONING, alarm="the cluster state is outdated: run `holdfast dcs rebuild`"),
     )
-    lines = shown(replace(NOW, problems=(dead, alarm), nodes=nodes))
+    lines = render(replace(STATUS, problems=(dead, alarm), nodes=nodes))
     assert dead in lines
     assert sum("ALARM" in line for line in lines) == 1
 
 
-def test_what_the_proxy_keeps_back_is_told() -> None:
-    words = "the proxy only probes n3, for 1.2 s now: 5 connections in a row came to nothing"
-    assert words in shown(replace(NOW, proxy_restrictions=(words,)))
+def test_proxy_restrictions_are_shown() -> None:
+    message = "the proxy only probes n3, for 1.2 s now: 5 connections in a row came to nothing"
+    assert message in render(replace(STATUS, proxy_restrictions=(message,)))
 
 
-def test_what_was_changed_of_the_policy_is_told_as_it_was_typed() -> None:
+def test_policy_changes_are_shown_in_input_syntax() -> None:
     typed = ("adaptive_concurrency=true", "quarantine=off", "n2.priority=3", "classes.background.users=[b],etl")
     policy = DEFAULT_POLICY.with_changes(parse_changes(typed))
-    lines = shown(replace(NOW, policy=policy.flatten(), policy_changes=policy.get_non_default_values()))
+    lines = render(replace(STATUS, policy=policy.flatten(), policy_changes=policy.get_non_default_values()))
     assert tuple(line[12:] for line in lines if "=" in line) == typed
-    assert not any(line.startswith("policy") for line in shown(NOW)), "nobody knows it without the store"
+    assert not any(line.startswith("policy") for line in render(STATUS)), "the policy is unknown without the DCS"

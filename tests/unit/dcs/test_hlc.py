@@ -1,4 +1,4 @@
-"""Causes come before what they led to, whatever the clocks of the hosts say."""
+"""Causal ordering by the hybrid logical clock under clock skew."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HOSTS = 4
 
 @dataclass
 class Host:
-    """A host with a wall clock that is wrong, and what its events are known to have been caused by."""
+    """Host with a skewed wall clock and the set of events that it knows of."""
 
     offset_us: int
     now_us: list[int]
@@ -31,36 +31,36 @@ class Host:
         self.clock = HybridClock(lambda: max(0, self.now_us[0] + self.offset_us), DRIFT_MAX_US)
 
 
-Act = tuple[int, int | None, int, int]
+Action = tuple[int, int | None, int, int]
 
 steps = st.lists(
     st.tuples(
-        st.integers(0, HOSTS - 1),  # who acts
-        st.one_of(st.none(), st.integers(0, HOSTS - 1)),  # whom it tells of everything so far, if anybody
-        st.integers(0, 3_000),  # and how much later, microseconds
-        st.integers(-100, 100),  # by which the actor's wall clock is moved meanwhile: somebody sets it
+        st.integers(0, HOSTS - 1),  # acting host
+        st.one_of(st.none(), st.integers(0, HOSTS - 1)),  # recipient of a message, if any
+        st.integers(0, 3_000),  # delay in microseconds
+        st.integers(-100, 100),  # step of the acting host's wall clock, in microseconds
     ),
     max_size=60,
 )
 
 
-def run(offsets: list[int], acts: list[Act]) -> tuple[list[Event], list[frozenset[int]]]:
-    """The events, in the order of true time, and what each was caused by."""
+def run(offsets: list[int], actions: list[Action]) -> tuple[list[Event], list[frozenset[int]]]:
+    """Return the events in real-time order, and the causes of each."""
     now_us = [START_US]
     hosts = [Host(offset, now_us) for offset in offsets]
     events: list[Event] = []
     causes: list[frozenset[int]] = []
-    for who, whom, later_us, moved_us in acts:
+    for actor, recipient, later_us, moved_us in actions:
         now_us[0] += later_us
-        host = hosts[who]
+        host = hosts[actor]
         host.offset_us += moved_us
-        stamp = host.clock.tick()
-        events.append(Event(stamp.ms, f"n{who}", "test", 1, detail={"i": len(events)}, timestamp=stamp))
+        timestamp = host.clock.tick()
+        events.append(Event(timestamp.ms, f"n{actor}", "test", 1, detail={"i": len(events)}, timestamp=timestamp))
         causes.append(host.known)
         host.known |= {len(events) - 1}
-        if whom is not None:
-            hosts[whom].clock.observe(host.clock.tick())
-            hosts[whom].known |= host.known
+        if recipient is not None:
+            hosts[recipient].clock.observe(host.clock.tick())
+            hosts[recipient].known |= host.known
     return events, causes
 
 
@@ -69,39 +69,39 @@ near = st.lists(st.integers(-DRIFT_MAX_US // 4, DRIFT_MAX_US // 4), min_size=HOS
 
 @settings(deadline=None)
 @given(near, steps)
-def test_an_event_comes_after_all_that_caused_it(offsets: list[int], acts: list[Act]) -> None:
-    events, causes = run(offsets, acts)
-    place = {event.detail["i"]: n for n, event in enumerate(sort_causally(reversed(events)))}
+def test_event_sorts_after_its_causes(offsets: list[int], actions: list[Action]) -> None:
+    events, causes = run(offsets, actions)
+    position = {event.detail["i"]: n for n, event in enumerate(sort_causally(reversed(events)))}
     for i, before in enumerate(causes):
-        assert all(place[cause] < place[i] for cause in before)
+        assert all(position[cause] < position[i] for cause in before)
         assert all(events[cause].sort_key < events[i].sort_key for cause in before)
 
 
 @settings(deadline=None)
 @given(near, steps)
-def test_no_stamp_is_ahead_of_every_wall_clock(offsets: list[int], acts: list[Act]) -> None:
-    events, _ = run(offsets, acts)
+def test_timestamp_never_exceeds_fastest_wall_clock(offsets: list[int], actions: list[Action]) -> None:
+    events, _ = run(offsets, actions)
     now_us, highest = START_US, [0] * HOSTS
     moved = list(offsets)
-    for event, (who, _, later_us, moved_us) in zip(events, acts, strict=True):
+    for event, (actor, _, later_us, moved_us) in zip(events, actions, strict=True):
         now_us += later_us
-        moved[who] += moved_us
-        highest[who] = max(highest[who], moved[who])
+        moved[actor] += moved_us
+        highest[actor] = max(highest[actor], moved[actor])
         assert event.timestamp is not None
         assert event.timestamp.us <= now_us + max(*highest, *moved)
-        assert event.timestamp.us >= now_us + moved[who]
+        assert event.timestamp.us >= now_us + moved[actor]
 
 
 @settings(deadline=None)
 @given(st.integers(DRIFT_MAX_US + 10_000, 10**15), steps)
-def test_one_clock_that_is_far_ahead_takes_nobody_with_it(ahead_us: int, acts: list[Act]) -> None:
-    events, _ = run([ahead_us] + [0] * (HOSTS - 1), acts)
+def test_clock_beyond_drift_limit_does_not_advance_others(ahead_us: int, actions: list[Action]) -> None:
+    events, _ = run([ahead_us] + [0] * (HOSTS - 1), actions)
     for event in events:
         assert event.timestamp is not None
         assert event.source == "n0" or event.timestamp.us < START_US + 60 * 3_100 + 60 * 100
 
 
-def test_a_clock_that_was_set_back_goes_on_where_it_was() -> None:
+def test_clock_is_monotonic_when_wall_clock_steps_back() -> None:
     wall = [2_000_000]
     clock = HybridClock(lambda: wall[0])
     first = clock.tick()
@@ -111,14 +111,14 @@ def test_a_clock_that_was_set_back_goes_on_where_it_was() -> None:
     assert clock.tick() == HlcTimestamp(3_000_000)
 
 
-def test_a_stamp_is_read_as_it_was_written() -> None:
+def test_timestamp_round_trips_and_rejects_malformed_text() -> None:
     assert HlcTimestamp.parse(str(HlcTimestamp(START_US, 7))) == HlcTimestamp(START_US, 7)
     for wrong in ("", "1", "+1", "1+", "-1+0", "1+x", "1" * 50 + "+0", "\u0661+0"):
         with pytest.raises(StoredStateError, match="hybrid logical clock"):
             HlcTimestamp.parse(wrong)
 
 
-def test_entries_without_a_stamp_are_ordered_by_the_wall_clock() -> None:
+def test_events_without_timestamp_sort_by_wall_clock() -> None:
     old = [Event(at, "n1", "test", 1) for at in (3.0, 1.0, 2.0)]
     new = Event(0.0, "n2", "test", 1, timestamp=HlcTimestamp(2_500))
     assert [e.time_ms for e in sort_causally([*old, new])] == [1.0, 2.0, 2.5, 3.0]

@@ -36,7 +36,7 @@ from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.errors import StoredStateError
 from holdfast.model.node_report import HealthState, ReplicaReport
 from holdfast.model.server_view import ServerStatus, ServerView
-from tests.support.ha.builders import N1, N2, N3, observation, peer, primary, register, verdict
+from tests.support.ha.builders import N1, N2, N3, make_health, make_state, observation, peer, primary
 
 MEBIBYTE = 1024 * 1024
 PLENTY = CaptureLimits(1 << 50, 1 << 50, 1 << 50)
@@ -167,27 +167,27 @@ def test_the_newest_captures_are_kept(found: list[tuple[int, bool]], keep: int, 
 
 def test_a_primary_in_trouble_is_noted_once_for_each_change() -> None:
     well = observation(N1, server=primary(1, 100))
-    slow = replace(well, health_status=verdict(HealthState.OVERLOADED))
+    slow = replace(well, health_status=make_health(HealthState.OVERLOADED))
     assert detect_primary_failure(well, None) is None
     assert detect_primary_failure(slow, well) == "the primary is considered overloaded: as the test says"
     assert detect_primary_failure(slow, slow) is None
-    hung = replace(well, health_status=verdict(HealthState.HUNG))
+    hung = replace(well, health_status=make_health(HealthState.HUNG))
     assert detect_primary_failure(hung, slow) is not None
     assert detect_primary_failure(replace(well, server=ServerView(ServerStatus.STOPPED)), well) == "the primary exited"
     silent = replace(well, server=ServerView(ServerStatus.UNRESPONSIVE))
     assert detect_primary_failure(silent, well) == "the primary is unresponsive"
     assert detect_primary_failure(silent, silent) is None
-    opened = replace(well, cluster_state=register(2, EpochPhase.ELECTING))
+    opened = replace(well, cluster_state=make_state(2, EpochPhase.ELECTING))
     assert detect_primary_failure(opened, well) == "epoch 2 was opened to replace this primary"
     assert detect_primary_failure(opened, opened) is None
 
 
 def test_others_troubles_and_a_planned_stop_are_not_noted() -> None:
     well = observation(N1, server=primary(1, 100))
-    about_another = replace(well, health_status=verdict(HealthState.DEAD, about=N2))
+    about_another = replace(well, health_status=make_health(HealthState.DEAD, about=N2))
     assert detect_primary_failure(about_another, well) is None
     handing_over = replace(
-        well, cluster_state=register().with_switchover_target("n2"), server=ServerView(ServerStatus.STOPPED)
+        well, cluster_state=make_state().with_switchover_target("n2"), server=ServerView(ServerStatus.STOPPED)
     )
     assert detect_primary_failure(handing_over, well) is None
     stopped_standby = observation(N2, server=ServerView(ServerStatus.STOPPED))
@@ -203,8 +203,8 @@ def test_a_member_is_awaited_while_too_few_others_stream(streaming: tuple[object
 
 
 def test_a_node_is_awaited_while_nobody_serves_and_not_for_its_name_alone() -> None:
-    assert is_needed_by_cluster(observation(N2, cluster_state=register(2, EpochPhase.ELECTING)))
-    assert is_needed_by_cluster(observation(N2, cluster_state=register(2, EpochPhase.PROMOTING, N3)))
+    assert is_needed_by_cluster(observation(N2, cluster_state=make_state(2, EpochPhase.ELECTING)))
+    assert is_needed_by_cluster(observation(N2, cluster_state=make_state(2, EpochPhase.PROMOTING, N3)))
     stranger = replace(N2, incarnation="0000000f")
     leader = peer(N1, status=ServerStatus.PRIMARY, replicas=())
     assert not is_needed_by_cluster(observation(stranger, peers={"n1": leader}))

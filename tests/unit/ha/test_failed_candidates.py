@@ -10,14 +10,14 @@ from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
 from holdfast.ha.election import coordinate
 from holdfast.ha.observation import PeerState
 from holdfast.model.cluster_state import ClusterState, LeaderConfiguration, Member, Quorum
-from tests.support.ha.builders import BOTH, N1, N2, N3, NOW_MS, observation, peer, recruit, register
+from tests.support.ha.builders import BOTH, N1, N2, N3, NOW_MS, make_state, observation, participant, peer
 
 N4 = Member("n4", "00000004")
 TWO_OF_THREE = Quorum(frozenset({N2, N3, N4}), 2)
 
 
 def elect(quorum: Quorum, lsns: dict[Member, int], failed: tuple[Member, ...]) -> Member | None:
-    participants = [recruit(member, 3, 1, lsn) for member, lsn in lsns.items()]
+    participants = [participant(member, 3, 1, lsn) for member, lsn in lsns.items()]
     choice = choose_candidate(
         LeaderConfiguration(N1, 1, quorum), participants, SelectionCriteria(failed_candidates=failed)
     )
@@ -61,8 +61,8 @@ def test_retry_of_failed_candidate_waits_only_for_a_node_that_may_join(
     peers: dict[str, PeerState], waited_ms: int, retried: bool
 ) -> None:
     state, joined = (
-        register().open_epoch().with_candidate(N3).open_epoch(),
-        (recruit(N2, 3, 1, 8), recruit(N3, 3, 1, 9)),
+        make_state().open_epoch().with_candidate(N3).open_epoch(),
+        (participant(N2, 3, 1, 8), participant(N3, 3, 1, 9)),
     )
     decision = coordinate(
         observation(
@@ -75,7 +75,7 @@ def test_retry_of_failed_candidate_waits_only_for_a_node_that_may_join(
 
 def test_cluster_state_keeps_failed_candidates_until_a_primary_serves() -> None:
     state = (
-        register()
+        make_state()
         .open_epoch()
         .with_candidate(N3)
         .open_epoch()

@@ -1,4 +1,4 @@
-"""From evidence to a verdict."""
+"""Assessment of the primary's health from the collected evidence."""
 
 from __future__ import annotations
 
@@ -25,100 +25,103 @@ from tests.support.ha.builders import N1, NOW_MS, TIMEOUTS, peer
 
 LONG_AGO_MS = NOW_MS - 60_000
 ALIVE = SqlProbeState(responded_ms=NOW_MS)
-WELL = NodeHealth(
+HEALTHY = NodeHealth(
     local_heartbeat=HeartbeatStats(age_ms=100, latency_ms=2),
     quorum_heartbeat=HeartbeatStats(age_ms=100, latency_ms=3),
     wal_advance_age_ms=100,
 )
-ROOMY = DiskSpace(10**12, 10**12, "n2's disk")
+SPACIOUS = DiskSpace(10**12, 10**12, "n2's disk")
 FULL = DiskSpace(1024, 10**12, "n1's disk")
 STUCK_MS = 5000
 
 
-def seen(agent: PeerState, sql: SqlProbeState = ALIVE, **changes: object) -> HealthEvidence:
-    plain = HealthEvidence(now_ms=NOW_MS, since_ms=LONG_AGO_MS, timeouts=TIMEOUTS, agent=agent, sql=sql)
-    return replace(plain, **changes)  # type: ignore[arg-type]
+def make_evidence(agent: PeerState, sql: SqlProbeState = ALIVE, **changes: object) -> HealthEvidence:
+    base = HealthEvidence(now_ms=NOW_MS, since_ms=LONG_AGO_MS, timeouts=TIMEOUTS, agent=agent, sql=sql)
+    return replace(base, **changes)  # type: ignore[arg-type]
 
 
-def verdict_on(agent: PeerState, sql: SqlProbeState = ALIVE, **changes: object) -> HealthStatus:
-    return assess_peer(N1, 1, seen(agent, sql, **changes))
+def assess(agent: PeerState, sql: SqlProbeState = ALIVE, **changes: object) -> HealthStatus:
+    return assess_peer(N1, 1, make_evidence(agent, sql, **changes))
 
 
-def kind(agent: PeerState, sql: SqlProbeState = ALIVE, **changes: object) -> HealthState:
-    return verdict_on(agent, sql, **changes).state
+def assess_state(agent: PeerState, sql: SqlProbeState = ALIVE, **changes: object) -> HealthState:
+    return assess(agent, sql, **changes).state
 
 
-def leading(vitals: NodeHealth | None = WELL, answered_ms: int = NOW_MS) -> PeerState:
-    return peer(N1, answered_ms, status=ServerStatus.PRIMARY, health=vitals)
+def leading(health: NodeHealth | None = HEALTHY, answered_ms: int = NOW_MS) -> PeerState:
+    return peer(N1, answered_ms, status=ServerStatus.PRIMARY, health=health)
 
 
-def own(status: ServerStatus, seen_alive: bool = True, vitals: NodeHealth | None = None) -> HealthStatus:
-    return assess_local(N1, 1, status, seen_alive, seen(PeerState(), SqlProbeState(), local_health=vitals))
+def assess_own(status: ServerStatus, seen_alive: bool = True, health: NodeHealth | None = None) -> HealthStatus:
+    return assess_local(N1, 1, status, seen_alive, make_evidence(PeerState(), SqlProbeState(), local_health=health))
 
 
-def test_answers_on_all_paths_are_healthy() -> None:
-    assert kind(leading()) is HealthState.HEALTHY
-    assert kind(leading(vitals=None)) is HealthState.HEALTHY
+def test_responses_on_all_paths_mean_healthy() -> None:
+    assert assess_state(leading()) is HealthState.HEALTHY
+    assert assess_state(leading(health=None)) is HealthState.HEALTHY
 
 
-def test_the_agents_word_counts_at_once() -> None:
+def test_agent_report_of_stopped_server_means_dead_at_once() -> None:
     gone = peer(N1, status=ServerStatus.STOPPED)
-    assert kind(gone, SqlProbeState(responded_ms=NOW_MS - 500)) is HealthState.DEAD
+    assert assess_state(gone, SqlProbeState(responded_ms=NOW_MS - 500)) is HealthState.DEAD
 
 
-def test_a_server_that_was_not_started_yet_is_not_dead_at_once() -> None:
+def test_server_not_yet_started_is_dead_only_after_timeout() -> None:
     starting = peer(N1, status=ServerStatus.STOPPED)
-    assert kind(starting, SqlProbeState(), since_ms=NOW_MS - 100) is HealthState.UNKNOWN
-    assert kind(starting, SqlProbeState(), since_ms=LONG_AGO_MS) is HealthState.DEAD
+    assert assess_state(starting, SqlProbeState(), since_ms=NOW_MS - 100) is HealthState.UNKNOWN
+    assert assess_state(starting, SqlProbeState(), since_ms=LONG_AGO_MS) is HealthState.DEAD
 
 
-def test_another_directory_under_the_leaders_name_is_not_the_leader() -> None:
-    assert kind(peer(replace(N1, incarnation="ffffffff"))) is HealthState.DEAD
+def test_leader_with_new_incarnation_is_dead() -> None:
+    assert assess_state(peer(replace(N1, incarnation="ffffffff"))) is HealthState.DEAD
 
 
-def test_refused_on_both_paths_means_that_the_host_is_there_and_the_processes_are_not() -> None:
+def test_refused_agent_and_sql_connections_mean_dead() -> None:
     refused = PeerState(responded_ms=NOW_MS - 400, refused_ms=NOW_MS)
-    assert kind(refused, SqlProbeState(responded_ms=NOW_MS - 400, refused_ms=NOW_MS)) is HealthState.DEAD
+    assert assess_state(refused, SqlProbeState(responded_ms=NOW_MS - 400, refused_ms=NOW_MS)) is HealthState.DEAD
 
 
-def test_an_agent_that_died_alone_is_no_reason() -> None:
-    assert kind(PeerState(responded_ms=LONG_AGO_MS, refused_ms=NOW_MS)) is HealthState.HEALTHY
+def test_agent_failure_alone_leaves_primary_healthy() -> None:
+    assert assess_state(PeerState(responded_ms=LONG_AGO_MS, refused_ms=NOW_MS)) is HealthState.HEALTHY
 
 
 @pytest.mark.parametrize(("silent_ms", "expected"), [(1499, HealthState.HEALTHY), (1500, HealthState.UNREACHABLE)])
-def test_silence_on_every_path(silent_ms: int, expected: HealthState) -> None:
+def test_no_response_on_any_path_means_unreachable_after_timeout(silent_ms: int, expected: HealthState) -> None:
     last_ms = NOW_MS - silent_ms
-    assert kind(PeerState(responded_ms=last_ms), SqlProbeState(responded_ms=last_ms)) is expected
+    assert assess_state(PeerState(responded_ms=last_ms), SqlProbeState(responded_ms=last_ms)) is expected
 
 
 @pytest.mark.parametrize(
     "sign",
     [{"sql": SqlProbeState(persistent_responded_ms=NOW_MS)}, {"local_health": NodeHealth(last_receive_age_ms=0)}],
 )
-def test_one_sign_of_life_on_any_path_is_enough(sign: dict[str, object]) -> None:
+def test_response_on_one_path_prevents_unreachable(sign: dict[str, object]) -> None:
     before = SqlProbeState(responded_ms=NOW_MS - 2000)
-    assert kind(PeerState(), before) is HealthState.UNREACHABLE
-    assert assess_peer(N1, 1, replace(seen(PeerState(), before), **sign)).state is not HealthState.UNREACHABLE  # type: ignore[arg-type]
+    assert assess_state(PeerState(), before) is HealthState.UNREACHABLE
+    assert assess_peer(N1, 1, replace(make_evidence(PeerState(), before), **sign)).state is not HealthState.UNREACHABLE  # type: ignore[arg-type]
 
 
-def test_an_agent_that_answers_beside_a_server_that_lets_nobody_in() -> None:
-    assert kind(leading(), SqlProbeState(responded_ms=NOW_MS - TIMEOUTS.hang_timeout_ms)) is HealthState.HUNG
-    assert kind(leading(), SqlProbeState(responded_ms=NOW_MS - TIMEOUTS.hang_timeout_ms + 1)) is HealthState.HEALTHY
+def test_responsive_agent_with_unresponsive_server_means_hung() -> None:
+    assert assess_state(leading(), SqlProbeState(responded_ms=NOW_MS - TIMEOUTS.hang_timeout_ms)) is HealthState.HUNG
+    assert (
+        assess_state(leading(), SqlProbeState(responded_ms=NOW_MS - TIMEOUTS.hang_timeout_ms + 1))
+        is HealthState.HEALTHY
+    )
 
 
-def test_a_frozen_postmaster_is_hung_although_held_sessions_are_quick() -> None:
+def test_frozen_postmaster_is_hung_despite_fast_existing_sessions() -> None:
     frozen = SqlProbeState(
         responded_ms=NOW_MS - STUCK_MS, latency_ms=3, persistent_responded_ms=NOW_MS, persistent_latency_ms=1
     )
-    assert kind(leading(), frozen) is HealthState.HUNG
+    assert assess_state(leading(), frozen) is HealthState.HUNG
 
 
 @pytest.mark.parametrize(
     "slow",
     [
-        {"health": replace(WELL, local_heartbeat=HeartbeatStats(age_ms=100, latency_ms=900))},
-        {"health": replace(WELL, sessions=300, max_sessions=300)},
-        {"health": replace(WELL, postmaster_busy_age_ms=TIMEOUTS.hang_timeout_ms - 1)},
+        {"health": replace(HEALTHY, local_heartbeat=HeartbeatStats(age_ms=100, latency_ms=900))},
+        {"health": replace(HEALTHY, sessions=300, max_sessions=300)},
+        {"health": replace(HEALTHY, postmaster_busy_age_ms=TIMEOUTS.hang_timeout_ms - 1)},
         {
             "sql": SqlProbeState(
                 responded_ms=NOW_MS - STUCK_MS, persistent_responded_ms=NOW_MS, persistent_latency_ms=700
@@ -126,52 +129,52 @@ def test_a_frozen_postmaster_is_hung_although_held_sessions_are_quick() -> None:
         },
     ],
 )
-def test_slowness_that_makes_progress_is_an_overload_and_never_a_failover(slow: dict[str, object]) -> None:
-    agent = leading(slow.get("health", WELL))  # type: ignore[arg-type]
+def test_slow_progress_means_overload_without_failover(slow: dict[str, object]) -> None:
+    agent = leading(slow.get("health", HEALTHY))  # type: ignore[arg-type]
     crowded = slow.get("sql", SqlProbeState(responded_ms=NOW_MS - STUCK_MS))
-    verdict = verdict_on(agent, crowded)  # type: ignore[arg-type]
-    assert (verdict.state, verdict.rule) == (HealthState.OVERLOADED, "health.connection-overload")
-    assert not verdict.requires_failover
+    status = assess(agent, crowded)  # type: ignore[arg-type]
+    assert (status.state, status.rule) == (HealthState.OVERLOADED, "health.connection-overload")
+    assert not status.requires_failover
 
 
-def test_a_postmaster_that_was_busy_long_ago_and_lets_nobody_in_is_hung() -> None:
-    idle = leading(replace(WELL, postmaster_busy_age_ms=TIMEOUTS.hang_timeout_ms))
-    assert kind(idle, SqlProbeState(responded_ms=NOW_MS - STUCK_MS)) is HealthState.HUNG
+def test_idle_postmaster_that_accepts_no_connections_is_hung() -> None:
+    idle = leading(replace(HEALTHY, postmaster_busy_age_ms=TIMEOUTS.hang_timeout_ms))
+    assert assess_state(idle, SqlProbeState(responded_ms=NOW_MS - STUCK_MS)) is HealthState.HUNG
 
 
-def test_slow_answers_are_an_overload() -> None:
-    assert kind(leading(), SqlProbeState(responded_ms=NOW_MS, latency_ms=800)) is HealthState.OVERLOADED
-    assert kind(leading(replace(WELL, local_heartbeat=HeartbeatStats(100, 600)))) is HealthState.OVERLOADED
+def test_high_latency_means_overload() -> None:
+    assert assess_state(leading(), SqlProbeState(responded_ms=NOW_MS, latency_ms=800)) is HealthState.OVERLOADED
+    assert assess_state(leading(replace(HEALTHY, local_heartbeat=HeartbeatStats(100, 600)))) is HealthState.OVERLOADED
 
 
 def stuck(**changes: object) -> NodeHealth:
-    plain = replace(
-        WELL,
+    base = replace(
+        HEALTHY,
         local_heartbeat=HeartbeatStats(age_ms=STUCK_MS + 500, latency_ms=2, pending_ms=STUCK_MS),
         wal_advance_age_ms=STUCK_MS,
     )
-    return replace(plain, **changes)  # type: ignore[arg-type]
+    return replace(base, **changes)  # type: ignore[arg-type]
 
 
-def test_sessions_that_are_accepted_and_commits_that_are_not() -> None:
-    assert kind(leading(stuck())) is HealthState.HUNG
-    assert kind(leading(stuck(wal_waiters=3))) is HealthState.STORAGE_STALLED
-    assert kind(leading(stuck(storage_probe_ms=4000))) is HealthState.STORAGE_STALLED
-    assert own(ServerStatus.PRIMARY, vitals=stuck(wal_waiters=3)).state is HealthState.STORAGE_STALLED
+def test_stalled_commits_mean_hung_or_storage_stalled() -> None:
+    assert assess_state(leading(stuck())) is HealthState.HUNG
+    assert assess_state(leading(stuck(wal_waiters=3))) is HealthState.STORAGE_STALLED
+    assert assess_state(leading(stuck(storage_probe_ms=4000))) is HealthState.STORAGE_STALLED
+    assert assess_own(ServerStatus.PRIMARY, health=stuck(wal_waiters=3)).state is HealthState.STORAGE_STALLED
 
 
 FROZEN_MS = TIMEOUTS.confirmed_hang_timeout_ms
 FROZEN = replace(
-    WELL,
+    HEALTHY,
     local_heartbeat=HeartbeatStats(age_ms=FROZEN_MS + 500, latency_ms=2, pending_ms=FROZEN_MS),
     wal_advance_age_ms=FROZEN_MS,
     processes_stalled_ms=FROZEN_MS,
 )
 
 
-def test_a_server_none_of_whose_processes_runs_is_certain_earlier() -> None:
-    assert kind(leading(FROZEN)) is HealthState.HUNG
-    assert own(ServerStatus.PRIMARY, vitals=FROZEN).requires_failover
+def test_hang_is_confirmed_early_if_no_process_runs() -> None:
+    assert assess_state(leading(FROZEN)) is HealthState.HUNG
+    assert assess_own(ServerStatus.PRIMARY, health=FROZEN).requires_failover
 
 
 @pytest.mark.parametrize(
@@ -183,25 +186,25 @@ def test_a_server_none_of_whose_processes_runs_is_certain_earlier() -> None:
         {"local_heartbeat": HeartbeatStats(age_ms=700, latency_ms=600)},
     ],
 )
-def test_a_server_of_which_something_runs_is_an_overloaded_one(runs: dict[str, object]) -> None:
+def test_partial_process_activity_prevents_early_failover(runs: dict[str, object]) -> None:
     slow = replace(FROZEN, **runs)  # type: ignore[arg-type]
-    assert not verdict_on(leading(slow)).requires_failover
-    assert not own(ServerStatus.PRIMARY, vitals=slow).requires_failover
+    assert not assess(leading(slow)).requires_failover
+    assert not assess_own(ServerStatus.PRIMARY, health=slow).requires_failover
 
 
-CERTAIN_MS = TIMEOUTS.confirmed_storage_stall_timeout_ms
-STILL = replace(
-    WELL,
-    local_heartbeat=HeartbeatStats(age_ms=CERTAIN_MS + 500, latency_ms=2, pending_ms=CERTAIN_MS),
-    wal_advance_age_ms=CERTAIN_MS,
-    storage_probe_pending_ms=CERTAIN_MS,
-    disk_stalled_ms=CERTAIN_MS,
+DISK_STALL_MS = TIMEOUTS.confirmed_storage_stall_timeout_ms
+DISK_STALLED = replace(
+    HEALTHY,
+    local_heartbeat=HeartbeatStats(age_ms=DISK_STALL_MS + 500, latency_ms=2, pending_ms=DISK_STALL_MS),
+    wal_advance_age_ms=DISK_STALL_MS,
+    storage_probe_pending_ms=DISK_STALL_MS,
+    disk_stalled_ms=DISK_STALL_MS,
 )
 
 
-def test_a_disk_on_which_nothing_moves_is_certain_earlier() -> None:
-    assert kind(leading(STILL)) is HealthState.STORAGE_STALLED
-    assert own(ServerStatus.PRIMARY, vitals=STILL).requires_failover
+def test_storage_stall_is_confirmed_early_if_disk_is_idle() -> None:
+    assert assess_state(leading(DISK_STALLED)) is HealthState.STORAGE_STALLED
+    assert assess_own(ServerStatus.PRIMARY, health=DISK_STALLED).requires_failover
 
 
 @pytest.mark.parametrize(
@@ -215,119 +218,122 @@ def test_a_disk_on_which_nothing_moves_is_certain_earlier() -> None:
         {"local_heartbeat": HeartbeatStats(age_ms=700, latency_ms=600)},
     ],
 )
-def test_a_disk_on_which_something_moves_is_a_slow_one(moves: dict[str, object]) -> None:
-    slow = replace(STILL, **moves)  # type: ignore[arg-type]
-    assert not verdict_on(leading(slow)).requires_failover
-    assert not own(ServerStatus.PRIMARY, vitals=slow).requires_failover
+def test_partial_disk_activity_prevents_early_failover(moves: dict[str, object]) -> None:
+    slow = replace(DISK_STALLED, **moves)  # type: ignore[arg-type]
+    assert not assess(leading(slow)).requires_failover
+    assert not assess_own(ServerStatus.PRIMARY, health=slow).requires_failover
 
 
-def test_a_disk_that_holds_up_the_agents_write_alone_is_no_reason() -> None:
-    assert kind(leading(replace(WELL, storage_probe_ms=60_000))) is HealthState.HEALTHY
+def test_slow_storage_probe_alone_leaves_primary_healthy() -> None:
+    assert assess_state(leading(replace(HEALTHY, storage_probe_ms=60_000))) is HealthState.HEALTHY
 
 
-def test_a_heartbeat_that_hangs_while_the_log_moves_is_an_overload() -> None:
-    assert kind(leading(stuck(wal_advance_age_ms=50, wal_waiters=3))) is HealthState.OVERLOADED
+def test_stalled_heartbeat_with_advancing_wal_means_overload() -> None:
+    assert assess_state(leading(stuck(wal_advance_age_ms=50, wal_waiters=3))) is HealthState.OVERLOADED
 
 
-def test_only_the_quorum_row_hangs() -> None:
-    waiting = replace(WELL, quorum_heartbeat=HeartbeatStats(age_ms=STUCK_MS, pending_ms=STUCK_MS))
-    verdict = verdict_on(leading(waiting))
-    assert (verdict.state, verdict.requires_failover) == (HealthState.REPLICATION_STALLED, False)
-    assert own(ServerStatus.PRIMARY, vitals=waiting).state is HealthState.REPLICATION_STALLED
+def test_stalled_quorum_heartbeat_means_replication_stalled() -> None:
+    waiting = replace(HEALTHY, quorum_heartbeat=HeartbeatStats(age_ms=STUCK_MS, pending_ms=STUCK_MS))
+    status = assess(leading(waiting))
+    assert (status.state, status.requires_failover) == (HealthState.REPLICATION_STALLED, False)
+    assert assess_own(ServerStatus.PRIMARY, health=waiting).state is HealthState.REPLICATION_STALLED
 
 
 @pytest.mark.parametrize(
     "full",
     [
-        replace(WELL, data_space=FULL, wal_space=ROOMY),
-        replace(WELL, data_space=ROOMY, wal_space=FULL),
+        replace(HEALTHY, data_space=FULL, wal_space=SPACIOUS),
+        replace(HEALTHY, data_space=SPACIOUS, wal_space=FULL),
         replace(
-            WELL,
+            HEALTHY,
             data_space=FULL,
             local_heartbeat=HeartbeatStats(error="could not extend file: No space left on device"),
         ),
     ],
 )
-def test_a_full_disk_calls_for_a_failover_only_if_a_standby_has_room_of_its_own(full: NodeHealth) -> None:
-    assert verdict_on(leading(full)).state is HealthState.DISK_FULL
-    assert not verdict_on(leading(full)).requires_failover
-    assert verdict_on(leading(full), standby_has_free_space=True).requires_failover
+def test_full_disk_requires_failover_only_if_standby_has_free_space(full: NodeHealth) -> None:
+    assert assess(leading(full)).state is HealthState.DISK_FULL
+    assert not assess(leading(full)).requires_failover
+    assert assess(leading(full), standby_has_free_space=True).requires_failover
 
 
-def test_whose_room_is_whose() -> None:
+def test_standby_free_space_must_be_known_and_on_another_file_system() -> None:
     here = NodeHealth(data_space=FULL, wal_space=FULL)
-    there = NodeHealth(data_space=ROOMY, wal_space=ROOMY)
+    there = NodeHealth(data_space=SPACIOUS, wal_space=SPACIOUS)
     limits = Thresholds()
     assert any_standby_has_free_space(here, [there], limits)
     assert not any_standby_has_free_space(here, [], limits)
-    assert not any_standby_has_free_space(here, [None, NodeHealth()], limits), "what is not known does not count"
+    assert not any_standby_has_free_space(here, [None, NodeHealth()], limits), "unknown free space does not count"
     assert not any_standby_has_free_space(
-        here, [replace(there, wal_space=replace(ROOMY, file_system="n1's disk"))], limits
+        here, [replace(there, wal_space=replace(SPACIOUS, file_system="n1's disk"))], limits
     )
-    assert not any_standby_has_free_space(here, [replace(there, data_space=replace(ROOMY, free_bytes=1))], limits)
+    assert not any_standby_has_free_space(here, [replace(there, data_space=replace(SPACIOUS, free_bytes=1))], limits)
 
 
-def test_a_leadership_that_has_just_begun_is_given_its_time() -> None:
-    assert kind(PeerState(), SqlProbeState(), since_ms=NOW_MS - 100) is HealthState.UNKNOWN
+def test_new_leader_is_unknown_during_grace_period() -> None:
+    assert assess_state(PeerState(), SqlProbeState(), since_ms=NOW_MS - 100) is HealthState.UNKNOWN
 
 
-def test_the_own_agent_knows() -> None:
-    assert own(ServerStatus.STOPPED).state is HealthState.DEAD
-    assert own(ServerStatus.STOPPED, seen_alive=False).state is HealthState.UNKNOWN
-    assert own(ServerStatus.PRIMARY).state is HealthState.HEALTHY
-    assert own(ServerStatus.ABSENT, seen_alive=False).state is HealthState.DEAD
+def test_local_assessment_follows_server_status() -> None:
+    assert assess_own(ServerStatus.STOPPED).state is HealthState.DEAD
+    assert assess_own(ServerStatus.STOPPED, seen_alive=False).state is HealthState.UNKNOWN
+    assert assess_own(ServerStatus.PRIMARY).state is HealthState.HEALTHY
+    assert assess_own(ServerStatus.ABSENT, seen_alive=False).state is HealthState.DEAD
 
 
-def test_a_leader_that_was_stopped_to_hand_over_is_not_dead() -> None:
+def test_leader_stopped_for_switchover_is_not_dead() -> None:
     stopped = peer(N1, status=ServerStatus.STOPPED, goal_state=GoalState.SWITCHOVER.value)
-    assert kind(stopped, SqlProbeState(refused_ms=NOW_MS)) is HealthState.UNKNOWN
-    silent = replace(stopped, responded_ms=NOW_MS - 5000)
-    assert kind(silent, SqlProbeState(refused_ms=NOW_MS)) is HealthState.UNREACHABLE
-    yielding = assess_local(N1, 1, ServerStatus.STOPPED, True, seen(PeerState(), SqlProbeState()), in_switchover=True)
-    assert yielding.state is HealthState.UNKNOWN
+    assert assess_state(stopped, SqlProbeState(refused_ms=NOW_MS)) is HealthState.UNKNOWN
+    unresponsive = replace(stopped, responded_ms=NOW_MS - 5000)
+    assert assess_state(unresponsive, SqlProbeState(refused_ms=NOW_MS)) is HealthState.UNREACHABLE
+    in_switchover = assess_local(
+        N1, 1, ServerStatus.STOPPED, True, make_evidence(PeerState(), SqlProbeState()), in_switchover=True
+    )
+    assert in_switchover.state is HealthState.UNKNOWN
     assert (
-        assess_local(N1, 1, ServerStatus.ABSENT, True, seen(PeerState()), in_switchover=True).state is HealthState.DEAD
+        assess_local(N1, 1, ServerStatus.ABSENT, True, make_evidence(PeerState()), in_switchover=True).state
+        is HealthState.DEAD
     )
 
 
-def test_a_candidate_that_recovers_is_not_hung() -> None:
+def test_recovering_candidate_is_not_hung() -> None:
     starting = peer(N1, status=ServerStatus.STARTING)
     late = SqlProbeState(responded_ms=LONG_AGO_MS)
-    assert kind(starting, late, is_candidate=True) is HealthState.HEALTHY
-    assert kind(starting, late) is HealthState.HUNG
+    assert assess_state(starting, late, is_candidate=True) is HealthState.HEALTHY
+    assert assess_state(starting, late) is HealthState.HUNG
 
 
-def test_a_verdict_carries_every_piece_of_evidence_with_its_age() -> None:
-    vitals = replace(WELL, data_space=ROOMY, wal_space=FULL, sessions=7, active_sessions=2, max_sessions=300)
-    sight = seen(
-        leading(vitals, answered_ms=NOW_MS - 40),
+def test_health_status_lists_all_evidence_with_age() -> None:
+    health = replace(HEALTHY, data_space=SPACIOUS, wal_space=FULL, sessions=7, active_sessions=2, max_sessions=300)
+    evidence = make_evidence(
+        leading(health, answered_ms=NOW_MS - 40),
         SqlProbeState(NOW_MS - 30, latency_ms=5, persistent_responded_ms=NOW_MS - 20, persistent_latency_ms=1),
         local_health=NodeHealth(last_receive_age_ms=10, local_heartbeat_age_ms=300, quorum_heartbeat_age_ms=310),
         proxies=(ProxyHealthReport("p1", "n1", 1, ProxyContactResult.REFUSED, 4, NOW_MS - 60),),
     )
-    readings = {r.source: (r.age_ms, r.message) for r in assess_peer(N1, 1, sight).evidence_items}
-    assert readings[EvidenceSource.AGENT] == (40, "reports that PostgreSQL is primary")
-    assert readings[EvidenceSource.NEW_CONNECTION] == (30, "answered in 5 ms")
-    assert readings[EvidenceSource.PERSISTENT_CONNECTION] == (20, "answered in 1 ms")
-    assert readings[EvidenceSource.LOCAL_COMMIT] == (140, "took 2 ms")
-    assert readings[EvidenceSource.REPLICATION] == (
+    items = {r.source: (r.age_ms, r.message) for r in assess_peer(N1, 1, evidence).evidence_items}
+    assert items[EvidenceSource.AGENT] == (40, "reports that PostgreSQL is primary")
+    assert items[EvidenceSource.NEW_CONNECTION] == (30, "answered in 5 ms")
+    assert items[EvidenceSource.PERSISTENT_CONNECTION] == (20, "answered in 1 ms")
+    assert items[EvidenceSource.LOCAL_COMMIT] == (140, "took 2 ms")
+    assert items[EvidenceSource.REPLICATION] == (
         10,
         "message received from the primary; local heartbeat 300 ms old; quorum heartbeat 310 ms old",
     )
-    assert readings[EvidenceSource.PROXY] == (60, "refused a connection, 4 clients waiting")
-    assert "7 of 300 sessions, 2 active" in readings[EvidenceSource.LOAD][1]
-    assert "WAL 0 MB free, low" in readings[EvidenceSource.DISK][1]
+    assert items[EvidenceSource.PROXY] == (60, "refused a connection, 4 clients waiting")
+    assert "7 of 300 sessions, 2 active" in items[EvidenceSource.LOAD][1]
+    assert "WAL 0 MB free, low" in items[EvidenceSource.DISK][1]
 
 
-def test_a_commit_that_is_under_way_for_long_is_read_as_waiting() -> None:
-    readings = {r.source: r.message for r in verdict_on(leading(stuck())).evidence_items}
-    assert readings[EvidenceSource.LOCAL_COMMIT] == f"waiting for {STUCK_MS} ms"
-    just_begun = replace(WELL, local_heartbeat=HeartbeatStats(age_ms=500, latency_ms=2, pending_ms=3))
-    readings = {r.source: r.message for r in verdict_on(leading(just_begun)).evidence_items}
-    assert readings[EvidenceSource.LOCAL_COMMIT] == "took 2 ms"
+def test_long_pending_commit_is_reported_as_waiting() -> None:
+    items = {r.source: r.message for r in assess(leading(stuck())).evidence_items}
+    assert items[EvidenceSource.LOCAL_COMMIT] == f"waiting for {STUCK_MS} ms"
+    just_begun = replace(HEALTHY, local_heartbeat=HeartbeatStats(age_ms=500, latency_ms=2, pending_ms=3))
+    items = {r.source: r.message for r in assess(leading(just_begun)).evidence_items}
+    assert items[EvidenceSource.LOCAL_COMMIT] == "took 2 ms"
 
 
-def test_every_rule_has_an_id_of_its_own_and_the_last_of_each_table_always_applies() -> None:
+def test_rule_ids_are_unique_and_tables_end_with_healthy() -> None:
     rules = list_detection_rules()
     assert len({rule.id for rule in rules}) == len(rules) == len({*PEER_RULES, *LOCAL_RULES})
     assert (PEER_RULES[-1].state, LOCAL_RULES[-1].state) == (HealthState.HEALTHY, HealthState.HEALTHY)

@@ -13,8 +13,8 @@ from holdfast.model.cluster_state import LeaderConfiguration, Quorum
 from holdfast.model.findings import ArchiverState, RecoveryState, ServerSample
 from holdfast.model.node_health import DiskSpace, NodeHealth
 from holdfast.model.server_view import ServerStatus
-from tests.support.ha.builders import BOTH, N1, N2, N3, TIMEOUTS, at, observation, peer, register, report
-from tests.unit.ha.test_failover_forecast import WHOLE, look
+from tests.support.ha.builders import BOTH, N1, N2, N3, TIMEOUTS, at, make_state, observation, peer, report
+from tests.unit.ha.test_failover_forecast import HEALTHY, forecast_for
 
 RATE = 10**9
 """Bytes of WAL that the primary writes per second."""
@@ -25,7 +25,7 @@ CONFLICT = "IPC/RecoveryConflictSnapshot"
 def run_checks(sample_at: Callable[[int], ServerSample], num_sync: int = 1) -> dict[str, int]:
     """Check one sample per second for a minute; return the second in which each finding first appeared."""
     checks, raised = HealthChecks(TIMEOUTS, Thresholds()), dict[str, int]()
-    state = replace(register(), committed=LeaderConfiguration(N1, 1, Quorum(BOTH.members, num_sync)))
+    state = replace(make_state(), committed=LeaderConfiguration(N1, 1, Quorum(BOTH.members, num_sync)))
     for s in range(60):
         o = observation(
             cluster_state=state, peers={"n1": peer(N1, status=ServerStatus.PRIMARY, position=at(1, s * RATE))}
@@ -76,11 +76,13 @@ def test_errors_raise_alarm_only_while_they_persist(check: str, limit_ms: int) -
     assert [[f.detail for f in evaluate(*result)] for result in results] == [[], [], ["c."], [], []]
 
 
-def test_stalled_loop_silent_peer_and_disk_faults_raise_alarms_and_clear() -> None:
+def test_stalled_loop_unreachable_peer_and_disk_faults_raise_and_clear_alarms() -> None:
     checks, o = HealthChecks(TIMEOUTS, Thresholds()), observation(peers={"n3": peer(N3)})
     assert not list(checks.check_agent(0, o, NodeHealth()))
-    found = checks.check_agent(6000, o, NodeHealth(wal_space=DiskSpace(1, 10**9, "a"), storage_probe_pending_ms=6000))
-    assert [f.code for f in found] == ["ha_loop_stalled", "peer_unreachable", "disk_full", "storage_stalled"]
+    findings = checks.check_agent(
+        6000, o, NodeHealth(wal_space=DiskSpace(1, 10**9, "a"), storage_probe_pending_ms=6000)
+    )
+    assert [f.code for f in findings] == ["ha_loop_stalled", "peer_unreachable", "disk_full", "storage_stalled"]
     later = observation(now_ms=o.now_ms + 1, peers={"n3": peer(N3, o.now_ms + 1)})
     assert not list(checks.check_agent(6500, later, NodeHealth()))
 
@@ -91,6 +93,6 @@ def test_stalled_loop_silent_peer_and_disk_faults_raise_alarms_and_clear() -> No
 )
 def test_forecast_names_alarm_and_counts_only_on_usable_standbys(code: str, candidate: str | None) -> None:
     finding = HealthCondition(code).describe()
-    takeover = look({**WHOLE, "n2": report(N2, findings=(finding,))}).on_primary_loss
-    assert takeover.candidate == candidate
-    assert f"n2: {finding.message}" in takeover.blockers
+    failover = forecast_for({**HEALTHY, "n2": report(N2, findings=(finding,))}).on_primary_loss
+    assert failover.candidate == candidate
+    assert f"n2: {finding.message}" in failover.blockers

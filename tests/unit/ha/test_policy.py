@@ -1,4 +1,4 @@
-"""What people may decide about a cluster, and what speaks against it."""
+"""Policy validation and changes, and the rules for leader leases."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from holdfast.model.cluster_state import EpochPhase, Quorum
 from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn
-from tests.support.ha.builders import N1, N3, observation, register
+from tests.support.ha.builders import N1, N3, make_state, observation
 
 VOTERS = ("n1", "n2", "n3")
 
 
-def test_answers_that_may_be_old_are_named_by_fingerprints() -> None:
+def test_staleness_overrides_require_fingerprint_keys() -> None:
     assert DEFAULT_POLICY.with_changes(
         {"max_staleness_s_by_query": {"a1b2c3d4e5f6": 300}}
     ).max_staleness_s_by_query == {"a1b2c3d4e5f6": 300}
@@ -27,7 +27,7 @@ def test_answers_that_may_be_old_are_named_by_fingerprints() -> None:
             DEFAULT_POLICY.with_changes({"max_staleness_s_by_query": {wrong: 300}})
 
 
-def test_a_policy_survives_the_store() -> None:
+def test_policy_round_trips_and_rejects_unreadable_data() -> None:
     policy = Policy(durability=Durability.DEGRADING, nodes={"n2": NodeTags(priority=3, zone="b")}, paused=True)
     assert Policy.from_json(policy.to_json()) == policy
     with pytest.raises(StoredStateError, match="cannot be read"):
@@ -36,7 +36,7 @@ def test_a_policy_survives_the_store() -> None:
         Policy.from_json(Policy(format=3).to_json())
 
 
-def test_changes_merge_into_what_there_is() -> None:
+def test_changes_merge_into_existing_policy() -> None:
     tagged = DEFAULT_POLICY.with_changes({"nodes": {"n2": {"priority": 3}}})
     both = tagged.with_changes({"nodes": {"n2": {"zone": "b"}, "n3": {"promotable": False}}, "durability": "degrading"})
     assert both.get_tags("n2") == NodeTags(priority=3, zone="b")
@@ -47,7 +47,7 @@ def test_changes_merge_into_what_there_is() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"durability": "sometimes"}, "policy durability: should be"),
         ({"colour": "red"}, "policy colour is not known"),
@@ -70,12 +70,12 @@ def test_changes_merge_into_what_there_is() -> None:
         ({"nodes": {"N2": {}}}, "a node's name is 1 to 16"),
     ],
 )
-def test_a_wrong_value_names_itself(changes: dict[str, object], said: str) -> None:
-    with pytest.raises(ConfigurationError, match=said):
+def test_invalid_value_error_names_the_key(changes: dict[str, object], message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message):
         DEFAULT_POLICY.with_changes(changes)
 
 
-def test_a_policy_must_suit_the_cluster() -> None:
+def test_policy_is_validated_against_cluster_size() -> None:
     assert validate_policy(DEFAULT_POLICY, VOTERS) == []
     assert "there is no such node" in validate_policy(Policy(nodes={"n7": NodeTags()}), VOTERS)[0]
     not_promotable = {name: NodeTags(promotable=False) for name in ("n2", "n3")}
@@ -96,7 +96,7 @@ def test_a_policy_must_suit_the_cluster() -> None:
     )
 
 
-def test_how_many_confirm() -> None:
+def test_num_sync_follows_policy_and_standby_count() -> None:
     assert [compute_num_sync(Policy(), size) for size in range(4)] == [None, 1, 1, 2]
     assert [compute_num_sync(Policy(synchronous_node_count=2), size) for size in range(4)] == [None, None, 2, 2]
     degrading = Policy(durability=Durability.DEGRADING, synchronous_node_count=2)
@@ -104,7 +104,7 @@ def test_how_many_confirm() -> None:
     assert compute_num_sync(Policy(durability=Durability.ASYNCHRONOUS), 3) == 0
 
 
-def test_a_lease_is_taken_over_from_the_past_only() -> None:
+def test_lease_cannot_be_acquired_from_later_epoch() -> None:
     mine = LeaseRecord(N1, 3, Lsn(100))
     assert may_acquire_lease(None, 3)
     assert may_acquire_lease(mine, 3)
@@ -113,20 +113,20 @@ def test_a_lease_is_taken_over_from_the_past_only() -> None:
     assert may_acquire_lease(mine.revoke(4, 9), 4)
 
 
-def test_a_word_is_given_to_the_leader_of_the_register_only() -> None:
+def test_lease_is_granted_only_to_current_leader() -> None:
     assert may_grant_lease(observation(), N1, 1)
     assert not may_grant_lease(observation(), N3, 1)
     assert not may_grant_lease(observation(), N1, 2)
     assert not may_grant_lease(observation(promised_epoch=2), N1, 1)
 
 
-def test_without_a_register_a_word_is_given_by_who_has_joined_no_later_epoch() -> None:
+def test_lease_grant_without_cluster_state_respects_promised_epoch() -> None:
     assert may_grant_lease(observation(cluster_state=None, promised_epoch=2), N3, 2)
     assert not may_grant_lease(observation(cluster_state=None, promised_epoch=3), N3, 2)
 
 
-def test_only_who_has_renewed_the_lease_has_surely_given_no_word() -> None:
-    local = register(2, EpochPhase.ELECTING).with_quorum(Quorum(frozenset({N3}), 0))
+def test_only_lease_holder_is_known_to_have_granted_no_lease() -> None:
+    local = make_state(2, EpochPhase.ELECTING).with_quorum(Quorum(frozenset({N3}), 0))
     renewed, never_seen = LeaseRecord(N1, 1, Lsn(100)), LeaseRecord(N1, 0, None).revoke(2, 0)
     assert not may_have_granted_lease("n1", local, renewed)
     assert may_have_granted_lease("n3", local, renewed)

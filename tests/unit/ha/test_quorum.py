@@ -1,4 +1,4 @@
-"""Quorum arithmetic, by enumeration: small enough to look at every case."""
+"""Quorum arithmetic, checked by exhaustive enumeration."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ def acknowledging_sets(quorum: Quorum) -> list[frozenset[Member]]:
     return [s for s in subsets(M) if len(s & quorum.members) >= quorum.num_sync]
 
 
-def test_enough_recruits_meet_every_set_that_could_have_acknowledged() -> None:
+def test_enough_participants_intersect_every_acknowledging_set() -> None:
     for quorum in quorums(M):
         committed = LeaderConfiguration(LEADER, 1, quorum)
-        for recruits in subsets(M):
-            meets_all = all(recruits & quorum.members & acked for acked in acknowledging_sets(quorum))
-            assert has_enough_participants(committed, recruits) == meets_all, (quorum, recruits)
+        for participants in subsets(M):
+            meets_all = all(participants & quorum.members & acked for acked in acknowledging_sets(quorum))
+            assert has_enough_participants(committed, participants) == meets_all, (quorum, participants)
         assert has_enough_participants(committed, {LEADER})
 
 
-def test_implication_means_that_every_acknowledgement_of_one_is_one_of_the_other() -> None:
+def test_implied_quorum_is_satisfied_by_every_acknowledging_set() -> None:
     for strong in quorums(M[:3]):
         for weak in quorums(M[:3]):
             holds = all(len(s & weak.members) >= weak.num_sync for s in acknowledging_sets(strong))
@@ -56,29 +56,29 @@ def test_implication_means_that_every_acknowledgement_of_one_is_one_of_the_other
                 assert holds, (strong, weak)
 
 
-def test_every_change_ends_at_its_goal_and_postgres_always_implies_the_register() -> None:
-    everybody_flushed = dict.fromkeys(M, Lsn(100))
+def test_quorum_change_converges_and_postgres_always_implies_dcs() -> None:
+    all_flushed = dict.fromkeys(M, Lsn(100))
     for start in quorums(M[:3]):
         if start.num_sync == 0:
             continue
         for goal in quorums(M[:3]):
             if goal.num_sync == 0 or not (start.members <= goal.members or goal.members <= start.members):
                 continue
-            registered = in_postgres = start
+            in_dcs = in_postgres = start
             for _ in range(6):
-                step = next_quorum_step(registered, in_postgres, goal, everybody_flushed, Lsn(100))
+                step = next_quorum_step(in_dcs, in_postgres, goal, all_flushed, Lsn(100))
                 if step is None:
                     break
                 if isinstance(step, PostgresQuorumStep):
                     in_postgres = step.quorum
                 else:
-                    registered = step.quorum
-                assert implies(in_postgres, registered), (start, goal)
+                    in_dcs = step.quorum
+                assert implies(in_postgres, in_dcs), (start, goal)
             if implies(goal, start) or implies(start, goal):
-                assert (registered, in_postgres) == (goal, goal), (start, goal)
+                assert (in_dcs, in_postgres) == (goal, goal), (start, goal)
 
 
-def test_the_register_does_not_tighten_before_the_log_is_where_it_will_say() -> None:
+def test_dcs_quorum_tightens_only_after_wal_is_flushed() -> None:
     two, one = Quorum(frozenset(M[:2]), 1), Quorum(frozenset(M[:1]), 1)
     assert next_quorum_step(two, two, one, {}, None) == PostgresQuorumStep(one)
     assert next_quorum_step(two, one, one, {M[0]: Lsn(100)}, None) is None
@@ -86,72 +86,72 @@ def test_the_register_does_not_tighten_before_the_log_is_where_it_will_say() -> 
     assert next_quorum_step(two, one, one, {M[0]: Lsn(100)}, Lsn(100)) == DcsQuorumStep(one)
 
 
-def test_a_member_is_added_to_the_register_first() -> None:
+def test_member_is_added_in_dcs_before_postgres() -> None:
     one, two = Quorum(frozenset(M[:1]), 1), Quorum(frozenset(M[:2]), 1)
     assert next_quorum_step(one, one, two, {}, None) == DcsQuorumStep(two)
     assert next_quorum_step(two, one, two, {}, None) == PostgresQuorumStep(two)
     assert next_quorum_step(two, two, two, {}, None) is None
 
 
-NOBODY: frozenset[Member] = frozenset()
+NO_MEMBERS: frozenset[Member] = frozenset()
 
 
-def wanted(
-    registered: Quorum,
+def target(
+    in_dcs: Quorum,
     streaming: frozenset[Member],
     leaving: frozenset[Member],
     durability: Durability = Durability.STRICT,
-    asked: int | None = None,
+    node_count: int | None = None,
 ) -> Quorum:
-    count = partial(compute_num_sync, Policy(durability=durability, synchronous_node_count=asked))
-    return compute_target_quorum(registered, streaming, leaving, count, durability is Durability.DEGRADING)
+    count = partial(compute_num_sync, Policy(durability=durability, synchronous_node_count=node_count))
+    return compute_target_quorum(in_dcs, streaming, leaving, count, durability is Durability.DEGRADING)
 
 
-def test_the_last_member_is_never_dropped() -> None:
+def test_last_member_is_never_removed() -> None:
     alone = Quorum(frozenset(M[:1]), 1)
-    assert wanted(alone, NOBODY, frozenset(M[:1])) == alone
+    assert target(alone, NO_MEMBERS, frozenset(M[:1])) == alone
     two = Quorum(frozenset(M[:2]), 1)
-    assert wanted(two, NOBODY, frozenset(M[:2])) == two
-    assert wanted(two, frozenset(M[:1]), frozenset(M[1:2])) == alone
+    assert target(two, NO_MEMBERS, frozenset(M[:2])) == two
+    assert target(two, frozenset(M[:1]), frozenset(M[1:2])) == alone
 
 
-def test_a_newcomer_is_taken_in_before_a_silent_one_is_dropped() -> None:
+def test_new_member_is_added_before_unresponsive_one_is_removed() -> None:
     dead, new = M[0], M[1]
-    taken_in = wanted(Quorum(frozenset({dead}), 1), frozenset({new}), frozenset({dead}))
-    assert taken_in == Quorum(frozenset({dead, new}), 1)
+    widened = target(Quorum(frozenset({dead}), 1), frozenset({new}), frozenset({dead}))
+    assert widened == Quorum(frozenset({dead, new}), 1)
 
 
-def test_without_a_standby_commits_become_local_only_where_they_may() -> None:
+def test_num_sync_drops_to_zero_only_under_degrading_durability() -> None:
     two = Quorum(frozenset(M[:2]), 1)
     gone = frozenset(M[:2])
-    assert wanted(two, NOBODY, gone, Durability.STRICT) == two
-    assert wanted(two, NOBODY, gone, Durability.DEGRADING) == Quorum(gone, 0)
-    assert wanted(two, NOBODY, NOBODY, Durability.DEGRADING) == two
+    assert target(two, NO_MEMBERS, gone, Durability.STRICT) == two
+    assert target(two, NO_MEMBERS, gone, Durability.DEGRADING) == Quorum(gone, 0)
+    assert target(two, NO_MEMBERS, NO_MEMBERS, Durability.DEGRADING) == two
     degraded = Quorum(gone, 0)
-    assert wanted(degraded, NOBODY, gone, Durability.DEGRADING) == degraded
-    assert wanted(degraded, frozenset(M[:1]), frozenset(M[1:2]), Durability.DEGRADING) == Quorum(frozenset(M[:1]), 0)
-    assert wanted(Quorum(frozenset(M[:1]), 0), frozenset(M[:1]), NOBODY) == Quorum(frozenset(M[:1]), 1)
+    assert target(degraded, NO_MEMBERS, gone, Durability.DEGRADING) == degraded
+    assert target(degraded, frozenset(M[:1]), frozenset(M[1:2]), Durability.DEGRADING) == Quorum(frozenset(M[:1]), 0)
+    assert target(Quorum(frozenset(M[:1]), 0), frozenset(M[:1]), NO_MEMBERS) == Quorum(frozenset(M[:1]), 1)
 
 
-def test_asynchronous_commits_are_local_and_the_members_known() -> None:
+def test_asynchronous_quorum_tracks_members_with_zero_num_sync() -> None:
     both = frozenset(M[:2])
-    assert wanted(Quorum(both, 1), both, NOBODY, Durability.ASYNCHRONOUS) == Quorum(both, 0)
-    assert wanted(Quorum(both, 0), both | {M[2]}, NOBODY, Durability.ASYNCHRONOUS) == Quorum(both | {M[2]}, 0)
-    assert wanted(Quorum(both, 0), both, NOBODY, Durability.STRICT) == Quorum(both, 1)
+    assert target(Quorum(both, 1), both, NO_MEMBERS, Durability.ASYNCHRONOUS) == Quorum(both, 0)
+    assert target(Quorum(both, 0), both | {M[2]}, NO_MEMBERS, Durability.ASYNCHRONOUS) == Quorum(both | {M[2]}, 0)
+    assert target(Quorum(both, 0), both, NO_MEMBERS, Durability.STRICT) == Quorum(both, 1)
 
 
-def test_confirmations_that_were_asked_for_are_kept_or_degraded_as_the_policy_says() -> None:
+def test_synchronous_node_count_is_lowered_only_under_degrading_durability() -> None:
     three, two = frozenset(M[:3]), frozenset(M[:2])
-    assert wanted(Quorum(three, 1), three, NOBODY, asked=2) == Quorum(three, 2)
+    assert target(Quorum(three, 1), three, NO_MEMBERS, node_count=2) == Quorum(three, 2)
     lost = M[2:3]
-    assert wanted(Quorum(three, 2), two, frozenset(lost), asked=2) == Quorum(two, 2)
-    assert wanted(Quorum(two, 2), frozenset(M[:1]), frozenset(M[1:2]), asked=2) == Quorum(two, 2)
-    degraded = wanted(Quorum(two, 2), frozenset(M[:1]), frozenset(M[1:2]), Durability.DEGRADING, asked=2)
+    assert target(Quorum(three, 2), two, frozenset(lost), node_count=2) == Quorum(two, 2)
+    assert target(Quorum(two, 2), frozenset(M[:1]), frozenset(M[1:2]), node_count=2) == Quorum(two, 2)
+    degraded = target(Quorum(two, 2), frozenset(M[:1]), frozenset(M[1:2]), Durability.DEGRADING, node_count=2)
     assert degraded == Quorum(two, 1)
-    assert wanted(Quorum(two, 1), frozenset(M[:1]), NOBODY, asked=2) == Quorum(two, 1)
+    assert target(Quorum(two, 1), frozenset(M[:1]), NO_MEMBERS, node_count=2) == Quorum(two, 1)
 
 
-def test_commits_turn_local_in_the_register_first_and_back_in_postgresql_first() -> None:
+def test_quorum_is_disabled_in_dcs_first_and_enabled_in_postgres_first() -> None:
     both, local = Quorum(frozenset(M[:2]), 1), Quorum(frozenset(M[:2]), 0)
     flushed = dict.fromkeys(M, Lsn(100))
     assert next_quorum_step(both, both, local, flushed, Lsn(100)) == DcsQuorumStep(local)
@@ -163,17 +163,17 @@ def test_commits_turn_local_in_the_register_first_and_back_in_postgresql_first()
 
 
 @pytest.mark.parametrize(("size", "k"), [(0, 0), (1, 1), (2, 1), (3, 2), (4, 2), (5, 3)])
-def test_default_k_is_half_rounded_up(size: int, k: int) -> None:
+def test_default_num_sync_is_half_rounded_up(size: int, k: int) -> None:
     assert default_num_sync(size) == k
 
 
-def test_covered_counts_members_only() -> None:
+def test_flush_check_counts_only_members() -> None:
     quorum = Quorum(frozenset(M[:2]), 1)
     assert not is_flushed_by_quorum(quorum, {M[2]: Lsn(100)}, Lsn(100))
     assert is_flushed_by_quorum(quorum, {M[1]: Lsn(100)}, Lsn(100))
 
 
-def test_tolerance_of_three_nodes() -> None:
+def test_fault_tolerance_of_three_nodes() -> None:
     both = Quorum(frozenset(M[:2]), 1)
     assert compute_fault_tolerance(both, M[:2]).survives_primary_loss
     assert compute_fault_tolerance(both, M[:2]).tolerated_standby_losses == 1
@@ -181,12 +181,12 @@ def test_tolerance_of_three_nodes() -> None:
     assert compute_fault_tolerance(both, M[:1]).tolerated_standby_losses == 0
 
 
-def test_a_quorum_that_nobody_can_satisfy_is_no_value() -> None:
+def test_unsatisfiable_quorum_is_rejected() -> None:
     with pytest.raises(ValueError, match="can never be satisfied"):
         Quorum(frozenset(M[:1]), 2)
 
 
-def test_quorums_survive_the_way_through_postgresql() -> None:
+def test_quorum_round_trips_through_synchronous_standby_names() -> None:
     for quorum in quorums(M):
         if quorum.members:
             assert Quorum.parse(str(quorum)) == quorum

@@ -1,4 +1,4 @@
-"""When a candidate may serve without anybody still reading from the old leader."""
+"""Fencing of reads on the old leader before a candidate starts to serve."""
 
 from __future__ import annotations
 
@@ -22,87 +22,94 @@ from tests.support.ha.builders import (
     N3,
     NOW_MS,
     TIMEOUTS,
-    new_register,
+    make_initial_state,
+    make_state,
     observation,
+    participant,
     peer,
     primary,
-    recruit,
-    register,
     streaming,
 )
 
-PROMOTING = register(2, EpochPhase.PROMOTING, N2)
+PROMOTING = make_state(2, EpochPhase.PROMOTING, N2)
 LONG_MS = TIMEOUTS.read_lease_ms * 102 // 100
 
 
-def silent(ms: int) -> tuple[ElectionParticipant, ...]:
-    return replace(recruit(N2, 2, 1, 100), receive_idle_ms=ms), replace(recruit(N3, 2, 1, 100), receive_idle_ms=ms + 50)
+def idle_participants(ms: int) -> tuple[ElectionParticipant, ...]:
+    return replace(participant(N2, 2, 1, 100), receive_idle_ms=ms), replace(
+        participant(N3, 2, 1, 100), receive_idle_ms=ms + 50
+    )
 
 
 def candidate(**changes: object) -> Observation:
-    """N2 promotes in epoch 2, its record is on N3, and N1 was not heard of again."""
+    """Observe from N2, promoted in epoch 2 with its barrier on N3, while N1 is unreachable."""
     o = observation(
-        cluster_state=PROMOTING, promised_epoch=2, participants=silent(LONG_MS), leader_address=None, barrier_lsn=Lsn(150),
-        server=primary(2, 160, BARRIER, (streaming(N3, 150),)), phase_since_ms=NOW_MS,
-    )  # fmt: skip
+        cluster_state=PROMOTING,
+        promised_epoch=2,
+        participants=idle_participants(LONG_MS),
+        leader_address=None,
+        barrier_lsn=Lsn(150),
+        server=primary(2, 160, BARRIER, (streaming(N3, 150),)),
+        phase_since_ms=NOW_MS,
+    )
     return replace(o, **changes)  # type: ignore[arg-type]
 
 
-def over(o: Observation, of: ClusterState = PROMOTING) -> bool:
-    return have_old_read_leases_expired(o, of)
+def leases_expired(o: Observation, state: ClusterState = PROMOTING) -> bool:
+    return have_old_read_leases_expired(o, state)
 
 
-def test_a_leader_that_fell_silent_long_ago_is_not_waited_for() -> None:
-    assert over(candidate())
+def test_no_wait_if_old_leader_was_last_heard_long_ago() -> None:
+    assert leases_expired(candidate())
     assert decide(candidate()).actions == (a.CommitConfiguration(replace(BOTH, members=frozenset({N3}))),)
 
 
-def test_one_that_was_heard_a_moment_ago_is() -> None:
-    just_now = candidate(participants=silent(0))
-    assert not over(just_now)
+def test_candidate_waits_if_old_leader_was_heard_recently() -> None:
+    just_now = candidate(participants=idle_participants(0))
+    assert not leases_expired(just_now)
     assert decide(just_now).rule.id == "barrier.commit"
     assert decide(just_now).actions == (a.PollPeers(),)
-    assert over(replace(just_now, phase_since_ms=NOW_MS - LONG_MS))
+    assert leases_expired(replace(just_now, phase_since_ms=NOW_MS - LONG_MS))
 
 
-def test_recruits_that_could_not_have_confirmed_anything_do_not_count() -> None:
-    stranger = replace(N3, incarnation="ffffffff")
-    joined = (silent(LONG_MS)[0], replace(recruit(stranger, 2, 1, 100), receive_idle_ms=0))
-    assert over(candidate(participants=joined))
+def test_participants_outside_old_quorum_are_ignored() -> None:
+    reinitialized = replace(N3, incarnation="ffffffff")
+    joined = (idle_participants(LONG_MS)[0], replace(participant(reinitialized, 2, 1, 100), receive_idle_ms=0))
+    assert leases_expired(candidate(participants=joined))
 
 
 NO_PRIMARY = [ServerStatus.STOPPED, ServerStatus.ABSENT, ServerStatus.STARTING, ServerStatus.STANDBY]
 
 
 @pytest.mark.parametrize("status", NO_PRIMARY)
-def test_a_leader_whose_agent_says_that_it_is_stopped_or_a_standby_shows_nothing_any_more(status: ServerStatus) -> None:
-    heard = candidate(participants=silent(0), proxy_epochs={"p": 1})
-    assert not over(heard)
-    assert over(replace(heard, peers={"n1": peer(N1, status=status, promised_epoch=2)}))
-    assert not over(replace(heard, peers={"n1": peer(N1, status=status, promised_epoch=1)}))
+def test_no_wait_if_old_leader_agent_reports_no_primary(status: ServerStatus) -> None:
+    heard = candidate(participants=idle_participants(0), proxy_epochs={"p": 1})
+    assert not leases_expired(heard)
+    assert leases_expired(replace(heard, peers={"n1": peer(N1, status=status, promised_epoch=2)}))
+    assert not leases_expired(replace(heard, peers={"n1": peer(N1, status=status, promised_epoch=1)}))
     for other in set(ServerStatus) - set(NO_PRIMARY):
-        assert not over(replace(heard, peers={"n1": peer(N1, status=other, promised_epoch=2)}))
-    assert over(replace(heard, participants=(*silent(0), recruit(N1, 2, 1, 100))))
+        assert not leases_expired(replace(heard, peers={"n1": peer(N1, status=other, promised_epoch=2)}))
+    assert leases_expired(replace(heard, participants=(*idle_participants(0), participant(N1, 2, 1, 100))))
 
 
-def test_every_living_proxy_must_have_obeyed() -> None:
-    assert not over(candidate(proxy_epochs={"p": 2, "q": 1}))
-    assert over(candidate(proxy_epochs={"p": 2, "q": 3}))
+def test_every_live_proxy_must_acknowledge_epoch() -> None:
+    assert not leases_expired(candidate(proxy_epochs={"p": 2, "q": 1}))
+    assert leases_expired(candidate(proxy_epochs={"p": 2, "q": 3}))
 
 
-def test_local_commits_were_fenced_by_the_lease() -> None:
+def test_asynchronous_leader_is_already_fenced_by_lease() -> None:
     local = PROMOTING.with_quorum(Quorum(BOTH.members, 0))
-    assert over(candidate(participants=silent(0)), local)
-    assert not over(candidate(participants=silent(0), proxy_epochs={"p": 1}), local)
+    assert leases_expired(candidate(participants=idle_participants(0)), local)
+    assert not leases_expired(candidate(participants=idle_participants(0), proxy_epochs={"p": 1}), local)
 
 
-def test_a_new_cluster_has_no_old_leader() -> None:
-    first = replace(new_register(), committed=replace(new_register().committed, epoch=0))
-    assert over(candidate(participants=(), proxy_epochs={"p": 0}), first)
+def test_new_cluster_does_not_wait_for_read_leases() -> None:
+    first = replace(make_initial_state(), committed=replace(make_initial_state().committed, epoch=0))
+    assert leases_expired(candidate(participants=(), proxy_epochs={"p": 0}), first)
 
 
-def test_a_leader_vouches_for_no_longer_than_a_candidate_waits() -> None:
-    """It has a lease also before commits become local, and after: that one nobody waits for."""
+def test_read_lease_never_exceeds_candidate_wait() -> None:
+    """A leader also holds a leader lease around a switch to asynchronous mode; no candidate waits for that one."""
     alone = observation(server=ServerView(ServerStatus.PRIMARY, synchronous_standby_names=""))
     waiting = observation(server=ServerView(ServerStatus.PRIMARY, synchronous_standby_names=str(BOTH)))
     confirmed = HeartbeatStats(age_ms=300, latency_ms=10)

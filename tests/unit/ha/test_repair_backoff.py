@@ -11,13 +11,13 @@ from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, ActionBackoff, Act
 from holdfast.ha.state_table import decide
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.server_view import ServerStatus, ServerView
-from tests.support.ha.builders import N2, NOW_MS, TIMEOUTS, at, observation, register, standby
+from tests.support.ha.builders import N2, NOW_MS, TIMEOUTS, at, make_state, observation, standby
 
 STOPPED = observation(server=ServerView(ServerStatus.STOPPED))
 PROMOTED = observation(server=ServerView(ServerStatus.STOPPED, promoted_externally=True), stopped_end_of_wal=at(2, 100))
 
 
-def show(backoff: ActionBackoff, o: Observation, now_ms: int = NOW_MS) -> None:
+def observe(backoff: ActionBackoff, o: Observation, now_ms: int = NOW_MS) -> None:
     backoff.observe(replace(o, now_ms=now_ms), decide(o))
 
 
@@ -65,21 +65,21 @@ def test_repeated_failure_raises_an_alarm_until_the_action_succeeds() -> None:
 
 def test_new_phase_lifts_the_pause_and_only_a_steady_node_clears_the_alarm() -> None:
     backoff = ActionBackoff(TIMEOUTS)
-    show(backoff, STOPPED)
+    observe(backoff, STOPPED)
     repeat(backoff, a.StartPostgres, 8)
     assert not backoff.admit(a.StartPostgres, NOW_MS)
-    show(backoff, replace(STOPPED, cluster_state=register(2, EpochPhase.PROMOTING, N2)))
+    observe(backoff, replace(STOPPED, cluster_state=make_state(2, EpochPhase.PROMOTING, N2)))
     assert backoff.admit(a.StartPostgres, NOW_MS)
     streaming = observation(server=replace(observation().server, streaming=True))
     for o, after_ms in ((streaming, 0), (STOPPED, 1), (streaming, 2), (streaming, TIMEOUTS.hang_timeout_ms)):
-        show(backoff, o, NOW_MS + after_ms)
+        observe(backoff, o, NOW_MS + after_ms)
         assert backoff.alarm is not None
-    show(backoff, streaming, NOW_MS + TIMEOUTS.hang_timeout_ms + 2)
+    observe(backoff, streaming, NOW_MS + TIMEOUTS.hang_timeout_ms + 2)
     assert backoff.alarm is None
 
 
 def test_externally_promoted_standby_joins_no_election_unless_it_is_the_committed_leader() -> None:
-    election = register(2, EpochPhase.ELECTING)
+    election = make_state(2, EpochPhase.ELECTING)
     o = replace(PROMOTED, cluster_state=election)
     assert decide(o).actions == ()
     assert find_available_members(replace(o, stopped_end_of_wal=at(1, 100)), election, NOW_MS) == frozenset()

@@ -1,4 +1,4 @@
-"""What people read of the tables is what the tables say."""
+"""Consistency of the documentation with the rule tables."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ PAGE = Path(__file__).parents[3] / "docs" / "internals" / "protocol.md"
 BEGIN, END = "<!-- diagram -->\n", "<!-- /diagram -->"
 
 
-def test_the_diagram_in_the_docs_is_drawn_from_the_tables() -> None:
-    """HOLDFAST_REWRITE=1 draws it anew."""
+def test_documented_diagram_matches_rule_tables() -> None:
+    """Set HOLDFAST_REWRITE=1 to regenerate the diagram."""
     text = PAGE.read_text()
     before, rest = text.split(BEGIN)
     _, after = rest.split(END)
@@ -24,7 +24,7 @@ def test_the_diagram_in_the_docs_is_drawn_from_the_tables() -> None:
     assert PAGE.read_text() == drawn
 
 
-def test_every_rule_says_what_it_is_for() -> None:
+def test_every_rule_has_a_description() -> None:
     assert all(describe_rule(row.rule) == row.description != "" for row in list_rules())
     assert set(NODE_RULES) <= {row.rule for row in list_rules()}
     assert describe_rule("no.such.rule") is None

@@ -1,4 +1,4 @@
-"""Who may be handed over to, and what is said if not."""
+"""Selection of the switchover target and the reasons for refusing one."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ def leading(**changes: object) -> Observation:
     return observation(N1, **{"server": server, "leader_address": None, **changes})
 
 
-def test_the_standby_with_the_most_log_unless_another_is_wanted() -> None:
+def test_default_target_is_standby_with_most_wal() -> None:
     assert select_switchover_target(leading(), None)[0] == "n2"
     assert select_switchover_target(leading(), "n3")[0] == "n3"
 
 
-def test_one_that_raises_an_alarm_or_is_cut_off_from_the_store_is_refused() -> None:
-    alarmed = leading(peers={"n2": peer(N2, alarm="the register is older than this node's promise")})
+def test_target_with_alarm_or_without_dcs_is_refused() -> None:
+    alarmed = leading(peers={"n2": peer(N2, alarm="the cluster state is outdated")})
     assert select_switchover_target(alarmed, "n2") == (
         None,
-        "n2 raises an alarm: the register is older than this node's promise",
+        "n2 raises an alarm: the cluster state is outdated",
     )
-    cut_off = leading(peers={"n2": peer(N2, dcs_connected=False), "n3": peer(N3)})
-    assert select_switchover_target(cut_off, "n2") == (None, "n2 cannot reach etcd, so it could not take over")
+    disconnected = leading(peers={"n2": peer(N2, dcs_connected=False), "n3": peer(N3)})
+    assert select_switchover_target(disconnected, "n2") == (None, "n2 cannot reach etcd, so it could not take over")
 
 
-def test_what_would_be_done_names_both_sides_and_the_bounds() -> None:
-    told = describe_switchover_steps(leading(), "n2")
-    assert "n1 shuts down within 5000 ms while n2 is still streaming" in told[3]
-    assert "n1 restarts and remains the primary" in told[-1]
+def test_step_description_names_both_nodes_and_timeouts() -> None:
+    steps = describe_switchover_steps(leading(), "n2")
+    assert "n1 shuts down within 5000 ms while n2 is still streaming" in steps[3]
+    assert "n1 restarts and remains the primary" in steps[-1]
 
 
-def test_one_that_fell_silent_is_refused_although_it_seems_to_stream() -> None:
+def test_unresponsive_target_is_refused_although_streaming() -> None:
     limit_ms = leading().timeouts.unreachable_timeout_ms
-    silent = leading(peers={"n2": peer(N2, answered_ms=NOW_MS - limit_ms), "n3": peer(N3)})
-    assert select_switchover_target(silent, "n2") == (None, f"n2 has not answered for {limit_ms} ms")
+    unresponsive = leading(peers={"n2": peer(N2, answered_ms=NOW_MS - limit_ms), "n3": peer(N3)})
+    assert select_switchover_target(unresponsive, "n2") == (None, f"n2 has not answered for {limit_ms} ms")
     assert (
         select_switchover_target(
             leading(peers={"n2": peer(N2, answered_ms=NOW_MS - limit_ms + 1), "n3": peer(N3)}), "n2"
         )[0]
         == "n2"
     )
-    assert select_switchover_target(silent, None) == (
+    assert select_switchover_target(unresponsive, None) == (
         None,
         "only one standby streams: after the switchover no standby could confirm a commit",
     )

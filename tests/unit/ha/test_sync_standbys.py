@@ -1,4 +1,4 @@
-"""How the leader keeps (S, k) true."""
+"""The leader's management of the synchronous standbys and of its lease."""
 
 from __future__ import annotations
 
@@ -26,81 +26,81 @@ from tests.support.ha.builders import (
     N3,
     NOW_MS,
     at,
+    make_state,
     observation,
     peer,
     primary,
-    register,
     streaming,
 )
 
 ONLY_N2 = Quorum(frozenset({N2}), 1)
 
 
-def leader(registered: Quorum, in_postgres: Quorum, *present: Member) -> tuple[Observation, ClusterState]:
-    reg = register().with_quorum(registered)
+def leader(in_dcs: Quorum, in_postgres: Quorum, *present: Member) -> tuple[Observation, ClusterState]:
+    state = make_state().with_quorum(in_dcs)
     server = primary(1, 100, str(in_postgres), tuple(streaming(m, 100) for m in present))
-    o = observation(N1, server=server, cluster_state=reg, quorum_applied_lsn=Lsn(100), leader_address=None)
-    return replace(o, peers={m.node: peer(m) for m in present}), reg
+    o = observation(N1, server=server, cluster_state=state, quorum_applied_lsn=Lsn(100), leader_address=None)
+    return replace(o, peers={m.node: peer(m) for m in present}), state
 
 
-def action(o: Observation, reg: ClusterState) -> a.Action | None:
-    change = plan_membership_change(o, reg)
+def action(o: Observation, state: ClusterState) -> a.Action | None:
+    change = plan_membership_change(o, state)
     return None if change is None or not change.actions else change.actions[0]
 
 
-def test_nothing_to_do() -> None:
+def test_no_change_if_quorum_matches_streaming_standbys() -> None:
     assert action(*leader(BOTH, BOTH, N2, N3)) is None
 
 
-def test_a_newcomer_enters_the_register_then_postgresql() -> None:
+def test_new_standby_is_added_in_dcs_then_postgres() -> None:
     assert action(*leader(ONLY_N2, ONLY_N2, N2, N3)) == a.ApplyDcsQuorum(BOTH)
     assert action(*leader(BOTH, ONLY_N2, N2, N3)) == a.ApplyPostgresQuorum(BOTH)
 
 
-def test_a_newcomer_whose_agent_has_not_promised_the_epoch_waits() -> None:
-    o, reg = leader(ONLY_N2, ONLY_N2, N2, N3)
-    assert action(replace(o, peers={"n2": peer(N2), "n3": peer(N3, promised_epoch=0)}), reg) is None
+def test_new_standby_waits_until_it_promised_epoch() -> None:
+    o, state = leader(ONLY_N2, ONLY_N2, N2, N3)
+    assert action(replace(o, peers={"n2": peer(N2), "n3": peer(N3, promised_epoch=0)}), state) is None
 
 
-def test_a_newcomer_that_does_not_say_that_its_log_fits_waits() -> None:
-    """It may go beyond the fork: then PostgreSQL would count what it does not have as confirmed."""
-    reg = register(2, EpochPhase.PROMOTING, N1).with_leader(N1, ONLY_N2)
+def test_new_standby_waits_until_it_reports_current_timeline() -> None:
+    """If it has diverged, PostgreSQL would count WAL that it does not have as confirmed."""
+    state = make_state(2, EpochPhase.PROMOTING, N1).with_leader(N1, ONLY_N2)
     server = primary(2, 100, str(ONLY_N2), (streaming(N2, 100), streaming(N3, 130)))
     o = observation(
-        N1, server=server, cluster_state=reg, quorum_applied_lsn=Lsn(100), leader_address=None, promised_epoch=2
+        N1, server=server, cluster_state=state, quorum_applied_lsn=Lsn(100), leader_address=None, promised_epoch=2
     )
     old = peer(N3, promised_epoch=2, position=at(1, 130))
-    assert action(replace(o, peers={"n2": peer(N2, promised_epoch=2), "n3": old}), reg) is None
+    assert action(replace(o, peers={"n2": peer(N2, promised_epoch=2), "n3": old}), state) is None
     new = peer(N3, promised_epoch=2, position=at(2, 130))
     both = Quorum(frozenset({N2, N3}), 1)
-    assert action(replace(o, peers={"n2": peer(N2, promised_epoch=2), "n3": new}), reg) == a.ApplyDcsQuorum(both)
+    assert action(replace(o, peers={"n2": peer(N2, promised_epoch=2), "n3": new}), state) == a.ApplyDcsQuorum(both)
 
 
-def test_a_silent_member_leaves_after_its_time() -> None:
-    o, reg = leader(BOTH, BOTH, N2)
-    assert action(replace(o, last_streamed_ms={N2: NOW_MS, N3: NOW_MS - 4999}), reg) is None
-    assert action(replace(o, last_streamed_ms={N2: NOW_MS, N3: NOW_MS - 5000}), reg) == a.ApplyPostgresQuorum(ONLY_N2)
-    o, reg = leader(BOTH, ONLY_N2, N2)
+def test_unresponsive_member_is_removed_after_timeout() -> None:
+    o, state = leader(BOTH, BOTH, N2)
+    assert action(replace(o, last_streamed_ms={N2: NOW_MS, N3: NOW_MS - 4999}), state) is None
+    assert action(replace(o, last_streamed_ms={N2: NOW_MS, N3: NOW_MS - 5000}), state) == a.ApplyPostgresQuorum(ONLY_N2)
+    o, state = leader(BOTH, ONLY_N2, N2)
     gone = replace(o, last_streamed_ms={N2: NOW_MS, N3: NOW_MS - 5000})
-    assert action(replace(gone, quorum_applied_lsn=None), reg) is None
-    assert action(gone, reg) == a.ApplyDcsQuorum(ONLY_N2)
+    assert action(replace(gone, quorum_applied_lsn=None), state) is None
+    assert action(gone, state) == a.ApplyDcsQuorum(ONLY_N2)
 
 
-def test_a_directory_that_was_replaced_leaves_at_once() -> None:
-    o, reg = leader(BOTH, BOTH, N2)
+def test_replaced_incarnation_is_removed_immediately() -> None:
+    o, state = leader(BOTH, BOTH, N2)
     renewed = replace(N3, incarnation="ffffffff")
-    assert action(replace(o, peers={"n2": peer(N2), "n3": peer(renewed)}), reg) == a.ApplyPostgresQuorum(ONLY_N2)
+    assert action(replace(o, peers={"n2": peer(N2), "n3": peer(renewed)}), state) == a.ApplyPostgresQuorum(ONLY_N2)
 
 
-def test_a_setting_that_is_none_of_ours_is_put_back() -> None:
-    o, reg = leader(BOTH, BOTH, N2, N3)
+def test_external_change_of_standby_names_is_reverted() -> None:
+    o, state = leader(BOTH, BOTH, N2, N3)
     foreign = replace(o.server, synchronous_standby_names="*")
-    assert action(replace(o, server=foreign), reg) == a.ApplyPostgresQuorum(BOTH)
+    assert action(replace(o, server=foreign), state) == a.ApplyPostgresQuorum(BOTH)
     emptied = replace(o.server, synchronous_standby_names="")
-    assert action(replace(o, server=emptied), reg) == a.ApplyPostgresQuorum(BOTH)
+    assert action(replace(o, server=emptied), state) == a.ApplyPostgresQuorum(BOTH)
 
 
-def test_a_switchover_needs_a_close_standby_and_another_to_confirm() -> None:
+def test_switchover_needs_caught_up_target_and_second_standby() -> None:
     o, _ = leader(BOTH, BOTH, N2, N3)
     assert select_switchover_target(o, "n3")[0] == "n3"
     assert select_switchover_target(o, None)[0] == "n2"
@@ -115,64 +115,70 @@ def test_a_switchover_needs_a_close_standby_and_another_to_confirm() -> None:
     assert "send the request to the primary's agent" in select_switchover_target(observation(), None)[1]
 
 
-def test_a_closed_leader_may_take_in_who_could_open_it() -> None:
+def test_leader_behind_barrier_adds_standby_that_can_confirm() -> None:
     gone = Quorum(frozenset({replace(N2, incarnation="ffffffff")}), 1)
-    o, reg = leader(gone, BOTH, N3)
-    closed = replace(o, server=replace(o.server, synchronous_standby_names=BARRIER))
-    assert action(closed, reg) == a.ApplyDcsQuorum(Quorum(gone.members | {N3}, 1))
-    assert action(replace(closed, server=replace(closed.server, replicas=())), reg) is None
+    o, state = leader(gone, BOTH, N3)
+    behind_barrier = replace(o, server=replace(o.server, synchronous_standby_names=BARRIER))
+    assert action(behind_barrier, state) == a.ApplyDcsQuorum(Quorum(gone.members | {N3}, 1))
+    assert action(replace(behind_barrier, server=replace(behind_barrier.server, replicas=())), state) is None
 
 
-def closed_and_alone(policy: Policy, leased_until_ms: int | None) -> tuple[Observation, ClusterState]:
-    o, reg = leader(BOTH, BOTH)
+def alone_behind_barrier(policy: Policy, leased_until_ms: int | None) -> tuple[Observation, ClusterState]:
+    o, state = leader(BOTH, BOTH)
     server = replace(o.server, synchronous_standby_names=BARRIER)
-    silent = {N2: NOW_MS - 5000, N3: NOW_MS - 5000}
-    return replace(o, server=server, policy=policy, last_streamed_ms=silent, leased_until_ms=leased_until_ms), reg
+    unresponsive = {N2: NOW_MS - 5000, N3: NOW_MS - 5000}
+    return replace(
+        o, server=server, policy=policy, last_streamed_ms=unresponsive, leased_until_ms=leased_until_ms
+    ), state
 
 
-def care(o: Observation, *, leads: bool = True, in_doubt: bool = False) -> LeaseAction:
+def lease_action(o: Observation, *, leads: bool = True, in_doubt: bool = False) -> LeaseAction:
     return decide_lease_action(o, is_leader=leads, in_doubt=in_doubt)
 
 
-def test_the_guard_stays_with_a_server_that_may_acknowledge_alone() -> None:
-    """Only who surely waits for others goes without."""
-    alone, reg = leader(Quorum(BOTH.members, 0), NO_QUORUM, N2, N3)
-    silent = replace(alone, server=ServerView(ServerStatus.UNRESPONSIVE))
-    assert care(alone) is LeaseAction.RENEW
-    assert care(silent) is LeaseAction.UNCHANGED
-    assert care(silent, leads=False) is LeaseAction.LET_EXPIRE
-    assert care(alone, leads=False) is LeaseAction.LET_EXPIRE
-    replaced = replace(reg, epoch=reg.epoch + 1, phase=EpochPhase.ELECTING)
-    assert care(replace(alone, cluster_state=replaced)) is LeaseAction.LET_EXPIRE
-    assert care(replace(alone, cluster_state=None)) is LeaseAction.RENEW_BY_GRANTS
+def test_lease_watchdog_stays_while_server_may_commit_alone() -> None:
+    """The lease is released only if commits are known to wait for standbys."""
+    alone, state = leader(Quorum(BOTH.members, 0), NO_QUORUM, N2, N3)
+    unresponsive = replace(alone, server=ServerView(ServerStatus.UNRESPONSIVE))
+    assert lease_action(alone) is LeaseAction.RENEW
+    assert lease_action(unresponsive) is LeaseAction.UNCHANGED
+    assert lease_action(unresponsive, leads=False) is LeaseAction.LET_EXPIRE
+    assert lease_action(alone, leads=False) is LeaseAction.LET_EXPIRE
+    replaced = replace(state, epoch=state.epoch + 1, phase=EpochPhase.ELECTING)
+    assert lease_action(replace(alone, cluster_state=replaced)) is LeaseAction.LET_EXPIRE
+    assert lease_action(replace(alone, cluster_state=None)) is LeaseAction.RENEW_BY_GRANTS
     quorum, _ = leader(BOTH, BOTH, N2, N3)
-    assert care(quorum) is LeaseAction.RELEASE
-    assert care(quorum, in_doubt=True) is LeaseAction.RENEW
+    assert lease_action(quorum) is LeaseAction.RELEASE
+    assert lease_action(quorum, in_doubt=True) is LeaseAction.RENEW
 
 
-def test_a_closed_leader_that_may_degrade_opens_alone_with_the_lease() -> None:
+def test_degrading_leader_behind_barrier_needs_lease_to_commit_alone() -> None:
     degrading = Policy(durability=Durability.DEGRADING)
-    o, reg = closed_and_alone(degrading, NOW_MS + 1000)
-    assert action(o, reg) == a.ApplyDcsQuorum(Quorum(BOTH.members, 0))
-    without, _ = closed_and_alone(degrading, None)
-    assert care(without) is LeaseAction.RENEW
-    assert plan_membership_change(without, reg) == MembershipChange(MembershipRule.LEASE_FIRST, ())
-    strict, _ = closed_and_alone(Policy(), NOW_MS + 1000)
-    assert plan_membership_change(strict, reg) is None
-    assert care(strict) is LeaseAction.RELEASE
+    o, state = alone_behind_barrier(degrading, NOW_MS + 1000)
+    assert action(o, state) == a.ApplyDcsQuorum(Quorum(BOTH.members, 0))
+    without, _ = alone_behind_barrier(degrading, None)
+    assert lease_action(without) is LeaseAction.RENEW
+    assert plan_membership_change(without, state) == MembershipChange(MembershipRule.LEASE_FIRST, ())
+    strict, _ = alone_behind_barrier(Policy(), NOW_MS + 1000)
+    assert plan_membership_change(strict, state) is None
+    assert lease_action(strict) is LeaseAction.RELEASE
 
 
-def test_a_closed_leader_asks_for_fewer_confirmations_than_there_are_members_left() -> None:
+def test_leader_behind_barrier_lowers_num_sync_to_remaining_members() -> None:
     n4, n5 = Member("n4", "00000004"), Member("n5", "00000005")
     four = Quorum(frozenset({N2, N3, n4, n5}), 2)
-    o, reg = leader(four, four, N2)
-    silent = dict.fromkeys((N3, n4, n5), NOW_MS - 5000)
-    closed = replace(o, server=replace(o.server, synchronous_standby_names=BARRIER), last_streamed_ms=silent)
-    assert action(closed, reg) == a.ApplyDcsQuorum(Quorum(four.members, 1))
+    o, state = leader(four, four, N2)
+    unresponsive = dict.fromkeys((N3, n4, n5), NOW_MS - 5000)
+    behind_barrier = replace(
+        o, server=replace(o.server, synchronous_standby_names=BARRIER), last_streamed_ms=unresponsive
+    )
+    assert action(behind_barrier, state) == a.ApplyDcsQuorum(Quorum(four.members, 1))
 
 
-def test_a_closed_leader_drops_nobody() -> None:
-    o, reg = leader(BOTH, BOTH, N2)
-    silent = {N3: NOW_MS - 5000}
-    closed = replace(o, server=replace(o.server, synchronous_standby_names=BARRIER), last_streamed_ms=silent)
-    assert action(closed, reg) is None
+def test_leader_behind_barrier_removes_no_member() -> None:
+    o, state = leader(BOTH, BOTH, N2)
+    unresponsive = {N3: NOW_MS - 5000}
+    behind_barrier = replace(
+        o, server=replace(o.server, synchronous_standby_names=BARRIER), last_streamed_ms=unresponsive
+    )
+    assert action(behind_barrier, state) is None

@@ -16,7 +16,7 @@ from holdfast.model.cluster_state import Member
 from holdfast.model.event import Event
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
 from holdfast.model.lsn import Lsn
-from tests.support.ha.event_histories import CREATED, SERVING, event, failover, verdict
+from tests.support.ha.event_histories import CREATED, SERVING, event, failover, health_event
 
 
 def held(at: int, proxy: str, epoch: int, **figures: int) -> Event:
@@ -123,7 +123,7 @@ def test_the_likeliest_cause_comes_first_with_who_saw_it_and_where_to_look() -> 
 
 
 def test_what_was_short_before_is_named_with_its_figures() -> None:
-    busy = verdict(-60_000, "n3", "overloaded", "n1")
+    busy = health_event(-60_000, "n3", "overloaded", "n1")
     figures: JsonValue = {"cpu_waits_percent": 97.0, "io_waits_percent": 3.0}
     reading: JsonValue = {
         "source": "load",

@@ -6,12 +6,12 @@ import pytest
 from pydantic import JsonValue
 
 from holdfast.incident.failover_history import find_failovers, find_last_failover, format_event_with_kind
-from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, verdict
+from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event
 
 
 def test_a_cluster_that_never_changed_its_leader_has_no_story() -> None:
     assert find_last_failover([]) is None
-    assert find_last_failover([CREATED, SERVING, verdict(0, "n2", "overloaded")]) is None
+    assert find_last_failover([CREATED, SERVING, health_event(0, "n2", "overloaded")]) is None
 
 
 def test_a_failover_from_its_first_sign_to_the_return_of_the_old_primary() -> None:
@@ -36,7 +36,7 @@ def test_the_last_one_is_told_and_entries_may_come_in_any_order() -> None:
 
 
 def test_a_doubt_that_passed_does_not_belong_to_it() -> None:
-    passed = [verdict(-5000, "n2", "overloaded"), verdict(-4000, "n2", "healthy")]
+    passed = [health_event(-5000, "n2", "overloaded"), health_event(-4000, "n2", "healthy")]
     story = find_last_failover([CREATED, SERVING, *passed, *failover(0, "n1", "n2", 2)])
     assert story is not None
     assert story.began_at_ms == T0
@@ -97,7 +97,7 @@ def test_orders_are_told_with_who_gave_them() -> None:
 
 
 def test_every_one_is_told_each_with_what_came_after_it() -> None:
-    doubt = verdict(40_000, "n1", "overloaded", "n2", 2)
+    doubt = health_event(40_000, "n1", "overloaded", "n2", 2)
     events = [CREATED, SERVING, *failover(0, "n1", "n2", 2), doubt, *failover(50_000, "n2", "n1", 3)]
     first, second = find_failovers(events)
     assert (first.old_primary, first.new_primary, first.epoch, first.rejoined_ms) == ("n1", "n2", 2, 900)

@@ -1,4 +1,4 @@
-"""What is among the metrics."""
+"""Completeness of the exported metrics."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from tests.support.metrics import parsed
 from tests.support.project_files import ROOT
 
 
-def test_every_setting_of_the_policy_that_has_a_value_is_there() -> None:
+def test_every_policy_setting_with_a_value_is_exported() -> None:
     changes = {
         "max_concurrent_statements": 7,
         "classes": {"bi": {"users": ["a", "b"]}},
         "nodes": {"n2": {"promotable": False}},
     }
     policy = DEFAULT_POLICY.with_changes(changes)
-    found = parsed(render_metrics(POLICY_METRICS, policy).decode())
-    assert {key[1] for key in found} >= {name for name, value in policy if value is not None} - {*changes, "format"}
-    assert found["policy_setting", "max_concurrent_statements"] == 7
-    assert found["policy_setting", "classes.bi.users"] == 2
-    assert found["policy_setting", "classes.critical.weight"] == 60
-    assert found["policy_setting", "n2.promotable"] == 0
-    assert found["policy_choice", "quarantine", "probation"] == 1
-    assert ("policy_setting", "synchronous_node_count") not in found
+    samples = parsed(render_metrics(POLICY_METRICS, policy).decode())
+    assert {key[1] for key in samples} >= {name for name, value in policy if value is not None} - {*changes, "format"}
+    assert samples["policy_setting", "max_concurrent_statements"] == 7
+    assert samples["policy_setting", "classes.bi.users"] == 2
+    assert samples["policy_setting", "classes.critical.weight"] == 60
+    assert samples["policy_setting", "n2.promotable"] == 0
+    assert samples["policy_choice", "quarantine", "probation"] == 1
+    assert ("policy_setting", "synchronous_node_count") not in samples
 
 
 def test_alerts_name_metrics_that_exist() -> None:

@@ -15,7 +15,7 @@ from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.node_report import HealthState, ReplicaReport
 from holdfast.model.server_view import ServerStatus
 from holdfast.ops.status import is_healthy
-from tests.support.ha.builders import BOTH, N1, N2, N3, at, register, report, verdict
+from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_health, make_state, report
 
 REPLICAS = tuple(ReplicaReport(member, "streaming", None) for member in (N2, N3))
 WITNESS = replace(report(N1), member=None, status=ServerStatus.ABSENT, streaming=False)
@@ -26,13 +26,13 @@ REPORTS = {
     "w1": replace(WITNESS, node="w1"),
     "w2": replace(WITNESS, node="w2"),
 }
-HEALTHY = ClusterSnapshot(replace(register(), voters=tuple(REPORTS), witnesses=("w1", "w2")), REPORTS, DEFAULT_POLICY)
+HEALTHY = ClusterSnapshot(replace(make_state(), voters=tuple(REPORTS), witnesses=("w1", "w2")), REPORTS, DEFAULT_POLICY)
 FAULTS: dict[str, dict[str, Any] | None] = {
     "unreachable": None,
     "alarm": {"alarm": "the cluster state cannot be read"},
     "disconnected": {"dcs_connected": False},
     "finding": {"findings": (HealthCondition.HA_LOOP_STALLED.describe(),)},
-    "commits wait": {"health_status": verdict(HealthState.REPLICATION_STALLED)},
+    "commits wait": {"health_status": make_health(HealthState.REPLICATION_STALLED)},
 }
 
 
@@ -46,7 +46,7 @@ def test_fault_on_any_voter_makes_cluster_unhealthy(name: str, fault: str) -> No
 
 def test_warning_and_overload_leave_cluster_healthy() -> None:
     busy = report(
-        N2, findings=(HealthFinding("x", Severity.WARNING, "x"),), health_status=verdict(HealthState.OVERLOADED)
+        N2, findings=(HealthFinding("x", Severity.WARNING, "x"),), health_status=make_health(HealthState.OVERLOADED)
     )
     assert is_healthy(replace(HEALTHY, reports={**REPORTS, "n2": busy}))
 

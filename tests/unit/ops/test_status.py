@@ -1,4 +1,4 @@
-"""What status says about losses, in words."""
+"""Descriptions of fault tolerance and durability in the cluster status."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ N2 = Member("n2", "00000002")
 
 
 @pytest.mark.parametrize(
-    ("primary", "standbys", "words"),
+    ("primary", "standbys", "text"),
     [
         (True, 1, "the primary or one standby may fail"),
         (True, 2, "the primary or 2 standbys may fail"),
@@ -32,23 +32,23 @@ N2 = Member("n2", "00000002")
         ),
     ],
 )
-def test_in_words(primary: bool, standbys: int, words: str) -> None:
-    assert describe_tolerance(FaultTolerance(primary, standbys), None, serving=True).startswith(words)
+def test_tolerance_description_names_allowed_failures(primary: bool, standbys: int, text: str) -> None:
+    assert describe_tolerance(FaultTolerance(primary, standbys), None, serving=True).startswith(text)
 
 
-def test_a_cluster_that_may_degrade_can_lose_every_standby() -> None:
+def test_degrading_cluster_tolerates_loss_of_all_standbys() -> None:
     last = compute_fault_tolerance(Quorum(frozenset({N2}), 1), [N2], may_degrade=True)
     assert (last.survives_primary_loss, last.tolerated_standby_losses) == (False, 1)
-    words = describe_tolerance(
+    text = describe_tolerance(
         FaultTolerance(survives_primary_loss=True, tolerated_standby_losses=2), None, serving=True, may_degrade=True
     )
-    assert words.startswith("the primary or 2 standbys may fail; with no standby left, writes continue")
+    assert text.startswith("the primary or 2 standbys may fail; with no standby left, writes continue")
     assert "block" not in describe_tolerance(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), None, serving=True, may_degrade=True
     )
 
 
-def test_in_words_when_something_is_missing() -> None:
+def test_tolerance_description_without_primary_or_dcs() -> None:
     nothing = FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0)
     assert describe_tolerance(nothing, None, serving=False) == "there is no primary: writes are blocked"
     assert describe_tolerance(nothing, None, serving=True, running=False) == "the cluster is stopped"
@@ -57,36 +57,36 @@ def test_in_words_when_something_is_missing() -> None:
     )
 
 
-def test_a_lost_primary_in_words() -> None:
-    found = FailoverForecast("n3", "most log", 0, None, ())
-    assert describe_lost_primary(ClusterForecast("n1", found, ())) is None
+def test_lost_primary_description_names_candidate_or_blocker() -> None:
+    failover = FailoverForecast("n3", "most WAL", 0, None, ())
+    assert describe_lost_primary(ClusterForecast("n1", failover, ())) is None
     assert (
-        describe_lost_primary(ClusterForecast("n1", found, (), "dead"))
+        describe_lost_primary(ClusterForecast("n1", failover, (), "dead"))
         == "the primary n1 has failed (dead); n3 can be promoted"
     )
-    nobody = FailoverForecast(None, "nobody would be left", None, None, ())
-    assert describe_lost_primary(ClusterForecast("n1", nobody, (), "dead")) == (
-        "the primary n1 has failed (dead); no standby can be promoted: nobody would be left"
+    blocked = FailoverForecast(None, "no standby remains", None, None, ())
+    assert describe_lost_primary(ClusterForecast("n1", blocked, (), "dead")) == (
+        "the primary n1 has failed (dead); no standby can be promoted: no standby remains"
     )
     assert describe_lost_primary(None) is None
 
 
-def test_a_primary_that_goes_on_without_a_register_in_words() -> None:
-    words = "the DCS has no cluster state, so failover is impossible; n1 remains primary; one standby may fail"
+def test_tolerance_description_without_cluster_state() -> None:
+    text = "the DCS has no cluster state, so failover is impossible; n1 remains primary; one standby may fail"
     assert (
         describe_tolerance_without_cluster_state(
             FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=1), "n1", dcs_reachable=True
         )
-        == words
+        == text
     )
-    away = describe_tolerance_without_cluster_state(
+    unreachable = describe_tolerance_without_cluster_state(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), "n1", dcs_reachable=False
     )
-    assert away.startswith("the DCS is unavailable")
-    assert away.endswith("a standby failure would block writes")
+    assert unreachable.startswith("the DCS is unavailable")
+    assert unreachable.endswith("a standby failure would block writes")
 
 
-def test_local_commits_in_words() -> None:
+def test_descriptions_of_asynchronous_and_degraded_replication() -> None:
     both = Quorum(frozenset({Member("n2", "00000002"), Member("n3", "00000003")}), 1)
     local = Quorum(both.members, 0)
     assert describe_durability(Policy(), both) == "strict: each commit is confirmed by 1 of n2, n3"
@@ -97,10 +97,10 @@ def test_local_commits_in_words() -> None:
     )
     degrading = Policy(durability=Durability.DEGRADING)
     assert describe_durability(degrading, local).endswith("on the primary only until a standby is back")
-    words = describe_tolerance(
+    text = describe_tolerance(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=2), 1024, serving=True
     )
-    assert words == "a primary failure can lose up to 1,024 bytes of WAL; writes continue without standbys"
+    assert text == "a primary failure can lose up to 1,024 bytes of WAL; writes continue without standbys"
     alone = describe_tolerance(
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), 1024, serving=True, has_successor=False
     )

@@ -1,4 +1,4 @@
-"""When a planned switchover is to be."""
+"""Parsing of the time of a scheduled switchover."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ NOW = datetime(2026, 11, 21, 21, 30, tzinfo=timezone(timedelta(hours=1)))
         ("2026-11-22 03:00", datetime(2026, 11, 22, 3, 0, tzinfo=NOW.tzinfo)),
     ],
 )
-def test_times_that_people_write(text: str, expected: datetime) -> None:
+def test_parse_time_accepts_time_of_day_and_iso_formats(text: str, expected: datetime) -> None:
     assert parse_time(text, NOW, NOW.tzinfo) == expected
 
 
-def test_the_clock_of_the_system_changes_to_winter_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parse_time_handles_end_of_daylight_saving_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
     time.tzset()
     try:
-        evening = datetime(2026, 10, 24, 20, 0, tzinfo=UTC)  # 22:00 in summer time, whose last night it is
+        evening = datetime(2026, 10, 24, 20, 0, tzinfo=UTC)  # 22:00 on the last evening of summer time
         assert parse_time("22:30", evening) == datetime(2026, 10, 24, 20, 30, tzinfo=UTC)
         assert parse_time("6:00", evening) == datetime(2026, 10, 25, 5, 0, tzinfo=UTC)
         assert parse_time("2026-10-25 06:00", evening) == datetime(2026, 10, 25, 5, 0, tzinfo=UTC)
@@ -41,6 +41,6 @@ def test_the_clock_of_the_system_changes_to_winter_time(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("text", ["25:00", "tonight", "", "2026-11-21T21:00:00+01:00", "2026-11-21"])
-def test_times_that_are_none_or_past_are_refused_with_the_fix(text: str) -> None:
+def test_invalid_or_past_time_is_rejected_with_hint(text: str) -> None:
     with pytest.raises(ConfigurationError, match="--at"):
         parse_time(text, NOW)

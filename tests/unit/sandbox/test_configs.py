@@ -1,4 +1,4 @@
-"""Generated configuration is what the processes read, and the settings' hash tells settings apart, not machines."""
+"""Generated configuration files and the machine-independent settings hash."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from holdfast.sandbox.configs import (
     compute_settings_hash,
     write_configs,
 )
-from tests.unit.sandbox.test_layout import made
+from tests.unit.sandbox.test_layout import make_cluster
 
 
-def test_what_is_written_is_what_is_read(place: Path) -> None:
-    layout, file = made(place / "c")
+def test_generated_configs_round_trip(place: Path) -> None:
+    layout, file = make_cluster(place / "c")
     file = replace(file, parameters={"shared_buffers": "16MB", "log_line_prefix": '%m "q" \\ '})
     write_configs(layout, file)
     for name in file.nodes:
@@ -30,8 +30,8 @@ def test_what_is_written_is_what_is_read(place: Path) -> None:
     assert parse_settings(text, ProxySettings, "proxy") == build_proxy_settings(layout, file)
 
 
-def test_it_is_explained_and_holds_no_secret(place: Path) -> None:
-    layout, file = made(place / "c")
+def test_config_has_comments_and_no_secrets(place: Path) -> None:
+    layout, file = make_cluster(place / "c")
     write_configs(layout, file)
     text = layout.node_config("n1").read_text()
     assert "# HTTP port.\n" in text
@@ -39,8 +39,8 @@ def test_it_is_explained_and_holds_no_secret(place: Path) -> None:
         assert layout.read_secret(name) not in text
 
 
-def test_a_cluster_of_before_there_was_a_token_for_readers_has_none(place: Path) -> None:
-    layout, file = made(place / "c")
+def test_read_token_is_optional(place: Path) -> None:
+    layout, file = make_cluster(place / "c")
     assert build_node_settings(layout, file, "n1").api.read_token_file == layout.secret_file("read-token")
     layout.secret_file("read-token").unlink()
     assert build_node_settings(layout, file, "n1").api.read_token_file is None
@@ -48,15 +48,15 @@ def test_a_cluster_of_before_there_was_a_token_for_readers_has_none(place: Path)
 
 @given(st.dictionaries(st.text(), st.text(st.characters(exclude_categories=["Cs"]))))
 @example({"\x1b": "\x1b \\e \x7f"})
-def test_any_text_survives(parameters: dict[str, str]) -> None:
-    layout, file = _somewhere()
+def test_arbitrary_parameter_text_round_trips(parameters: dict[str, str]) -> None:
+    layout, file = _unsaved_cluster()
     settings = build_node_settings(layout, replace(file, parameters=parameters), "n1")
     assert parse_settings(to_toml(settings, "t"), NodeSettings, "t") == settings
 
 
-def test_the_hash_is_the_same_on_another_machine_and_another_for_other_settings(place: Path) -> None:
-    layout, file = made(place / "c")
-    elsewhere, other = made(place / "d")
+def test_settings_hash_depends_on_settings_but_not_on_paths_or_ports(place: Path) -> None:
+    layout, file = make_cluster(place / "c")
+    elsewhere, other = make_cluster(place / "d")
     assert file.ports != other.ports
     assert compute_settings_hash(layout, file) == compute_settings_hash(elsewhere, other)
     assert compute_settings_hash(layout, file).startswith("sha256:")
@@ -64,7 +64,7 @@ def test_the_hash_is_the_same_on_another_machine_and_another_for_other_settings(
     assert compute_settings_hash(layout, changed) != compute_settings_hash(layout, file)
 
 
-def _somewhere() -> tuple:  # type: ignore[type-arg]
+def _unsaved_cluster() -> tuple:  # type: ignore[type-arg]
     from holdfast.sandbox.layout import ClusterLayout
     from tests.unit.sandbox.test_layout import cluster_file
 

@@ -1,4 +1,4 @@
-"""The directory of a local cluster: what makes one, what is refused, what is left when making it fails."""
+"""Creation, validation and cleanup of a local cluster's directory."""
 
 from __future__ import annotations
 
@@ -11,39 +11,39 @@ from pathlib import Path
 import pytest
 
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.sandbox import layout as rooms
+from holdfast.sandbox import layout as sandbox_layout
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.layout import ClusterFile, ClusterLayout, ServerProgram
 from holdfast.sandbox.ports import choose_proxy_ports, is_port_free, iter_free_ports
 
 
 def cluster_file(count: int = 3) -> ClusterFile:
-    names = rooms.make_node_names(count)
+    names = sandbox_layout.make_node_names(count)
     return ClusterFile(
         "main",
         names,
-        rooms.allocate_ports(names, None, any_port=True),
+        sandbox_layout.allocate_ports(names, None, any_port=True),
         ServerProgram("17.10", "fetched", "/somewhere/bin"),
         ServerProgram("3.5.1", "fetched", "/somewhere/etcd"),
         os_user=prerequisites.find_server_user(),
     )
 
 
-def made(root: Path) -> tuple[ClusterLayout, ClusterFile]:
+def make_cluster(root: Path) -> tuple[ClusterLayout, ClusterFile]:
     layout = ClusterLayout.from_directory(root)
-    return layout, rooms.make_directories(layout, cluster_file(), None)
+    return layout, sandbox_layout.make_directories(layout, cluster_file(), None)
 
 
-def test_it_is_read_as_it_was_written(place: Path) -> None:
-    layout, file = made(place / "c")
+def test_cluster_file_round_trips(place: Path) -> None:
+    layout, file = make_cluster(place / "c")
     assert layout.load() == file
     assert layout.exists()
 
 
-def test_secrets_are_random_and_for_the_owner_alone(place: Path) -> None:
-    layout, _ = made(place / "c")
-    other, _ = made(place / "d")
-    for name in rooms.SECRETS:
+def test_secrets_are_random_and_private(place: Path) -> None:
+    layout, _ = make_cluster(place / "c")
+    other, _ = make_cluster(place / "d")
+    for name in sandbox_layout.SECRETS:
         assert stat.S_IMODE(layout.secret_file(name).stat().st_mode) == 0o600
         assert len(layout.read_secret(name)) >= 24
         assert layout.read_secret(name) != other.read_secret(name)
@@ -51,42 +51,43 @@ def test_secrets_are_random_and_for_the_owner_alone(place: Path) -> None:
     assert layout.users_file.read_text() == f"app {layout.read_secret('app')}\n"
 
 
-def test_every_port_is_another_one() -> None:
+def test_allocated_ports_are_distinct() -> None:
     ports = [port for _, port in cluster_file(9).ports.iter_labelled()]
     assert len(ports) == len(set(ports)) == 5 + 2 * 9
 
 
-def test_a_directory_that_is_none(place: Path) -> None:
+def test_directory_without_cluster_is_rejected(place: Path) -> None:
     with pytest.raises(ConfigurationError, match="contains no Holdfast cluster: create one with `holdfast up"):
         ClusterLayout.from_directory(place / "nothing").load()
     (place / "file").write_text("x")
     with pytest.raises(ConfigurationError, match="contains no Holdfast cluster"):
         ClusterLayout.from_directory(place / "file").load()
     with pytest.raises(ConfigurationError, match="is not a directory"):
-        rooms.check_directory_unused(ClusterLayout.from_directory(place / "file"))
+        sandbox_layout.check_directory_unused(ClusterLayout.from_directory(place / "file"))
     with pytest.raises(ConfigurationError, match="is not empty and contains no Holdfast cluster"):
-        rooms.check_directory_unused(ClusterLayout.from_directory(place))
+        sandbox_layout.check_directory_unused(ClusterLayout.from_directory(place))
 
 
-def test_a_newer_format_is_refused(place: Path) -> None:
-    layout, file = made(place / "c")
-    layout.save(replace(file, format=rooms.FORMAT_VERSION + 1))
+def test_newer_format_is_rejected(place: Path) -> None:
+    layout, file = make_cluster(place / "c")
+    layout.save(replace(file, format=sandbox_layout.FORMAT_VERSION + 1))
     with pytest.raises(
-        ConfigurationError, match=f"has format {rooms.FORMAT_VERSION + 1}, but this version of Holdfast requires"
+        ConfigurationError,
+        match=f"has format {sandbox_layout.FORMAT_VERSION + 1}, but this version of Holdfast requires",
     ):
         layout.load()
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", "null", '{"format": 2}', '{"format": 2, "nodes": 3, "ports": []}'])
-def test_a_damaged_file_is_refused(place: Path, text: str) -> None:
-    layout, _ = made(place / "c")
+def test_damaged_cluster_file_is_rejected(place: Path, text: str) -> None:
+    layout, _ = make_cluster(place / "c")
     layout.cluster_file.write_text(text)
     with pytest.raises(ConfigurationError, match=r"cluster\.json.*correct or restore the file"):
         layout.load()
 
 
 @pytest.mark.parametrize(
-    ("path", "value", "words"),
+    ("path", "value", "message"),
     [
         ("cluster", "../x", r"cluster: should be 1 to 32 of a-z, 0-9 and -"),
         ("nodes", ["n1", "n2", "n2"], r"nodes contains a duplicate"),
@@ -103,8 +104,8 @@ def test_a_damaged_file_is_refused(place: Path, text: str) -> None:
         ("complete", "yes", r"complete: should be true or false"),
     ],
 )
-def test_a_wrong_value_is_named(place: Path, path: str, value: object, words: str) -> None:
-    layout, _ = made(place / "c")
+def test_invalid_value_error_names_the_key(place: Path, path: str, value: object, message: str) -> None:
+    layout, _ = make_cluster(place / "c")
     raw = json.loads(layout.cluster_file.read_text())
     *above, last = path.split(".")
     inner = raw
@@ -112,105 +113,105 @@ def test_a_wrong_value_is_named(place: Path, path: str, value: object, words: st
         inner = inner[part]
     inner[last] = value
     layout.cluster_file.write_text(json.dumps(raw))
-    with pytest.raises(ConfigurationError, match=words):
+    with pytest.raises(ConfigurationError, match=message):
         layout.load()
 
 
-def test_a_secret_that_is_gone_is_named(place: Path) -> None:
-    layout, _ = made(place / "c")
+def test_missing_secret_error_names_the_file(place: Path) -> None:
+    layout, _ = make_cluster(place / "c")
     layout.secret_file("app").unlink()
     with pytest.raises(ConfigurationError, match=r"secrets/app: No such file or directory: restore the file"):
         layout.read_secret("app")
 
 
-def test_a_port_that_two_have_is_named(place: Path) -> None:
-    layout, file = made(place / "c")
+def test_duplicate_port_error_names_both_keys(place: Path) -> None:
+    layout, file = make_cluster(place / "c")
     layout.save(replace(file, ports=replace(file.ports, read=file.ports.write)))
     with pytest.raises(ConfigurationError, match=r"ports\.write and ports\.read are both \d+"):
         layout.load()
 
 
-def test_an_unknown_entry_is_refused(place: Path) -> None:
-    layout, _ = made(place / "c")
+def test_unknown_key_is_rejected(place: Path) -> None:
+    layout, _ = make_cluster(place / "c")
     layout.cluster_file.write_text(json.dumps({**json.loads(layout.cluster_file.read_text()), "colour": "green"}))
     with pytest.raises(ConfigurationError, match="colour"):
         layout.load()
 
 
 @pytest.mark.parametrize(
-    ("count", "words"), [(2, "a standby remains to confirm commits"), (0, "at least 3"), (10, "at most 9")]
+    ("count", "message"), [(2, "a standby remains to confirm commits"), (0, "at least 3"), (10, "at most 9")]
 )
-def test_numbers_of_nodes_that_make_no_cluster(count: int, words: str) -> None:
-    with pytest.raises(ConfigurationError, match=words):
-        rooms.make_node_names(count)
+def test_node_count_out_of_range_is_rejected(count: int, message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message):
+        sandbox_layout.make_node_names(count)
 
 
 def fail_half_way(layout: ClusterLayout) -> None:
-    with rooms.claim_directory(layout):
-        rooms.make_directories(layout, cluster_file(), None)
+    with sandbox_layout.claim_directory(layout):
+        sandbox_layout.make_directories(layout, cluster_file(), None)
         raise RuntimeError
 
 
-def test_two_who_make_the_same_directory_do_not_harm_each_other(place: Path) -> None:
+def test_concurrent_creation_fails_without_damaging_directory(place: Path) -> None:
     layout = ClusterLayout.from_directory(place / "c")
-    with rooms.claim_directory(layout):
-        rooms.make_directories(layout, cluster_file(), None)
+    with sandbox_layout.claim_directory(layout):
+        sandbox_layout.make_directories(layout, cluster_file(), None)
         with pytest.raises(ConfigurationError, match="another `holdfast up` is creating a cluster there"):
             fail_half_way(layout)
     assert layout.exists()
 
 
-def test_a_failure_leaves_nothing(place: Path) -> None:
+def test_failed_creation_removes_directory(place: Path) -> None:
     layout = ClusterLayout.from_directory(place / "c")
     with pytest.raises(RuntimeError):
         fail_half_way(layout)
     assert not layout.root.exists()
 
 
-def test_a_failure_leaves_the_empty_directory_that_was_there(place: Path) -> None:
+def test_failed_creation_keeps_preexisting_empty_directory(place: Path) -> None:
     layout = ClusterLayout.from_directory(place)
     with pytest.raises(RuntimeError):
         fail_half_way(layout)
     assert list(place.iterdir()) == []
 
 
-def test_sockets_go_to_a_short_place_when_their_path_would_be_too_long(place: Path) -> None:
-    layout, file = made(place / ("long" * 20))
+def test_sockets_use_short_directory_if_path_is_too_long(place: Path) -> None:
+    layout, file = make_cluster(place / ("long" * 20))
     directory = layout.socket_dir(file, "n1")
     try:
         assert directory.is_dir()
         assert len(str(directory / ".s.PGSQL.65535")) <= 107
-        rooms.remove_cluster(layout)
+        sandbox_layout.remove_cluster(layout)
         assert not directory.parent.exists()
     finally:
-        rooms.remove_cluster(layout)
-    layout, file = made(place / "short")
+        sandbox_layout.remove_cluster(layout)
+    layout, file = make_cluster(place / "short")
     assert layout.socket_dir(file, "n1") == layout.root / "n1" / "socket"
 
 
-def test_the_short_place_is_made_again_after_a_reboot_emptied_it(place: Path) -> None:
-    layout, file = made(place / ("long" * 20))
+def test_short_socket_directory_is_recreated_after_reboot(place: Path) -> None:
+    layout, file = make_cluster(place / ("long" * 20))
     assert file.socket_root is not None
     import shutil
 
     shutil.rmtree(file.socket_root)
-    again = rooms.ensure_socket_directories(layout, file, None)
+    again = sandbox_layout.ensure_socket_directories(layout, file, None)
     try:
         assert layout.socket_dir(again, "n2").is_dir()
     finally:
         layout.save(again)
-        rooms.remove_cluster(layout)
+        sandbox_layout.remove_cluster(layout)
 
 
-def test_a_wished_port_that_is_taken_is_refused() -> None:
+def test_requested_port_in_use_is_rejected() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         assert not is_port_free(port)
         with pytest.raises(HostEnvironmentError, match=f"--port {port}: the port is in use"):
-            rooms.allocate_ports(("n1", "n2", "n3"), port)
+            sandbox_layout.allocate_ports(("n1", "n2", "n3"), port)
 
 
-def test_the_port_for_reads_follows_the_one_for_writes_if_it_can() -> None:
+def test_read_port_follows_write_port_if_free() -> None:
     spare = iter_free_ports(seed=1)
     port = next(p for p in iter_free_ports(seed=2) if is_port_free(p + 1))
     assert choose_proxy_ports(port, spare) == (port, port + 1)
@@ -220,7 +221,7 @@ def test_the_port_for_reads_follows_the_one_for_writes_if_it_can() -> None:
         assert read != port + 1
 
 
-def test_ports_are_drawn_by_seed_and_never_twice() -> None:
+def test_free_ports_are_never_repeated() -> None:
     first = iter_free_ports(seed=3)
     drawn = [next(first) for _ in range(20)]
     assert len(set(drawn)) == 20
@@ -229,8 +230,8 @@ def test_ports_are_drawn_by_seed_and_never_twice() -> None:
     )
 
 
-def test_a_port_that_somebody_else_took_meanwhile(place: Path) -> None:
-    layout, file = made(place / "c")
+def test_port_check_names_port_taken_since_creation(place: Path) -> None:
+    layout, file = make_cluster(place / "c")
     with (
         socket.create_server(("127.0.0.1", file.ports.nodes["n2"].postgres)),
         pytest.raises(HostEnvironmentError, match=r"\(ports\.nodes\.n2\.postgres in .*cluster\.json\) is in use"),
@@ -238,7 +239,7 @@ def test_a_port_that_somebody_else_took_meanwhile(place: Path) -> None:
         prerequisites.check_ports(layout, file)
 
 
-def test_a_place_without_space_or_right_is_refused(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_without_free_space_is_rejected(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     prerequisites.check_directory(place / "a" / "b", 3, None)
     monkeypatch.setattr(prerequisites, "SPACE_PER_NODE_BYTES", 2**60)
     with pytest.raises(HostEnvironmentError, match="MB are free there, 3 nodes need"):
@@ -246,7 +247,7 @@ def test_a_place_without_space_or_right_is_refused(place: Path, monkeypatch: pyt
 
 
 @pytest.mark.skipif("os.geteuid() != 0", reason="only root runs its servers as another user")
-def test_a_place_that_the_servers_user_cannot_enter_is_refused(place: Path) -> None:
+def test_directory_inaccessible_to_server_user_is_rejected(place: Path) -> None:
     os_user = prerequisites.find_server_user()
     prerequisites.check_directory(place / "a", 3, os_user)
     closed = place / "closed"
@@ -257,7 +258,7 @@ def test_a_place_that_the_servers_user_cannot_enter_is_refused(place: Path) -> N
         prerequisites.check_directory(closed / "a", 3, os_user)
 
 
-def test_a_temporary_place_passes_by_one_that_cannot_be_entered(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_temporary_root_skips_inaccessible_directory(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import tempfile
 
     os_user = prerequisites.find_server_user()
@@ -271,7 +272,7 @@ def test_a_temporary_place_passes_by_one_that_cannot_be_entered(place: Path, mon
         root.rmdir()
 
 
-def test_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ports_come_from_configured_range(monkeypatch: pytest.MonkeyPatch) -> None:
     first = next(p for p in iter_free_ports(seed=4) if is_port_free(p + 1))
     monkeypatch.setenv("HOLDFAST_PORTS", f"{first}-{first + 1}")
     spare = iter_free_ports(seed=5)
@@ -280,8 +281,8 @@ def test_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.Monkey
         next(spare)
 
 
-@pytest.mark.parametrize("asked", ["20000", "a-b", "30000-20000", "0-10", "60000-70000"])
-def test_a_range_of_ports_that_is_none_is_refused(monkeypatch: pytest.MonkeyPatch, asked: str) -> None:
-    monkeypatch.setenv("HOLDFAST_PORTS", asked)
-    with pytest.raises(ConfigurationError, match=f"HOLDFAST_PORTS={asked}: write it as FIRST-LAST"):
+@pytest.mark.parametrize("port_range", ["20000", "a-b", "30000-20000", "0-10", "60000-70000"])
+def test_invalid_port_range_is_rejected(monkeypatch: pytest.MonkeyPatch, port_range: str) -> None:
+    monkeypatch.setenv("HOLDFAST_PORTS", port_range)
+    with pytest.raises(ConfigurationError, match=f"HOLDFAST_PORTS={port_range}: write it as FIRST-LAST"):
         next(iter_free_ports(seed=1))

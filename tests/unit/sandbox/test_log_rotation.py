@@ -1,4 +1,4 @@
-"""The logs of a local cluster's processes do not grow for ever."""
+"""Rotation of the logs of a local cluster's processes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from holdfast.sandbox.log_rotation import rotate_log
 
 
-def test_a_long_log_begins_anew_and_keeps_what_was_before(tmp_path: Path) -> None:
+def test_oversized_log_is_copied_and_truncated(tmp_path: Path) -> None:
     path = tmp_path / "agent.log"
     with path.open("ab", buffering=0) as process:
         process.write(b"first\n")
@@ -25,11 +25,11 @@ def test_a_long_log_begins_anew_and_keeps_what_was_before(tmp_path: Path) -> Non
     assert os.stat(path).st_mode == os.stat(tmp_path / "agent.log.1").st_mode
 
 
-def test_no_log_is_no_fault(tmp_path: Path) -> None:
+def test_missing_log_is_ignored(tmp_path: Path) -> None:
     assert not rotate_log(tmp_path / "none.log")
 
 
-def test_what_there_is_no_room_to_copy_is_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_is_truncated_without_copy_if_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """PostgreSQL may be on the same disk."""
     path = tmp_path / "agent.log"
     path.write_text("first\n")

@@ -12,12 +12,12 @@ import pytest
 from holdfast.sandbox import layout
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.sandbox.supervision import Supervised, stand_in
-from tests.unit.sandbox.test_layout import made
+from tests.unit.sandbox.test_layout import make_cluster
 
 
 @pytest.mark.parametrize("supervisor_killed", [False, True])
 def test_outdated_directory_is_refused_but_down_stops_it(place: Path, supervisor_killed: bool) -> None:
-    directory, file = made(place / "cluster")
+    directory, file = make_cluster(place / "cluster")
     directory.save(replace(file, format=layout.FORMAT_VERSION - 1))
     before = directory.cluster_file.read_text()
     supervised = Supervised(place, stand_in(place, "agent"))

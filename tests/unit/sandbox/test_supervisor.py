@@ -1,4 +1,4 @@
-"""The supervisor keeps what it is told to keep, and leaves nothing behind."""
+"""Restarting, adopting and stopping processes by the supervisor."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.sandbox.fixtures import processes_below
 from tests.support.sandbox.supervision import DEADLINE_S, DEAF, SHORT_LIVED, Supervised, stand_in, until
 
 
-def test_what_dies_is_started_again(place: Path) -> None:
+def test_killed_process_is_restarted(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"), stand_in(place, "b"))
     supervisor = supervised.start()
     first, other = supervised.process("a"), supervised.process("b")
@@ -30,19 +30,19 @@ def test_what_dies_is_started_again(place: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_stops_all_stage_by_stage(place: Path, number: signal.Signals) -> None:
+def test_signal_stops_processes_in_stage_order(place: Path, number: signal.Signals) -> None:
     supervised = Supervised(
-        place, stand_in(place, "store", stage=2), stand_in(place, "agent", stage=1), stand_in(place, "proxy", stage=0)
+        place, stand_in(place, "etcd", stage=2), stand_in(place, "agent", stage=1), stand_in(place, "proxy", stage=0)
     )
     supervisor = supervised.start()
     supervisor.send_signal(number)
     assert supervisor.wait(DEADLINE_S) == 0
-    assert supervised.ended() == ["proxy", "agent", "store"]
+    assert supervised.ended() == ["proxy", "agent", "etcd"]
     assert processes_below(place) == []
     assert not supervised.files.state.exists()
 
 
-def test_the_end_of_standard_input_stops_a_tied_one(place: Path) -> None:
+def test_tied_supervisor_stops_at_end_of_stdin(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"))
     supervisor = supervised.start("--tied")
     assert supervisor.stdin is not None
@@ -52,7 +52,7 @@ def test_the_end_of_standard_input_stops_a_tied_one(place: Path) -> None:
     assert supervised.root.exists()
 
 
-def test_an_owner_that_is_killed_leaves_nothing_behind(place: Path) -> None:
+def test_killing_owner_removes_processes_and_directory(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"), stand_in(place, "deaf", DEAF))
     code = (
         "import subprocess, sys, signal\n"
@@ -68,20 +68,20 @@ def test_an_owner_that_is_killed_leaves_nothing_behind(place: Path) -> None:
     until(lambda: processes_below(place) == [], "nothing runs")
 
 
-def test_a_tied_one_that_is_told_to_keep_goes_on_without_its_owner(place: Path) -> None:
+def test_keep_command_detaches_tied_supervisor(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"))
     supervisor = supervised.start("--tied", "--remove")
     assert supervisor.stdin is not None
     supervisor.stdin.write(b"keep\n")
     supervisor.stdin.close()
-    until(lambda: "supervisor.detached" in supervised.files.log.read_text(), "it has read the word")
+    until(lambda: "supervisor.detached" in supervised.files.log.read_text(), "the supervisor detaches")
     assert supervised.all_run()
     supervisor.terminate()
     assert supervisor.wait(DEADLINE_S) == 0
     assert supervised.root.exists()
 
 
-def test_a_deaf_process_is_killed(place: Path) -> None:
+def test_process_ignoring_sigterm_is_killed(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "deaf", DEAF, stop_ms=200))
     supervisor = supervised.start()
     supervisor.terminate()
@@ -89,7 +89,7 @@ def test_a_deaf_process_is_killed(place: Path) -> None:
     assert processes_below(place) == []
 
 
-def test_one_that_comes_after_a_killed_one_picks_up_what_still_runs(place: Path) -> None:
+def test_new_supervisor_adopts_running_processes(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"), stand_in(place, "b"))
     killed = supervised.start()
     a, b = supervised.process("a"), supervised.process("b")
@@ -108,7 +108,7 @@ def test_one_that_comes_after_a_killed_one_picks_up_what_still_runs(place: Path)
     assert processes_below(place) == []
 
 
-def test_one_that_was_started_with_more_words_is_picked_up_too(place: Path) -> None:
+def test_process_started_with_extra_arguments_is_adopted(place: Path) -> None:
     spec = replace(stand_in(place, "a"), extra=("--once",))
     supervised = Supervised(place, spec)
     killed = supervised.start()
@@ -123,7 +123,7 @@ def test_one_that_was_started_with_more_words_is_picked_up_too(place: Path) -> N
     assert processes_below(place) == []
 
 
-def test_one_whose_directory_is_removed_ends_with_all_its_processes(place: Path) -> None:
+def test_supervisor_stops_when_directory_is_removed(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"), stand_in(place, "b"))
     supervisor = supervised.start()
     a = supervised.process("a")
@@ -133,7 +133,7 @@ def test_one_whose_directory_is_removed_ends_with_all_its_processes(place: Path)
     assert processes_below(place) == []
 
 
-def test_a_directory_has_one_supervisor(place: Path) -> None:
+def test_second_supervisor_is_refused(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"))
     first = supervised.start()
     second = subprocess.run(
@@ -150,21 +150,21 @@ def test_a_directory_has_one_supervisor(place: Path) -> None:
     assert first.wait(DEADLINE_S) == 0
 
 
-def test_a_process_that_keeps_ending_is_started_with_pauses(place: Path) -> None:
+def test_crashing_process_is_restarted_with_backoff(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"))
     spec = stand_in(place, "short", SHORT_LIVED)
     supervised = Supervised(place, stand_in(place, "a"), spec)
     command = [sys.executable, "-m", "holdfast.cli", "supervise", str(supervised.root)]
     began_at = time.monotonic()
     supervisor = subprocess.Popen(command, stderr=subprocess.DEVNULL, start_new_session=True)
-    until(lambda: (s := supervised.state().processes.get("short")) is not None and s.restarts >= 5, "five ends")
+    until(lambda: (s := supervised.state().processes.get("short")) is not None and s.restarts >= 5, "five restarts")
     assert time.monotonic() - began_at >= (10 + 20 + 40 + 50) / 1000
     assert supervised.state().processes["short"].last_status == 7
     supervisor.terminate()
     assert supervisor.wait(DEADLINE_S) == 0
 
 
-def test_a_program_that_is_not_there_is_said_in_its_log(place: Path) -> None:
+def test_missing_program_is_reported_in_its_log(place: Path) -> None:
     missing = replace(stand_in(place, "missing"), command=(str(place / "nowhere"),))
     supervised = Supervised(place, missing)
     supervisor = subprocess.Popen(
@@ -173,6 +173,6 @@ def test_a_program_that_is_not_there_is_said_in_its_log(place: Path) -> None:
         start_new_session=True,
     )
     log = Path(missing.log_file)
-    until(lambda: log.exists() and "cannot be started" in log.read_text(), "it is said")
+    until(lambda: log.exists() and "cannot be started" in log.read_text(), "the error is logged")
     supervisor.terminate()
     assert supervisor.wait(DEADLINE_S) == 0

@@ -1,4 +1,4 @@
-"""A file system that hangs holds up only the thread that touches it."""
+"""Disk access on threads, so that a hung file system blocks only one thread."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from holdfast.system.disk import (
 
 @pytest.fixture
 def hanging(tmp_path: Path) -> Path:
-    """A directory whose probe file hangs: a FIFO that nobody reads cannot be opened for writing."""
+    """Return a directory whose probe file is a FIFO without a reader, so that opening it for writing blocks."""
     os.mkfifo(tmp_path / "storage-probe")
     return tmp_path
 
 
-async def test_a_call_that_hangs_fails_in_time_and_others_go_on(hanging: Path) -> None:
+async def test_hung_call_times_out_without_blocking_others(hanging: Path) -> None:
     disk = DiskExecutor()
     with pytest.raises(DiskTimeoutError, match="did not answer within 50 ms"):
         await disk.call("probe", lambda: write_probe(hanging), 50)
     with pytest.raises(DiskTimeoutError, match="has not answered an earlier call yet"):
         await disk.call("probe", lambda: write_probe(hanging), 50)
     assert await disk.call("other", lambda: 7, 5000) == 7
-    released = os.open(hanging / "storage-probe", os.O_RDONLY | os.O_NONBLOCK)  # now the thread goes on, and ends
+    released = os.open(hanging / "storage-probe", os.O_RDONLY | os.O_NONBLOCK)  # unblocks the thread
     os.close(released)
 
 
-async def test_what_is_raised_on_the_thread_is_raised_where_it_was_asked_for() -> None:
+async def test_exception_on_thread_propagates_to_caller() -> None:
     def fail() -> None:
         raise FileNotFoundError("no such file")
 
@@ -46,18 +46,18 @@ async def test_what_is_raised_on_the_thread_is_raised_where_it_was_asked_for() -
             await disk.call("fails", fail, 5000)
 
 
-async def test_a_cancelled_caller_leaves_nothing_that_is_raised_later(hanging: Path) -> None:
+async def test_cancelled_call_raises_no_late_exception(hanging: Path) -> None:
     disk = DiskExecutor()
-    asking = asyncio.create_task(disk.call("probe", lambda: write_probe(hanging), None))
+    task = asyncio.create_task(disk.call("probe", lambda: write_probe(hanging), None))
     await asyncio.sleep(0)
-    asking.cancel()
+    task.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await asking
+        await task
     released = os.open(hanging / "storage-probe", os.O_RDONLY | os.O_NONBLOCK)
     os.close(released)
 
 
-def test_room_and_pressure_of_this_machine(tmp_path: Path) -> None:
+def test_disk_space_and_pressure_are_plausible(tmp_path: Path) -> None:
     space = read_disk_space(tmp_path)
     assert space is not None
     assert 0 < space.free_bytes <= space.total_bytes
@@ -66,8 +66,8 @@ def test_room_and_pressure_of_this_machine(tmp_path: Path) -> None:
     assert waits is None or 0 <= waits.cpu <= 100
 
 
-def test_a_device_tells_what_it_has_completed_and_what_is_none_tells_nothing(tmp_path: Path) -> None:
-    assert read_completed_writes(os.makedev(0, 5)) is None  # memory, a network, layers
+def test_completed_writes_are_counted_only_for_block_devices(tmp_path: Path) -> None:
+    assert read_completed_writes(os.makedev(0, 5)) is None  # tmpfs, network and overlay file systems
     device = os.stat(tmp_path).st_dev
     before = read_completed_writes(device)
     write_probe(tmp_path)

@@ -1,4 +1,4 @@
-"""A log on a disk that hangs, or is full."""
+"""Logging to a hung or full disk."""
 
 from __future__ import annotations
 
@@ -10,37 +10,37 @@ import time
 from holdfast.system.logging_setup import BackgroundWriter
 
 
-class Stuck(io.StringIO):
-    """A stream whose first write hangs until it is let go."""
+class HungStream(io.StringIO):
+    """Stream whose writes block until it is released."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.go_on = threading.Event()
+        self.released = threading.Event()
 
     def write(self, text: str) -> int:
-        assert self.go_on.wait(300)
+        assert self.released.wait(300)
         return super().write(text)
 
 
-def test_a_log_that_hangs_holds_up_nobody_and_goes_on_in_order() -> None:
-    stream = Stuck()
+def test_hung_stream_does_not_block_writer_and_order_is_kept() -> None:
+    stream = HungStream()
     writer = BackgroundWriter(stream, limit=5)
     began_at = time.monotonic()
     for number in range(20):
         writer.write(f"{number}\n")
     writer.drain(0.05)
     assert time.monotonic() - began_at < 100
-    stream.go_on.set()
+    stream.released.set()
     writer.drain(100)
     lines = stream.getvalue().splitlines()
-    told = next(line for line in lines if line.startswith("..."))
+    notice = next(line for line in lines if line.startswith("..."))
     kept = [int(line) for line in lines if line.isdigit()]
     assert kept == sorted(kept)
-    assert int(told.split()[1]) == 20 - len(kept)
+    assert int(notice.split()[1]) == 20 - len(kept)
 
 
-class Small(io.StringIO):
-    """A stream on a disk that may be full."""
+class FullStream(io.StringIO):
+    """Stream that fails with ENOSPC while `is_full` is set."""
 
     is_full = True
 
@@ -50,19 +50,19 @@ class Small(io.StringIO):
         return super().write(text)
 
 
-def test_a_log_goes_on_when_its_disk_is_full_no_more() -> None:
-    stream = Small()
+def test_logging_resumes_after_disk_full() -> None:
+    stream = FullStream()
     writer = BackgroundWriter(stream)
     for number in range(3):
         writer.write(f"{number}\n")
     writer.drain(100)
     stream.is_full = False
-    writer.write("there is room again\n")
+    writer.write("space is available\n")
     writer.drain(100)
-    assert stream.getvalue().splitlines() == ["... 3 writes to this log were dropped ...", "there is room again"]
+    assert stream.getvalue().splitlines() == ["... 3 writes to this log were dropped ...", "space is available"]
 
 
-def test_what_is_written_is_there_at_the_end() -> None:
+def test_drain_flushes_all_writes() -> None:
     stream = io.StringIO()
     writer = BackgroundWriter(stream)
     for number in range(1000):
