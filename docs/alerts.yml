@@ -1,4 +1,4 @@
-# Example alerting rules for Prometheus; see admin/monitoring.md.
+# Example alerting rules for Prometheus; see admin/monitoring.md. Each alert has a section in runbooks/alerts.md.
 groups:
   - name: holdfast
     rules:
