@@ -249,7 +249,7 @@ def _use_programs(cluster: LocalCluster, programs: Path) -> None:
 
 @pytest.fixture
 async def faulty(faulty_disk_directory: Path) -> AsyncIterator[LocalCluster]:
-    """The cluster, with n1 as its primary."""
+    """Open the cluster and make n1 its primary."""
     opened = LocalCluster.open(faulty_disk_directory)
     try:
         await wait_until_healthy(opened)

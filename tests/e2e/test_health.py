@@ -102,7 +102,7 @@ async def test_paused_standby_is_reported_and_refused_as_switchover_target(clust
 
 
 async def rehearse_until_refused(cluster: LocalCluster, target: str) -> None:
-    """The primary's agent learns of a finding with its next poll."""
+    """Repeat the dry run, because the primary's agent sees a finding only at its next poll."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             await dry_run_switchover(cluster, target)

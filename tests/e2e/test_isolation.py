@@ -66,7 +66,7 @@ def configure(cluster: LocalCluster, node: str, directory: Path) -> None:
 
 @pytest.fixture
 async def configured(cluster: LocalCluster, tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """The cluster with isolation configured.
+    """Configure isolation on all nodes.
 
     Agents restart only under synchronous replication, which needs no lease.
     """
@@ -185,7 +185,7 @@ async def test_former_primary_is_isolated_until_it_rejoins(configured: LocalClus
     evidence = next(s.evidence for s in build_incidents(events)[-1].steps if s.step.letter == "I")
     assert isinstance(evidence, IsolationEvidence)
     assert (evidence.blocked, evidence.command) == ("clients (by pg_hba)", "exit status 0")
-    assert evidence.lifted == f"it streams from {new}, from outside, exit status 0"
+    assert evidence.lifted == f"it streams from {new}, network isolation, exit status 0"
     assert "blocked: clients" in await asyncio.to_thread(holdfast, configured, "incident", "show")
 
 

@@ -49,7 +49,7 @@ pytestmark = [
 
 @pytest.fixture
 async def policy_cluster(cluster: LocalCluster) -> AsyncIterator[LocalCluster]:
-    """A healthy cluster whose default policy is restored after the test."""
+    """Yield a healthy cluster, and restore the default policy after the test."""
     try:
         yield cluster
     finally:

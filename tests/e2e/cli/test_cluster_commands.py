@@ -1,4 +1,4 @@
-"""A whole cluster, driven by the command line as people drive it."""
+"""A local cluster operated through the command line."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ from tests.support.sandbox.supervision import until
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
 
-def answer(*arguments: object, status: int = 0) -> Any:
-    """What a command prints with ``--json``."""
+def run_json(*arguments: object, status: int = 0) -> Any:
+    """Run a command with ``--json`` and return its parsed output."""
     done = holdfast(*arguments, "--json")
     assert done.returncode == status, f"{done.stdout}\n{done.stderr}"
     return json.loads(done.stdout)
 
 
 class Running:
-    """A cluster that `up` made."""
+    """A cluster created by ``holdfast up``."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -58,19 +58,19 @@ class Running:
 
     def status(self) -> dict[str, Any]:
         done = holdfast("status", "--dir", self.root, "--json")
-        found: dict[str, Any] = json.loads(done.stdout)
-        assert done.returncode == (0 if found["healthy"] else 1)
-        return found
+        result: dict[str, Any] = json.loads(done.stdout)
+        assert done.returncode == (0 if result["healthy"] else 1)
+        return result
 
     def wait_until_healthy(self) -> dict[str, Any]:
-        found: list[dict[str, Any]] = []
+        result: list[dict[str, Any]] = []
 
         def healthy() -> bool:
-            found.append(self.status())
-            return bool(found[-1]["healthy"])
+            result.append(self.status())
+            return bool(result[-1]["healthy"])
 
         until(healthy, "the cluster is healthy", deadline_s=DEADLINE_S)
-        return found[-1]
+        return result[-1]
 
     def process(self, name: str) -> ProcessHandle:
         process = self.cluster.read_supervisor_state().processes[name].process
@@ -79,12 +79,12 @@ class Running:
 
     def write(self, text: str) -> None:
         with psycopg.connect(self.cluster.write_dsn, autocommit=True, connect_timeout=30) as connection:
-            connection.execute("CREATE TABLE IF NOT EXISTS said (text text)")
-            connection.execute("INSERT INTO said VALUES (%s)", (text,))
+            connection.execute("CREATE TABLE IF NOT EXISTS messages (text text)")
+            connection.execute("INSERT INTO messages VALUES (%s)", (text,))
 
     def read(self) -> list[str]:
         with psycopg.connect(self.cluster.write_dsn, autocommit=True, connect_timeout=30) as connection:
-            return [row[0] for row in connection.execute("SELECT text FROM said")]
+            return [row[0] for row in connection.execute("SELECT text FROM messages")]
 
 
 @pytest.fixture(scope="module")
@@ -106,23 +106,23 @@ def running() -> Iterator[Running]:
     assert left == []
 
 
-def test_status_says_what_may_be_lost(running: Running) -> None:
-    found = running.wait_until_healthy()
-    assert found["tolerates"] == "the primary or one standby may fail"
-    assert {node["name"]: node["role"] for node in found["nodes"]}[found["primary"]] == "primary"
-    assert all(node["agent_alive"] for node in found["nodes"])
+def test_status_shows_roles_and_tolerated_failures(running: Running) -> None:
+    result = running.wait_until_healthy()
+    assert result["tolerates"] == "the primary or one standby may fail"
+    assert {node["name"]: node["role"] for node in result["nodes"]}[result["primary"]] == "primary"
+    assert all(node["agent_alive"] for node in result["nodes"])
     text = holdfast("status", "--dir", running.root).stdout
     assert "tolerates   the primary or one standby may fail" in text
 
 
-def test_up_again_finds_it_running(running: Running) -> None:
+def test_up_leaves_running_cluster_unchanged(running: Running) -> None:
     before = running.cluster.read_supervisor_state()
-    assert answer("up", "--dir", running.root)["started"] is False
+    assert run_json("up", "--dir", running.root)["started"] is False
     assert running.cluster.read_supervisor_state().supervisor == before.supervisor
     assert_refused(holdfast("up", "--dir", running.root, "--port", "1"), "--port 1", "stop it first")
 
 
-def test_the_application_writes_and_reads(running: Running) -> None:
+def test_application_writes_to_primary_and_reads_from_standby(running: Running) -> None:
     running.write("hello")
     assert "hello" in running.read()
     with psycopg.connect(running.cluster.read_dsn, autocommit=True) as connection:
@@ -130,13 +130,13 @@ def test_the_application_writes_and_reads(running: Running) -> None:
     assert row == (True,)
 
 
-def test_the_wrong_password_is_refused(running: Running) -> None:
+def test_wrong_password_is_rejected(running: Running) -> None:
     dsn = f"postgresql://app:wrong@127.0.0.1:{running.cluster.file.ports.write}/app"
     with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
         psycopg.connect(dsn)
 
 
-def test_a_killed_agent_leaves_postgresql_serving_and_comes_back_to_it(running: Running) -> None:
+def test_killed_agent_is_restarted_and_postgresql_keeps_running(running: Running) -> None:
     primary = running.wait_until_healthy()["primary"]
     postmaster = find_postmaster(running.cluster.layout.data_dir(primary))
     agent = running.process(primary)
@@ -152,7 +152,7 @@ def test_a_killed_agent_leaves_postgresql_serving_and_comes_back_to_it(running: 
     assert running.process(primary) != agent
 
 
-def test_a_killed_proxy_comes_back(running: Running) -> None:
+def test_killed_proxy_is_restarted(running: Running) -> None:
     proxy = running.process("proxy")
     proxy.send_signal(signal.SIGKILL)
     until(
@@ -170,109 +170,109 @@ def test_a_killed_proxy_comes_back(running: Running) -> None:
     until(writes, "the new proxy takes writes")
 
 
-def test_a_killed_supervisor_takes_nothing_with_it(running: Running) -> None:
+def test_cluster_survives_killed_supervisor(running: Running) -> None:
     running.wait_until_healthy()
     state = running.cluster.read_supervisor_state()
     assert state.supervisor is not None
     state.supervisor.send_signal(signal.SIGKILL)
     assert state.supervisor.wait(DEADLINE_S)
     running.write("without a supervisor")
-    found = running.status()
-    assert (found["running"], found["supervised"], found["healthy"]) == (True, False, False)
-    assert found["primary"] is not None
+    result = running.status()
+    assert (result["running"], result["supervised"], result["healthy"]) == (True, False, False)
+    assert result["primary"] is not None
     text = holdfast("status", "--dir", running.root, environment={"HOLDFAST_COMMAND": "./holdfast"}).stdout
     assert f"the supervisor is not running: restart it with `./holdfast up --dir {running.root}`" in " ".join(
         text.split()
     )
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert run_json("up", "--dir", running.root)["started"] is True
     after = running.cluster.read_supervisor_state()
     assert {n: p.process for n, p in after.processes.items()} == {n: p.process for n, p in state.processes.items()}
     assert running.wait_until_healthy()["running"]
 
 
-def test_switchover(running: Running) -> None:
+def test_switchover_promotes_requested_standby(running: Running) -> None:
     before = running.wait_until_healthy()
     target = next(node["name"] for node in before["nodes"] if node["name"] != before["primary"])
-    assert answer("switchover", "--dir", running.root, "--to", target)["ok"] is True
+    assert run_json("switchover", "--dir", running.root, "--to", target)["ok"] is True
     after = running.wait_until_healthy()
     assert after["primary"] == target
     assert after["epoch"] == before["epoch"] + 1
     assert_refused(holdfast("switchover", "--dir", running.root, "--to", "n9"), "--to n9", "n1, n2, n3")
 
 
-def test_what_is_let_in_is_decided_and_shown(running: Running) -> None:
+def test_admission_policy_and_ramp_commands_take_effect(running: Running) -> None:
     running.wait_until_healthy()
     place = ("--dir", running.root)
     wanted = ("max_concurrent_statements=50", "classes.background.users=etl, reports", "classes.nightly.weight=3")
-    assert answer("policy", "set", *wanted, *place)["ok"] is True
+    assert run_json("policy", "set", *wanted, *place)["ok"] is True
     shown = holdfast("policy", "show", *place).stdout
     assert re.search(r'classes.background +weight=10 +max_concurrency_percent=30 .*users=\["etl", "reports"\]', shown)
-    until(lambda: answer("ramp", "show", *place)["write"]["limit"] == 50, "the proxy has heard", deadline_s=DEADLINE_S)
-    assert set(answer("ramp", "show", *place)["read"]["classes"]) == {"critical", "normal", "background", "nightly"}
+    until(lambda: run_json("ramp", "show", *place)["write"]["limit"] == 50, "the limit applies", deadline_s=DEADLINE_S)
+    assert set(run_json("ramp", "show", *place)["read"]["classes"]) == {"critical", "normal", "background", "nightly"}
     assert "write: limit 50; 0 in flight, 0 waiting" in holdfast("ramp", "show", *place).stdout
-    for order in ("hold", "resume", "faster", "end"):
-        assert order in answer("ramp", order, *place)["message"]
-    journal = holdfast("incident", "export", "--everything", *place).stdout.splitlines()
-    ordered = [e["detail"] for e in map(json.loads, journal) if e["kind"] == "ramp.requested"]
-    assert [detail["action"] for detail in ordered] == ["hold", "resume", "faster", "end"]
-    assert {detail["author"] for detail in ordered} == {describe_requester()}
-    assert {detail["address"] for detail in ordered} == {"127.0.0.1"}
-    for wrong, *words in (
+    for action in ("hold", "resume", "faster", "end"):
+        assert action in run_json("ramp", action, *place)["message"]
+    event_lines = holdfast("incident", "export", "--everything", *place).stdout.splitlines()
+    requests = [e["detail"] for e in map(json.loads, event_lines) if e["kind"] == "ramp.requested"]
+    assert [detail["action"] for detail in requests] == ["hold", "resume", "faster", "end"]
+    assert {detail["author"] for detail in requests} == {describe_requester()}
+    assert {detail["address"] for detail in requests} == {"127.0.0.1"}
+    for wrong, *fragments in (
         ("classes.background.weight=much", "classes.background.weight", "'much'"),
         ("classes.background.speed=1", "classes.background.speed is not known"),
         ("classes.Background.weight=1", "classes.Background"),
         ("classes.background=10", "classes.background.weight=20"),
         ("ramp_start_percent=0", "ramp_start_percent", "not 0"),
     ):
-        assert_refused(holdfast("policy", "set", wrong, *place), *words, status=2 if "=10" in wrong else 1)
+        assert_refused(holdfast("policy", "set", wrong, *place), *fragments, status=2 if "=10" in wrong else 1)
     again = ("max_concurrent_statements=", "classes.background=", "classes.nightly=")
-    assert answer("policy", "set", *again, *place)["ok"] is True
-    assert answer("policy", "show", *place)["classes"] == {}
+    assert run_json("policy", "set", *again, *place)["ok"] is True
+    assert run_json("policy", "show", *place)["classes"] == {}
 
 
-def test_a_person_decides_about_suspects(running: Running) -> None:
+def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> None:
     running.wait_until_healthy()
     place = ("--dir", running.root)
-    assert answer("quarantine", "list", *place) == []
+    assert run_json("quarantine", "list", *place) == []
     assert "no statements are quarantined" in holdfast("quarantine", "list", *place).stdout
     assert_refused(
         holdfast("quarantine", "release", "0123456789ab", *place), "0123456789ab", "quarantine list", status=1
     )
-    found = fingerprint(b"select 1 from quarantined")
-    suspect = QuarantinedQuery(
-        found.id, found.text, (1,), QuarantineState.PROBATION, "quarantine.crashed", 3, 1200, time.time() * 1000
+    result = fingerprint(b"select 1 from quarantined")
+    query = QuarantinedQuery(
+        result.id, result.text, (1,), QuarantineState.PROBATION, "quarantine.crashed", 3, 1200, time.time() * 1000
     )
 
-    async def accuse() -> None:
+    async def quarantine_query() -> None:
         cluster = LocalCluster.open(running.root)
         try:
-            await cluster.dcs().put(DcsKeys(cluster.name).quarantined_query(suspect.id), suspect.to_json())
+            await cluster.dcs().put(DcsKeys(cluster.name).quarantined_query(query.id), query.to_json())
         finally:
             await cluster.close()
 
-    asyncio.run(accuse())
-    assert [entry["id"] for entry in answer("quarantine", "list", *place)] == [suspect.id]
+    asyncio.run(quarantine_query())
+    assert [entry["id"] for entry in run_json("quarantine", "list", *place)] == [query.id]
     until(
         lambda: "QUARANTINE" in "".join(running.status()["proxy_restrictions"]),
         "status shows it",
         deadline_s=DEADLINE_S,
     )
-    assert "kept" in answer("quarantine", "keep", suspect.id, *place)["message"]
+    assert "kept" in run_json("quarantine", "keep", query.id, *place)["message"]
     text = holdfast("quarantine", "list", *place).stdout
     assert re.search(
-        rf"{suspect.id}  refused .*select \? from quarantined\n.*the operator set this state\n.*3 sessions", text
+        rf"{query.id}  refused .*select \? from quarantined\n.*the operator set this state\n.*3 sessions", text
     )
-    assert "released" in holdfast("quarantine", "release", suspect.id, *place).stdout
-    until(lambda: not running.status()["proxy_restrictions"], "nobody is held", deadline_s=DEADLINE_S)
+    assert "released" in holdfast("quarantine", "release", query.id, *place).stdout
+    until(lambda: not running.status()["proxy_restrictions"], "the quarantine is lifted", deadline_s=DEADLINE_S)
     assert_refused(holdfast("policy", "set", "quarantine=maybe", *place), "policy quarantine", "'maybe'", status=1)
 
 
 def has_unreplicated_commits(running: Running) -> bool:
-    """Whether commits were in flight at a crash, which is a matter of chance."""
-    return any(account["transactions"] for account in answer("lost", "show", "--dir", running.root)["reports"])
+    """Return True if commits were in flight at a crash, which happens by chance."""
+    return any(report["transactions"] for report in run_json("lost", "show", "--dir", running.root)["reports"])
 
 
-def test_a_drill_on_a_running_cluster(running: Running) -> None:
+def test_drill_passes_on_running_cluster(running: Running) -> None:
     running.wait_until_healthy()
     result, report = running.root.parent / "result.json", running.root.parent / "report"
     done = holdfast(
@@ -288,29 +288,31 @@ def test_a_drill_on_a_running_cluster(running: Running) -> None:
     assert running.wait_until_healthy()["primary"] == found["new_primary"]
 
 
-def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: Path) -> None:
+def test_incident_commands_describe_switchover_and_crash(running: Running, tmp_path: Path) -> None:
     running.wait_until_healthy()
-    planned, crash = answer("incident", "list", "--dir", running.root)[-2:]
+    planned, crash = run_json("incident", "list", "--dir", running.root)[-2:]
     assert (planned["switchover"], crash["switchover"]) == (True, False)
     proved = not has_unreplicated_commits(running)
     assert (crash["nothing_lost"], crash["old_primary"]) == (proved, planned["new_primary"])
-    told = answer("incident", "show", crash["number"], "--rto", "30s", "--dir", running.root)
-    assert told["causes"][0]["description"].startswith("PostgreSQL exited")
-    assert sum(each["held"] for each in told["impact"]["classes"]) == told["impact"]["held"] > 0
-    assert sum(part["ms"] for part in told["phases"]) == pytest.approx(told["history"]["serving_ms"], abs=2)
-    assert any("holdfast drill run primary-crash" in g["command"] for g in told["recommendations"])
-    assert "RTO met" in told["against_objectives"][0]
-    assert answer("policy", "set", "objective_rpo_ms=0", "--dir", running.root)["ok"]
-    told_again = holdfast("incident", "show", crash["number"], "--dir", running.root).stdout
-    assert ("RPO met: no acknowledged commit was lost" if proved else "RPO unknown: ") in told_again
-    assert re.search(r"by class\n  class +held .*\n  normal +\d", told_again)
+    shown_output = run_json("incident", "show", crash["number"], "--rto", "30s", "--dir", running.root)
+    assert shown_output["causes"][0]["description"].startswith("PostgreSQL exited")
+    assert sum(each["held"] for each in shown_output["impact"]["classes"]) == shown_output["impact"]["held"] > 0
+    assert sum(part["ms"] for part in shown_output["phases"]) == pytest.approx(
+        shown_output["history"]["serving_ms"], abs=2
+    )
+    assert any("holdfast drill run primary-crash" in g["command"] for g in shown_output["recommendations"])
+    assert "RTO met" in shown_output["against_objectives"][0]
+    assert run_json("policy", "set", "objective_rpo_ms=0", "--dir", running.root)["ok"]
+    text_output = holdfast("incident", "show", crash["number"], "--dir", running.root).stdout
+    assert ("RPO met: no acknowledged commit was lost" if proved else "RPO unknown: ") in text_output
+    assert re.search(r"by class\n  class +held .*\n  normal +\d", text_output)
     assert crash["summary"][0] in holdfast("incident", "show", "--dir", running.root).stdout
-    steps = {s["step"]["letter"]: s for s in told["steps"]}
+    steps = {s["step"]["letter"]: s for s in shown_output["steps"]}
     assert {steps[letter]["state"] for letter in "FAIV"} == {"done"}
     assert (steps["F"]["evidence"]["leader"], steps["V"]["evidence"]["nothing_lost"]) == (crash["new_primary"], proved)
     assert steps["R"]["state"] != "done"
     page, text = tmp_path / "incident.html", tmp_path / "incident.md"
-    written = answer("incident", "report", "--output", page, "--output", text, "--dir", running.root)
+    written = run_json("incident", "report", "--output", page, "--output", text, "--dir", running.root)
     assert written == {"incident": crash["number"], "html": str(page), "markdown": str(text)}
     assert all(crash["summary"][0] in file.read_text() for file in (page, text))
     shown = holdfast("incident", "show", "--dir", running.root).stdout
@@ -321,46 +323,46 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     assert_refused(holdfast("incident", "show", 99, "--dir", running.root), "incident 99 not found", "incident list")
 
 
-def test_what_people_did_is_in_the_journal_with_who_and_from_where(running: Running) -> None:
+def test_audit_events_record_author_and_origin(running: Running) -> None:
     running.wait_until_healthy()
     over_ssh = {"SSH_CONNECTION": "192.0.2.7 50123 192.0.2.1 22"}
     for limit in ("51", ""):
         change = ("policy", "set", f"max_concurrent_statements={limit}", "--dir", running.root)
         assert holdfast(*change, environment=over_ssh).returncode == 0
-    mine = {"author": describe_requester(), "address": "127.0.0.1", "origin": "192.0.2.7"}
-    found = answer("events", "--audit", "--last", 2, "--dir", running.root)
-    assert [event["detail"] for event in found] == [
-        {**mine, "changes": {"max_concurrent_statements": limit}} for limit in (51, None)
+    requester = {"author": describe_requester(), "address": "127.0.0.1", "origin": "192.0.2.7"}
+    result = run_json("events", "--audit", "--last", 2, "--dir", running.root)
+    assert [event["detail"] for event in result] == [
+        {**requester, "changes": {"max_concurrent_statements": limit}} for limit in (51, None)
     ]
-    told = holdfast("events", "--audit", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
-    assert f"received a policy change by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in told
-    everything = answer("events", "--dir", running.root)
+    shown_output = holdfast("events", "--audit", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
+    assert f"received a policy change by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in shown_output
+    everything = run_json("events", "--dir", running.root)
     assert [e["timestamp"] for e in everything] == sorted(
         (e["timestamp"] for e in everything), key=lambda s: tuple(s.values())
     )
     assert {"n1", "n2", "n3", "commands"} <= {event["source"] for event in everything}
-    assert answer("events", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", "--dir", running.root) == []
-    opened = answer("events", "--source", "n*", "--kind", "epoch.opened", "--since", "1d", "--dir", running.root)
+    assert run_json("events", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", "--dir", running.root) == []
+    opened = run_json("events", "--source", "n*", "--kind", "epoch.opened", "--since", "1d", "--dir", running.root)
     assert {event["kind"] for event in opened} == {"epoch.opened"}
     assert_refused(holdfast("events", "--since", "soon", "--dir", running.root), "--since", "'soon'")
 
 
-def test_whoever_changes_the_journal_is_found_out(running: Running, tmp_path: Path) -> None:
+def test_incident_verify_detects_changed_and_removed_events(running: Running, tmp_path: Path) -> None:
     running.wait_until_healthy()
     place = ("--dir", running.root)
-    found = answer("incident", "verify", *place)
-    assert found["intact"] is True
-    assert {"n1", "n2", "n3"} <= {chain["source"] for chain in found["chains"]}
-    file = tmp_path / "journal.jsonl"
+    result = run_json("incident", "verify", *place)
+    assert result["intact"] is True
+    assert {"n1", "n2", "n3"} <= {chain["source"] for chain in result["chains"]}
+    file = tmp_path / "events.jsonl"
     for what in (("--everything",), ()):
         file.write_text(holdfast("incident", "export", *what, *place).stdout)
-        assert answer("incident", "verify", "--file", file)["intact"] is True
+        assert run_json("incident", "verify", "--file", file)["intact"] is True
     lines = holdfast("incident", "export", "--everything", *place).stdout.splitlines()
     (tmp_path / "list.json").write_text(holdfast("incident", "export", "--everything", "--json", *place).stdout)
-    assert answer("incident", "verify", "--file", tmp_path / "list.json")["intact"] is True
+    assert run_json("incident", "verify", "--file", tmp_path / "list.json")["intact"] is True
     at, opened = [(n, e) for n, e in enumerate(map(json.loads, lines)) if e["kind"] == "epoch.opened"][-1]
     number, source = opened["link"]["number"], opened["source"]
-    forged = json.dumps({**opened, "detail": {**opened["detail"], "reason": "nobody knows"}})
+    forged = json.dumps({**opened, "detail": {**opened["detail"], "reason": "forged"}})
     file.write_text("\n".join([*lines[:at], forged, *lines[at + 1 :]]))
     done = holdfast("incident", "verify", "--file", file)
     assert done.returncode == 1
@@ -373,35 +375,35 @@ def test_whoever_changes_the_journal_is_found_out(running: Running, tmp_path: Pa
     async def forge(value: bytes | None) -> bytes:
         cluster = LocalCluster.open(running.root)
         try:
-            store, keys = cluster.dcs(), DcsKeys(cluster.name)
-            entries = (await store.list(keys.events)).entries
+            dcs, keys = cluster.dcs(), DcsKeys(cluster.name)
+            entries = (await dcs.list(keys.events)).entries
             key = next((e.key for e in entries if json.loads(e.value)["link"] == opened["link"]), None)
             assert key is not None
-            before = await store.get(key)
+            before = await dcs.get(key)
             assert before is not None
-            await (store.delete(key) if value is None else store.put(key, value))
+            await (dcs.delete(key) if value is None else dcs.put(key, value))
             return before.value
         finally:
             await cluster.close()
 
     before = asyncio.run(forge(forged.encode()))
     try:
-        chain = next(c for c in answer("incident", "verify", *place, status=1)["chains"] if c["source"] == source)
-        (harm,) = chain["breaks"]
-        assert (harm["kind"], harm["first_number"]) == ("changed", number)
-        assert "detail.reason was " in harm["message"]
+        chain = next(c for c in run_json("incident", "verify", *place, status=1)["chains"] if c["source"] == source)
+        (damage,) = chain["breaks"]
+        assert (damage["kind"], damage["first_number"]) == ("changed", number)
+        assert "detail.reason was " in damage["message"]
     finally:
         asyncio.run(forge(before))
-    assert answer("incident", "verify", *place)["intact"] is True
+    assert run_json("incident", "verify", *place)["intact"] is True
 
 
 def test_lost_show_claims_proof_only_without_unreplicated_commits(running: Running) -> None:
     assert running.wait_until_healthy()["epoch"] > 1
-    found = answer("lost", "show", "--dir", running.root)
+    result = run_json("lost", "show", "--dir", running.root)
     proved = not has_unreplicated_commits(running)
-    assert (found["nothing_lost"], found["unreachable"]) == (proved, [])
-    assert all("did not wait for the quorum" in doubt for doubt in found["doubts"])
-    assert all(account["quorum_required"] for account in found["reports"])
+    assert (result["nothing_lost"], result["unreachable"]) == (proved, [])
+    assert all("did not wait for the quorum" in doubt for doubt in result["doubts"])
+    assert all(report["quorum_required"] for report in result["reports"])
     assert ("No acknowledged commit was lost" in holdfast("lost", "show", "--dir", running.root).stdout) is proved
 
 
@@ -415,31 +417,31 @@ ROW = {
 }  # fmt: skip
 
 
-def test_rows_of_lost_transactions_and_their_script_are_shown(running: Running) -> None:
-    """As an agent finds them on its disk: of a time that the journal does not cover."""
+def test_lost_commands_show_salvaged_rows_and_script(running: Running) -> None:
+    """Place a report on the agent's disk, for an epoch that the event log does not cover."""
     running.wait_until_healthy()
     evidence = running.cluster.layout.node("n2") / "state" / "evidence" / "epoch-901-0000000c"
     (evidence / "rows").mkdir(parents=True)
     try:
         member, salvaged = Member("n2", "0000000c"), replace(SALVAGED, notes=("one row is missing",), is_complete=False)
-        account = LostTransactionReport(
+        report = LostTransactionReport(
             member, 901, 900, Lsn(0x5000100), Lsn(0x5000200), str(evidence), (LOST,), salvage=salvaged
         )
-        (evidence / "lost.json").write_bytes(account.to_json())
+        (evidence / "lost.json").write_bytes(report.to_json())
         (evidence / RECOVERY_SCRIPT).write_text("BEGIN;\n-- as it was written\nCOMMIT;\n")
         (evidence / "rows" / "app.public.t.jsonl").write_text(json.dumps(ROW) + "\n")
         where = ("--dir", running.root, "--node", "n2", "--epoch", "901")
-        shown = answer("lost", "show", "--dir", running.root)
+        shown = run_json("lost", "show", "--dir", running.root)
         assert shown["nothing_lost"] is False
         assert "n2 may have acknowledged 1 transactions that are not in epoch 901" in shown["doubts"]
         listed = shown["reports"][-1]
         assert (listed["node"], listed["proved_unacknowledged"], listed["rows"]["rows"]) == ("n2", False, 1)
-        said = holdfast("lost", "show", "--dir", running.root).stdout
-        assert "rows: 1 changes in 1 tables extracted in 0.0 s\n  incomplete: one row is missing\n" in said
-        found = answer("lost", "rows", *where)
-        assert (found["is_complete"], found["rows"]) == (False, [{"table": "app.public.t", **ROW}])
-        told = holdfast("lost", "rows", *where, "--table", "app.public.t").stdout
-        assert told == """app.public.t  xid 7  update  (id '1', note NULL) -> (id '1', note "it's new")\n"""
+        summary = holdfast("lost", "show", "--dir", running.root).stdout
+        assert "rows: 1 changes in 1 tables extracted in 0.0 s\n  incomplete: one row is missing\n" in summary
+        result = run_json("lost", "rows", *where)
+        assert (result["is_complete"], result["rows"]) == (False, [{"table": "app.public.t", **ROW}])
+        shown_output = holdfast("lost", "rows", *where, "--table", "app.public.t").stdout
+        assert shown_output == """app.public.t  xid 7  update  (id '1', note NULL) -> (id '1', note "it's new")\n"""
         assert_refused(holdfast("lost", "rows", *where, "--table", "app.public.u"), "app.public.u", "app.public.t")
         assert_refused(holdfast("lost", "sql", "--dir", running.root, "--epoch", "7"), "--node n2 --epoch 901")
         script = holdfast("lost", "sql", *where)
@@ -447,7 +449,7 @@ def test_rows_of_lost_transactions_and_their_script_are_shown(running: Running) 
             (evidence / RECOVERY_SCRIPT).read_text(),
             "incomplete: one row is missing\n",
         )
-        assert answer("lost", "sql", *where)["sql"] == script.stdout
+        assert run_json("lost", "sql", *where)["sql"] == script.stdout
         (evidence / RECOVERY_SCRIPT).unlink()
         assert_refused(holdfast("lost", "sql", *where), "could not read", "the host of n2")
     finally:
@@ -481,54 +483,54 @@ async def test_client_built_from_description_operates_cluster(running: Running) 
         await client.close()
 
 
-def test_down_stops_everything_and_up_brings_it_back(running: Running) -> None:
+def test_down_and_up_keep_primary_epoch_and_data(running: Running) -> None:
     running.write("before down")
     before = running.wait_until_healthy()
     done = holdfast("down", "--dir", running.root)
     assert done.returncode == 0
     assert processes_below(running.root) == []
     assert "stopped" in holdfast("status", "--dir", running.root).stdout
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert run_json("up", "--dir", running.root)["started"] is True
     assert "before down" in running.read()
     after = running.wait_until_healthy()
-    # Standbys stop first, so that nobody fails over on the way down.
+    # Standbys stop first, so that the shutdown causes no failover.
     assert (after["primary"], after["epoch"]) == (before["primary"], before["epoch"])
 
 
-def test_a_password_that_was_changed_in_its_file_is_given_to_the_role(running: Running) -> None:
-    """Until then nobody can stream, so that nobody serves."""
+def test_changed_password_file_is_applied_to_role(running: Running) -> None:
+    """Until the role has the new password, no standby can stream and the cluster cannot become healthy."""
     running.wait_until_healthy()
     assert holdfast("down", "--dir", running.root).returncode == 0
     running.cluster.layout.secret_file("replication").write_text("another one\n")
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert run_json("up", "--dir", running.root)["started"] is True
     running.wait_until_healthy()
 
 
-def test_a_node_that_keeps_dying_is_told_and_the_others_serve(running: Running) -> None:
+def test_crashing_node_is_reported_while_others_serve(running: Running) -> None:
     before = running.wait_until_healthy()
     broken = next(node["name"] for node in before["nodes"] if node["name"] != before["primary"])
     assert holdfast("down", "--dir", running.root).returncode == 0
     settings = running.cluster.layout.data_dir(broken) / "postgresql.conf"
-    right = settings.read_text()
-    settings.write_text(f"{right}\nno_such_setting = on\n")
-    words = f"{broken}: keeps exiting (exit status 2): ", "no_such_setting", "; see "
+    original = settings.read_text()
+    settings.write_text(f"{original}\nno_such_setting = on\n")
+    fragments = f"{broken}: keeps exiting (exit status 2): ", "no_such_setting", "; see "
     try:
-        assert_refused(holdfast("up", "--dir", running.root), "the cluster is running without ", *words)
+        assert_refused(holdfast("up", "--dir", running.root), "the cluster is running without ", *fragments)
         running.write("without one node")
-        (trouble,) = running.status()["problems"]
-        assert all(word in trouble for word in words)
+        (problem,) = running.status()["problems"]
+        assert all(word in problem for word in fragments)
         assert broken in holdfast("status", "--dir", running.root).stdout
     finally:
-        settings.write_text(right)
+        settings.write_text(original)
     running.wait_until_healthy()
     until(
         lambda: running.status()["problems"] == [],
-        "no trouble is told once it has run for a while",
+        "the problem is cleared",
         deadline_s=DEADLINE_S,
     )
 
 
-async def test_a_handle_stops_the_supervisor_that_came_after_its_own(running: Running) -> None:
+async def test_cluster_handle_stops_supervisor_started_by_another_process(running: Running) -> None:
     running.wait_until_healthy()
     handle = LocalCluster.open(running.root)
     try:
@@ -542,11 +544,11 @@ async def test_a_handle_stops_the_supervisor_that_came_after_its_own(running: Ru
         assert processes_below(running.root) == []
     finally:
         await handle.close()
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert run_json("up", "--dir", running.root)["started"] is True
     running.wait_until_healthy()
 
 
-def test_everything_killed_at_once_is_whole_after_up(running: Running) -> None:
+def test_up_recovers_cluster_after_all_processes_are_killed(running: Running) -> None:
     running.write("before the crash")
     running.wait_until_healthy()
     # etcd is spared: some versions lose their data when they are killed.
@@ -555,7 +557,7 @@ def test_everything_killed_at_once_is_whole_after_up(running: Running) -> None:
     for process in victims:
         process.send_signal(signal.SIGKILL)
     assert all(process.wait(DEADLINE_S) for process in victims)
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert run_json("up", "--dir", running.root)["started"] is True
     running.wait_until_healthy()
     assert "before the crash" in running.read()
     assert running.process("etcd") == spared

@@ -1,4 +1,4 @@
-"""The demo: what it prints, what it writes, and that it leaves nothing behind however it ends."""
+"""The demo command: its output, its result file, and its cleanup after any kind of exit."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
 
 def start_demo(place: Path, *arguments: str) -> subprocess.Popen[bytes]:
-    """A demo whose temporary files are in ``place``, its output in ``place/output``."""
+    """Start a demo with its temporary files in ``place`` and its output in ``place/output``."""
     with (place / "output").open("wb") as output:
         return subprocess.Popen(
             [sys.executable, "-m", "holdfast.cli", "demo", "--report", str(place / "report"), *arguments],
@@ -35,7 +35,7 @@ def clusters(place: Path) -> list[Path]:
     return list(place.glob("holdfast-demo-*"))
 
 
-def test_a_demo_passes_and_can_be_kept(place: Path) -> None:
+def test_demo_passes_and_keep_leaves_cluster_running(place: Path) -> None:
     demo = start_demo(place, "--keep", "--seed", "3", "--output", str(place / "result.json"))
     assert demo.wait(DEADLINE_S) == 0, (place / "output").read_text()
     output = (place / "output").read_text()
@@ -64,7 +64,7 @@ def test_a_demo_passes_and_can_be_kept(place: Path) -> None:
         (signal.SIGKILL, "writes acknowledged", -signal.SIGKILL),
     ],
 )
-def test_a_demo_that_is_ended_leaves_nothing_behind(
+def test_interrupted_demo_leaves_no_processes_or_files(
     place: Path, number: signal.Signals, moment: str, status: int
 ) -> None:
     demo = start_demo(place)

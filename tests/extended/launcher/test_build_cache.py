@@ -29,7 +29,8 @@ def compilable(clone: Clone) -> Clone:
     code = "import pathlib, sys, tools.compile as c; c.compile_modules(pathlib.Path(sys.argv[-1]), ['holdfast/hot'])"
     (clone.root / "tools/compile.py").write_text(
         f"import os, sys\nos.chdir({str(REPOSITORY)!r})\n"
-        f"os.execve({sys.executable!r}, [{sys.executable!r}, '-c', {code!r}, *sys.argv], {{'PATH': {os.environ['PATH']!r}}})"
+        f"os.execve({sys.executable!r}, [{sys.executable!r}, '-c', {code!r}, *sys.argv], "
+        f"{{'PATH': {os.environ['PATH']!r}}})"
     )
     write_program(clone.machine.bin / "cc", "")
     clone.run("test")  # the development environment provides Cython

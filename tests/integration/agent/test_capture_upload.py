@@ -131,7 +131,7 @@ async def test_interrupted_upload_resumes(tmp_path: Path) -> None:
     capture = write_capture(tmp_path)
     async with storage() as place:
         place.refuses_after = 2
-        with pytest.raises(HostEnvironmentError, match="503 .*<Code>SlowDown"):
+        with pytest.raises(HostEnvironmentError, match=r"503 .*<Code>SlowDown"):
             await s3_uploader(place, tmp_path).upload(capture, ignore_progress)
         assert len(place.objects) == 2
         assert read_capture(Path(capture.directory)).sent_to is None

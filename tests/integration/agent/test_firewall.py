@@ -95,7 +95,10 @@ def test_missing_nft_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 
 
 def test_missing_cap_net_admin_is_reported() -> None:
-    program = "from tests.integration.agent.test_firewall import Firewall, settings; Firewall(settings(nftables=True)).check()"
+    program = (
+        "from tests.integration.agent.test_firewall import Firewall, settings; "
+        "Firewall(settings(nftables=True)).check()"
+    )
     unprivileged = ["setpriv", "--bounding-set=-net_admin", "--inh-caps=-all"] if os.geteuid() == 0 else []
     if shutil.which("nft", path=ENVIRONMENT["PATH"]) is None or (unprivileged and shutil.which("setpriv") is None):
         pytest.skip("there is no nft or no setpriv on this machine")

@@ -1,4 +1,4 @@
-"""Wrong input and a wrong environment: one message with the setting's name and the fix, status 2, nothing left."""
+"""Invalid input or environment: one error that names the setting and the fix, exit status 2, and no leftovers."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 
 from holdfast.postgres.installation import PROGRAMS
-from holdfast.sandbox import layout as rooms
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.configs import write_configs
-from holdfast.sandbox.layout import ClusterLayout
+from holdfast.sandbox.layout import ClusterLayout, make_directories
 from holdfast.sandbox.servers import find_servers
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.sandbox.fixtures import processes_below
@@ -21,14 +20,14 @@ from tests.unit.sandbox.test_layout import cluster_file
 
 @pytest.fixture
 def stopped(place: Path) -> ClusterLayout:
-    """The directory of a cluster that does not run."""
+    """Create the directory of a stopped cluster."""
     layout = ClusterLayout.from_directory(place / "stopped")
-    write_configs(layout, rooms.make_directories(layout, cluster_file(), None))
+    write_configs(layout, make_directories(layout, cluster_file(), None))
     return layout
 
 
 @pytest.mark.parametrize("command", ["status", "down", "switchover", "ramp show", "drill run primary-crash"])
-def test_commands_that_need_a_cluster(place: Path, command: str) -> None:
+def test_command_without_cluster_suggests_up(place: Path, command: str) -> None:
     typed = {"HOLDFAST_COMMAND": "../clone/holdfast"}
     done = holdfast(*command.split(), "--dir", place / "none", environment=typed)
     assert_refused(done, "contains no Holdfast cluster", "`../clone/holdfast up --dir")
@@ -36,7 +35,7 @@ def test_commands_that_need_a_cluster(place: Path, command: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "fragments"),
     [
         (("--nodes", "2"), ("--nodes 2", "a standby remains to confirm commits")),
         (("--nodes", "10"), ("--nodes 10", "at most 9")),
@@ -44,18 +43,18 @@ def test_commands_that_need_a_cluster(place: Path, command: str) -> None:
         (("--port", "70000"), ("--port", "70000")),
     ],
 )
-def test_up_with_wrong_numbers(place: Path, arguments: tuple[str, ...], words: tuple[str, ...]) -> None:
-    assert_refused(holdfast("up", "--dir", place / "c", *arguments), *words)
+def test_up_rejects_invalid_numbers(place: Path, arguments: tuple[str, ...], fragments: tuple[str, ...]) -> None:
+    assert_refused(holdfast("up", "--dir", place / "c", *arguments), *fragments)
     assert not (place / "c").exists()
 
 
-def test_up_in_a_directory_of_something_else(place: Path) -> None:
+def test_up_rejects_nonempty_directory(place: Path) -> None:
     (place / "precious").write_text("x")
     assert_refused(holdfast("up", "--dir", place), f"--dir {place}", "is not empty", "choose another")
     assert (place / "precious").read_text() == "x"
 
 
-def test_up_on_a_port_in_use(place: Path) -> None:
+def test_up_rejects_port_in_use(place: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         assert_refused(holdfast("up", "--dir", place / "c", "--port", port), f"--port {port}", "in use")
@@ -63,7 +62,7 @@ def test_up_on_a_port_in_use(place: Path) -> None:
 
 
 @pytest.mark.live
-def test_up_on_a_kept_port_that_somebody_took(stopped: ClusterLayout) -> None:
+def test_up_fails_if_saved_port_is_in_use(stopped: ClusterLayout) -> None:
     file = stopped.load()
     postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(stopped), file.os_user)
     stopped.save(replace(file, postgresql=postgresql, etcd=etcd))
@@ -73,25 +72,25 @@ def test_up_on_a_kept_port_that_somebody_took(stopped: ClusterLayout) -> None:
     assert processes_below(stopped.root) == []
 
 
-def script(path: Path, says: str) -> None:
-    path.write_text(f"#!/bin/sh\necho '{says}'\n")
+def write_stub(path: Path, output: str) -> None:
+    path.write_text(f"#!/bin/sh\necho '{output}'\n")
     path.chmod(0o755)
 
 
-def test_up_without_a_usable_postgresql(place: Path) -> None:
+def test_up_rejects_missing_or_old_postgresql(place: Path) -> None:
     nowhere = {"HOLDFAST_PG_BINDIR": str(place / "nowhere")}
     assert_refused(holdfast("up", "--dir", place / "c", environment=nowhere), "HOLDFAST_PG_BINDIR", "nowhere")
     old = place / "old"
     old.mkdir()
     for program in PROGRAMS:
-        script(old / program, f"{program} (PostgreSQL) 12.22")
+        write_stub(old / program, f"{program} (PostgreSQL) 12.22")
     too_old = {"HOLDFAST_PG_BINDIR": str(old)}
     assert_refused(holdfast("up", "--dir", place / "c", environment=too_old), "HOLDFAST_PG_BINDIR", "too old", "14")
     assert not (place / "c").exists()
 
 
-def test_up_without_a_usable_etcd(place: Path) -> None:
-    script(place / "etcd", "etcd Version: 3.3.25")
+def test_up_rejects_missing_or_old_etcd(place: Path) -> None:
+    write_stub(place / "etcd", "etcd Version: 3.3.25")
     too_old = {"HOLDFAST_ETCD": str(place / "etcd")}
     assert_refused(holdfast("up", "--dir", place / "c", environment=too_old), "HOLDFAST_ETCD", "too old", "3.4")
     missing = {"HOLDFAST_ETCD": str(place / "nowhere")}
@@ -99,35 +98,35 @@ def test_up_without_a_usable_etcd(place: Path) -> None:
     assert not (place / "c").exists()
 
 
-def test_up_by_somebody_else_than_who_made_it(stopped: ClusterLayout) -> None:
+def test_up_rejects_different_os_user(stopped: ClusterLayout) -> None:
     file = stopped.load()
     stopped.save(replace(file, os_user=None if file.os_user else "postgres"))
     assert_refused(holdfast("up", "--dir", stopped.root), "start it as that user")
 
 
-def test_up_with_another_number_of_nodes_than_there_are(stopped: ClusterLayout) -> None:
+def test_up_rejects_changed_node_count(stopped: ClusterLayout) -> None:
     assert_refused(holdfast("up", "--dir", stopped.root, "--nodes", 5), "--nodes 5", "has 3")
 
 
-def test_a_directory_of_a_newer_version(stopped: ClusterLayout) -> None:
+def test_newer_directory_format_is_rejected(stopped: ClusterLayout) -> None:
     text = stopped.cluster_file.read_text().replace('"format": 2', '"format": 3')
     stopped.cluster_file.write_text(text)
     for command in ("up", "status", "down"):
         assert_refused(holdfast(command, "--dir", stopped.root), "has format 3", "use the version that created it")
 
 
-def test_a_drill_on_a_cluster_that_does_not_run(stopped: ClusterLayout) -> None:
+def test_drill_rejects_stopped_cluster(stopped: ClusterLayout) -> None:
     assert_refused(holdfast("drill", "run", "primary-crash", "--dir", stopped.root), "is not running", "holdfast up")
 
 
-def test_results_that_could_not_be_written(place: Path) -> None:
+def test_demo_rejects_unwritable_output_paths(place: Path) -> None:
     assert_refused(holdfast("demo", "--output", place / "no" / "file", cwd=place), "--output", "cannot be written")
     (place / "taken").write_text("x")
     for unwritable in (place / "taken", place / "taken" / "below", Path("/proc/holdfast")):
         assert_refused(holdfast("demo", "--report", unwritable), "--report", str(unwritable))
 
 
-def test_words_that_are_no_command() -> None:
+def test_unknown_command_option_or_drill_is_rejected() -> None:
     assert_refused(holdfast("upp"), "No such command 'upp'")
     assert_refused(holdfast("up", "--colour"), "No such option", "--colour")
     assert_refused(holdfast("drill", "run", "flood"), "flood", "primary-crash")
@@ -135,7 +134,7 @@ def test_words_that_are_no_command() -> None:
 
 @pytest.mark.parametrize("command", ["agent", "proxy"])
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "fragments"),
     [
         (None, ("No such file",)),
         (b"\xff\xfe", ("not a text file",)),
@@ -152,15 +151,17 @@ def test_words_that_are_no_command() -> None:
         (b"[cluster]\nnodes = ['n1', 'n2', 'n1']\n", ("setting cluster.nodes: n1 is listed twice",)),
     ],
 )
-def test_wrong_configuration(place: Path, command: str, text: bytes | None, words: tuple[str, ...]) -> None:
+def test_invalid_configuration_file_is_rejected(
+    place: Path, command: str, text: bytes | None, fragments: tuple[str, ...]
+) -> None:
     path = place / "x.toml"
     if text is not None:
         path.write_bytes(text)
-    assert_refused(holdfast(command, "--config", path), str(path), *words)
+    assert_refused(holdfast(command, "--config", path), str(path), *fragments)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "fragments"),
     [
         (("--ledger", "l.csv"), ("Missing option", "--key")),
         (("--ledger", "l.csv", "--key", "id", "--query", "SELECT 1"), ("--query is for a database",)),
@@ -173,9 +174,9 @@ def test_wrong_configuration(place: Path, command: str, text: bytes | None, word
         (("--ledger", "l.csv", "--key", "id", "--output", "/proc/no"), ("--output /proc/no", "cannot be written")),
     ],
 )
-def test_a_match_that_cannot_be_made(
-    stopped: ClusterLayout, arguments: tuple[str, ...], words: tuple[str, ...]
+def test_reconcile_rejects_invalid_options(
+    stopped: ClusterLayout, arguments: tuple[str, ...], fragments: tuple[str, ...]
 ) -> None:
     refused = holdfast("lost", "reconcile", "--dir", stopped.root, *arguments)
-    assert_refused(refused, *words)
+    assert_refused(refused, *fragments)
     assert "hidden" not in refused.stderr

@@ -1,4 +1,4 @@
-"""The supervisor and the killer with real servers: etcd is stopped gently, no PostgreSQL is left over."""
+"""The supervisor with real servers: etcd is stopped cleanly, and no PostgreSQL process is left behind."""
 
 from __future__ import annotations
 
@@ -19,9 +19,8 @@ from holdfast.postgres.shared_memory import (
     find_orphaned_shared_memory,
     remove_shared_memory,
 )
-from holdfast.sandbox import layout as rooms
 from holdfast.sandbox import prerequisites
-from holdfast.sandbox.layout import ClusterLayout, ServerProgram
+from holdfast.sandbox.layout import ClusterLayout, ServerProgram, make_directories
 from holdfast.sandbox.ports import is_port_free, iter_free_ports
 from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
 from holdfast.sandbox.servers import find_servers, make_plan
@@ -38,7 +37,7 @@ def servers(place: Path) -> tuple[ServerProgram, ServerProgram]:
     return find_servers(place / "servers", prerequisites.find_server_user())
 
 
-def answers(port: int) -> bool:
+def is_etcd_healthy(port: int) -> bool:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=1) as answer:
             return bool(json.load(answer)["health"] == "true")
@@ -57,17 +56,17 @@ def get(port: int, key: str) -> str:
         return str(json.load(answer)["kvs"][0]["value"])
 
 
-def test_etcd_is_kept_and_stopped_with_its_data(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> None:
+def test_etcd_keeps_data_across_supervisor_restart(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> None:
     layout = ClusterLayout.from_directory(place / "cluster")
     file = replace(cluster_file(), postgresql=servers[0], etcd=servers[1])
-    rooms.make_directories(layout, file, prerequisites.get_owner_ids(file.os_user))
+    make_directories(layout, file, prerequisites.get_owner_ids(file.os_user))
     etcd = make_plan(layout, file, LocalTimeouts()).get_spec("etcd")
     assert etcd is not None
     supervised = Supervised(place, etcd)
     port = file.ports.etcd_client
     for attempt in range(2):
         supervisor = supervised.start(ready=False)
-        until(lambda: answers(port), "etcd answers")
+        until(lambda: is_etcd_healthy(port), "etcd is_etcd_healthy")
         if attempt == 0:
             put(port, "a2V5", "dmFsdWU=")
         assert get(port, "a2V5") == "dmFsdWU="
@@ -78,7 +77,7 @@ def test_etcd_is_kept_and_stopped_with_its_data(place: Path, servers: tuple[Serv
 
 
 class Postgres:
-    """A server on its own, started past every agent."""
+    """A standalone PostgreSQL server without an agent."""
 
     def __init__(self, place: Path, bin_dir: str) -> None:
         self.data_dir = place / "n1" / "data"
@@ -95,10 +94,10 @@ class Postgres:
         self.start(bin_dir)
 
     def start(self, bin_dir: str) -> None:
-        """Start it as a child of nobody who cares, as the agent that died left it."""
-        words = [f"{bin_dir}/postgres", "-D", str(self.data_dir), "-p", str(self.port)]
-        words += ["-c", "listen_addresses=127.0.0.1", "-c", f"unix_socket_directories={self.data_dir.parent}"]
-        self.child = subprocess.Popen(words, stdout=-3, stderr=-3, cwd="/", start_new_session=True, **self._as)  # type: ignore[call-overload]
+        """Start the server in its own session, as if its agent had died."""
+        command = [f"{bin_dir}/postgres", "-D", str(self.data_dir), "-p", str(self.port)]
+        command += ["-c", "listen_addresses=127.0.0.1", "-c", f"unix_socket_directories={self.data_dir.parent}"]
+        self.child = subprocess.Popen(command, stdout=-3, stderr=-3, cwd="/", start_new_session=True, **self._as)  # type: ignore[call-overload]
         until(self._serves, "PostgreSQL serves")
 
     def _serves(self) -> bool:
@@ -117,12 +116,12 @@ def postgres(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> Itera
     remove_shared_memory(shared)
 
 
-def test_kill_takes_the_postmaster_and_every_child(place: Path, postgres: Postgres) -> None:
+def test_kill_postgres_kills_postmaster_and_all_children(place: Path, postgres: Postgres) -> None:
     postmaster = find_postmaster(postgres.data_dir)
     assert postmaster is not None
     children = [c for c in map(ProcessHandle.from_pid, find_descendants(postmaster.pid)) if c is not None]
     assert len(children) >= 3
-    assert kill_postgres(postgres.data_dir) > 3  # autovacuum comes and goes
+    assert kill_postgres(postgres.data_dir) > 3  # autovacuum workers vary
     assert postgres.child.wait(DEADLINE_S) == -signal.SIGKILL
     for child in children:
         assert child.wait(DEADLINE_S)
@@ -130,23 +129,23 @@ def test_kill_takes_the_postmaster_and_every_child(place: Path, postgres: Postgr
     assert kill_postgres(postgres.data_dir) == 0
 
 
-def test_a_stale_number_in_the_lock_file_is_not_believed(place: Path) -> None:
-    stranger = subprocess.Popen(["sleep", "1000"], cwd="/")
+def test_stale_pid_in_lock_file_is_ignored(place: Path) -> None:
+    unrelated = subprocess.Popen(["sleep", "1000"], cwd="/")
     try:
-        (place / "postmaster.pid").write_text(f"{stranger.pid}\n{place}\n")
+        (place / "postmaster.pid").write_text(f"{unrelated.pid}\n{place}\n")
         assert find_postmaster(place) is None
         assert kill_postgres(place) == 0
-        assert stranger.poll() is None
+        assert unrelated.poll() is None
     finally:
-        stranger.kill()
-        stranger.wait(DEADLINE_S)
+        unrelated.kill()
+        unrelated.wait(DEADLINE_S)
 
 
 def segments() -> set[int]:
     return {int(line.split()[1]) for line in Path("/proc/sysvipc/shm").read_text().splitlines()[1:]}
 
 
-def test_what_a_killed_server_left_goes_with_its_directory(place: Path, postgres: Postgres) -> None:
+def test_shared_memory_of_killed_server_is_found_and_removed(place: Path, postgres: Postgres) -> None:
     shared = find_mapped_shared_memory(postgres.child.pid, *find_descendants(postgres.child.pid))
     assert find_orphaned_shared_memory(postgres.data_dir) == SharedMemory(), "it is in use"
     kill_postgres(postgres.data_dir)
@@ -162,7 +161,7 @@ def test_what_a_killed_server_left_goes_with_its_directory(place: Path, postgres
 
 
 @pytest.mark.parametrize("remove", [False, True])
-def test_a_postgresql_whose_agent_died_is_stopped_too(place: Path, postgres: Postgres, remove: bool) -> None:
+def test_supervisor_stops_postgresql_of_dead_agent(place: Path, postgres: Postgres, remove: bool) -> None:
     agent = replace(stand_in(place, "n1"), data_dir=str(postgres.data_dir))
     supervised = Supervised(place, agent)
     shared = find_mapped_shared_memory(postgres.child.pid, *find_descendants(postgres.child.pid))
@@ -171,14 +170,14 @@ def test_a_postgresql_whose_agent_died_is_stopped_too(place: Path, postgres: Pos
     supervisor = supervised.start(*(["--tied", "--remove"] if remove else []))
     supervisor.terminate()
     assert supervisor.wait(DEADLINE_S) == 0
-    # Removed: killed. Otherwise: a fast shutdown, so that its control file says that it ended cleanly.
+    # With --remove the server is killed; otherwise it gets a fast shutdown.
     assert postgres.child.wait(DEADLINE_S) == (-signal.SIGKILL if remove else 0)
     assert processes_below(place) == []
     assert not any(file.exists() for file in shared.files)
     until(lambda: not shared.segments & segments(), "its segment is gone")
 
 
-def test_the_plan_is_read_as_it_was_written(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> None:
+def test_supervisor_plan_round_trips_through_json(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> None:
     file = replace(cluster_file(), postgresql=servers[0], etcd=servers[1])
     plan = make_plan(ClusterLayout.from_directory(place), file, LocalTimeouts())
     (place / "plan.json").write_text(plan.to_json())

@@ -19,7 +19,7 @@ DEADLINE_S = 300
 
 @functools.cache
 def _fork_server() -> socket.socket:
-    """Start the fork server, which exits with this process, and return its request socket."""
+    """Start fork_server.py, which exits with this process, and return its request socket."""
     mine, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     script = Path(__file__).with_name("fork_server.py")
     with its:

@@ -162,7 +162,7 @@ class LaunchResult:
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
-    """A machine with PostgreSQL, etcd and the programs that the installers need."""
+    """Create a machine with PostgreSQL, etcd and the programs that the installers need."""
     made = Machine(tmp_path / "bin")
     made.install_etcd("3.5.21")
     made.install_postgresql()

@@ -30,7 +30,7 @@ def processes_below(directory: Path) -> list[ProcessHandle]:
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A directory that the server's OS user can enter, unlike pytest's ``tmp_path``."""
+    """Create a directory that the server's OS user can enter, unlike pytest's ``tmp_path``."""
     directory = Path(tempfile.mkdtemp(prefix="holdfast-test-"))
     directory.chmod(0o711)
     try:
