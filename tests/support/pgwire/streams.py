@@ -1,4 +1,4 @@
-"""Cutting streams for the tests."""
+"""Fragmentation of byte streams."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 
 def cut_at(stream: bytes, cuts: list[int]) -> Iterator[bytes]:
-    """The stream in pieces that end at ``cuts`` and at its end."""
+    """Yield the pieces of `stream`, split at the offsets in `cuts`."""
     begin = 0
     for end in sorted({cut for cut in cuts if 0 < cut < len(stream)} | {len(stream)}):
         yield stream[begin:end]

@@ -1,4 +1,4 @@
-"""The breaker: one probe however many ask, failures in a row, no late word that undoes a newer one."""
+"""State transitions of the circuit breaker."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ PAUSE_MAX_MS = LIMITS.open_ms * (1 << DOUBLINGS_MAX)
 
 def fail(breaker: CircuitBreaker, times: int = 1, now_ms: float = 0) -> None:
     for _ in range(times):
-        trial = breaker.try_acquire(now_ms)
-        assert trial is not None
-        breaker.record_outcome(trial, AttemptOutcome.FAILED, now_ms)
+        attempt = breaker.try_acquire(now_ms)
+        assert attempt is not None
+        breaker.record_outcome(attempt, AttemptOutcome.FAILED, now_ms)
 
 
-def opened(limits: BreakerLimits = LIMITS) -> CircuitBreaker:
+def open_breaker(limits: BreakerLimits = LIMITS) -> CircuitBreaker:
     breaker = CircuitBreaker(limits)
     fail(breaker, limits.failures_max)
     return breaker
 
 
-def test_failures_in_a_row_open_it_and_an_answer_begins_the_count_anew() -> None:
+def test_opens_after_consecutive_failures_only() -> None:
     breaker = CircuitBreaker(LIMITS)
     fail(breaker, 2)
-    trial = breaker.try_acquire(0)
-    assert trial is not None
-    breaker.record_outcome(trial, AttemptOutcome.ALIVE, 0)
+    attempt = breaker.try_acquire(0)
+    assert attempt is not None
+    breaker.record_outcome(attempt, AttemptOutcome.ALIVE, 0)
     fail(breaker, 2)
     assert breaker.state.value == "closed"
     fail(breaker)
@@ -46,23 +46,23 @@ def test_failures_in_a_row_open_it_and_an_answer_begins_the_count_anew() -> None
 
 
 @given(st.floats(100, 1e6), st.floats(0, 999))
-def test_of_a_thousand_who_ask_exactly_one_probes(first_ms: float, within_ms: float) -> None:
-    breaker = opened()
+def test_half_open_breaker_admits_exactly_one_probe(first_ms: float, within_ms: float) -> None:
+    breaker = open_breaker()
     times = (first_ms + within_ms * number / 1000 for number in range(1000))
     assert [breaker.try_acquire(now_ms) is not None for now_ms in times] == [True] + 999 * [False]
     assert breaker.state.value == "half-open"
 
 
-def test_a_probe_that_is_answered_lets_everybody_in() -> None:
-    breaker = opened()
+def test_successful_probe_closes_breaker() -> None:
+    breaker = open_breaker()
     probe = breaker.try_acquire(100)
     assert probe is not None
     breaker.record_outcome(probe, AttemptOutcome.ALIVE, 110)
     assert all(breaker.try_acquire(110) is not None for _ in range(1000))
 
 
-def test_each_probe_that_fails_doubles_the_pause_up_to_a_bound() -> None:
-    breaker, now_ms, pauses = opened(), 0.0, []
+def test_failed_probe_doubles_open_time_up_to_maximum() -> None:
+    breaker, now_ms, pauses = open_breaker(), 0.0, []
     for _ in range(6):
         began_ms = now_ms
         while (probe := breaker.try_acquire(now_ms)) is None:
@@ -72,8 +72,8 @@ def test_each_probe_that_fails_doubles_the_pause_up_to_a_bound() -> None:
     assert pauses == [100, 200, 400, 800, 800, 800]
 
 
-def test_a_probe_that_was_given_up_leaves_its_place_to_the_next() -> None:
-    breaker = opened()
+def test_abandoned_probe_allows_another_probe() -> None:
+    breaker = open_breaker()
     probe = breaker.try_acquire(100)
     assert probe is not None
     breaker.record_outcome(probe, AttemptOutcome.UNKNOWN, 150)
@@ -81,34 +81,34 @@ def test_a_probe_that_was_given_up_leaves_its_place_to_the_next() -> None:
     assert breaker.try_acquire(150) is None
 
 
-def test_a_probe_that_hangs_does_not_keep_its_place_for_ever() -> None:
-    breaker = opened()
+def test_hung_probe_expires() -> None:
+    breaker = open_breaker()
     hung = breaker.try_acquire(100)
     assert hung is not None
     assert breaker.try_acquire(1099) is None
     probe = breaker.try_acquire(1100)
     assert probe is not None
-    breaker.record_outcome(hung, AttemptOutcome.FAILED, 1200)  # says nothing any more
+    breaker.record_outcome(hung, AttemptOutcome.FAILED, 1200)  # ignored: the probe has expired
     assert breaker.state.value == "half-open"
     assert breaker.try_acquire(1200) is None
     breaker.record_outcome(probe, AttemptOutcome.ALIVE, 1300)
     assert breaker.state.value == "closed"
 
 
-def test_failures_of_before_do_not_count_after_it_was_closed_again() -> None:
+def test_failures_from_earlier_generation_are_ignored() -> None:
     breaker = CircuitBreaker(LIMITS)
     late = [breaker.try_acquire(0) for _ in range(10)]
     fail(breaker, 3)
     probe = breaker.try_acquire(100)
     assert probe is not None
     breaker.record_outcome(probe, AttemptOutcome.ALIVE, 100)
-    for trial in late:
-        assert trial is not None
-        breaker.record_outcome(trial, AttemptOutcome.FAILED, 200)
+    for attempt in late:
+        assert attempt is not None
+        breaker.record_outcome(attempt, AttemptOutcome.FAILED, 200)
     assert breaker.state.value == "closed"
 
 
-def test_an_answer_that_comes_late_closes_it() -> None:
+def test_late_success_closes_breaker() -> None:
     breaker = CircuitBreaker(LIMITS)
     late = breaker.try_acquire(0)
     assert late is not None
@@ -117,21 +117,21 @@ def test_an_answer_that_comes_late_closes_it() -> None:
     assert breaker.state.value == "closed"
 
 
-def test_news_of_the_server_ends_the_pause_but_makes_no_second_probe() -> None:
-    breaker = opened()
+def test_allow_probe_ends_open_time_but_admits_one_probe() -> None:
+    breaker = open_breaker()
     breaker.allow_probe(10)
     assert breaker.try_acquire(10) is not None
     breaker.allow_probe(11)
     assert breaker.try_acquire(11) is None
 
 
-def test_without_a_bound_it_never_opens_and_an_open_one_closes() -> None:
-    off = BreakerLimits(0, 100, 1000)
-    breaker = CircuitBreaker(off)
+def test_zero_failure_limit_disables_breaker() -> None:
+    disabled = BreakerLimits(0, 100, 1000)
+    breaker = CircuitBreaker(disabled)
     fail(breaker, 100)
     assert breaker.state.value == "closed"
-    breaker = opened()
-    breaker.set_limits(off)
+    breaker = open_breaker()
+    breaker.set_limits(disabled)
     assert breaker.try_acquire(0) is not None
 
 
@@ -142,21 +142,21 @@ steps = st.lists(
 
 
 @given(steps)
-def test_it_is_never_stuck_and_never_lets_two_probes_out(happened: list[Step]) -> None:
+def test_never_stays_open_or_admits_concurrent_probes(actions: list[Step]) -> None:
     breaker, now_ms = CircuitBreaker(LIMITS), 0.0
-    out: list[BreakerAttempt] = []
-    for what, number in happened:
-        if what == "wait":
+    pending: list[BreakerAttempt] = []
+    for action, number in actions:
+        if action == "wait":
             now_ms += number
-        elif what == "hurry":
+        elif action == "hurry":
             breaker.allow_probe(now_ms)
-        elif what == "ask":
-            trial = breaker.try_acquire(now_ms)
-            if trial is not None:
-                out.append(trial)
-        elif out:
-            breaker.record_outcome(out.pop(number % len(out)), AttemptOutcome(what), now_ms)
-        probes = [t for t in out if t.expires_ms is not None and t.expires_ms > now_ms]
+        elif action == "ask":
+            attempt = breaker.try_acquire(now_ms)
+            if attempt is not None:
+                pending.append(attempt)
+        elif pending:
+            breaker.record_outcome(pending.pop(number % len(pending)), AttemptOutcome(action), now_ms)
+        probes = [t for t in pending if t.expires_ms is not None and t.expires_ms > now_ms]
         if breaker.state is not BreakerState.CLOSED:
             current = [t for t in probes if t.generation == breaker._generation]
             assert len(current) <= 1
@@ -164,8 +164,8 @@ def test_it_is_never_stuck_and_never_lets_two_probes_out(happened: list[Step]) -
 
 
 @pytest.mark.parametrize("outcome", list(AttemptOutcome))
-def test_what_is_settled_twice_counts_once(outcome: AttemptOutcome) -> None:
-    breaker = opened()
+def test_outcome_recorded_twice_counts_once(outcome: AttemptOutcome) -> None:
+    breaker = open_breaker()
     probe = breaker.try_acquire(100)
     assert probe is not None
     breaker.record_outcome(probe, AttemptOutcome.FAILED, 100)

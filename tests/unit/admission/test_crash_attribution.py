@@ -16,9 +16,9 @@ SHUTDOWN = POSTMASTER + 'LOG:  shutting down because "restart_after_crash" is of
 
 @pytest.mark.parametrize("log", [POSTMASTER + SEGFAULT, SEGFAULT, POSTMASTER + ABORTED, POSTMASTER + KILLED + SHUTDOWN])
 def test_backend_logged_by_the_postmaster_is_responsible(log: str) -> None:
-    found = find_crashed_backend(log, 100)
-    assert found is not None
-    assert (found.pid, found.rule) == (7, "quarantine.crashed")
+    backend = find_crashed_backend(log, 100)
+    assert backend is not None
+    assert (backend.pid, backend.rule) == (7, "quarantine.crashed")
 
 
 @pytest.mark.parametrize(
@@ -41,8 +41,8 @@ def find_responsible(sizes_mib: list[int], *, out_of_memory: bool = False) -> in
     history = MemoryHistory()
     for step, size_mib in enumerate(sizes_mib):
         history.record({7: size_mib * MIB, 8: 10 * MIB}, 100 * step)
-    found = history.find_responsible(100 * len(sizes_mib), out_of_memory=out_of_memory)
-    return None if found is None else found.pid
+    backend = history.find_responsible(100 * len(sizes_mib), out_of_memory=out_of_memory)
+    return None if backend is None else backend.pid
 
 
 def test_growing_backend_is_responsible_even_if_the_last_sample_missed_it() -> None:

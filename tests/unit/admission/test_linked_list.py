@@ -1,4 +1,4 @@
-"""A row keeps its order whoever leaves it."""
+"""Intrusive doubly linked list."""
 
 from __future__ import annotations
 
@@ -11,42 +11,42 @@ from holdfast.admission.linked_list import LinkedList, ListNode
 
 
 @given(st.lists(st.tuples(st.sampled_from(("append", "prepend", "remove", "remove", "again")), st.integers(0, 5))))
-def test_a_row_is_a_deque(steps: list[tuple[str, int]]) -> None:
-    row, known, left = LinkedList(), deque[ListNode](), ListNode()
-    for what, number in steps:
-        if what == "append":
-            placed = ListNode()
-            row.append(placed)
-            known.append(placed)
-        elif what == "prepend":
-            placed = ListNode()
-            row.prepend(placed)
-            known.appendleft(placed)
-        elif what == "remove" and known:
-            left = known[number % len(known)]
-            row.remove(left)
-            known.remove(left)
-        elif what == "again":
-            row.remove(left)  # who is not there is left alone
-        assert list(row) == list(known)
-        assert len(row) == len(known)
-        assert (row.first, row.last) == ((known[0], known[-1]) if known else (None, None))
-        assert [placed.linked_list for placed in known] == [row] * len(known)
+def test_list_behaves_like_deque(steps: list[tuple[str, int]]) -> None:
+    nodes, expected, removed = LinkedList(), deque[ListNode](), ListNode()
+    for action, number in steps:
+        if action == "append":
+            node = ListNode()
+            nodes.append(node)
+            expected.append(node)
+        elif action == "prepend":
+            node = ListNode()
+            nodes.prepend(node)
+            expected.appendleft(node)
+        elif action == "remove" and expected:
+            removed = expected[number % len(expected)]
+            nodes.remove(removed)
+            expected.remove(removed)
+        elif action == "again":
+            nodes.remove(removed)  # removing an absent node does nothing
+        assert list(nodes) == list(expected)
+        assert len(nodes) == len(expected)
+        assert (nodes.first, nodes.last) == ((expected[0], expected[-1]) if expected else (None, None))
+        assert [node.linked_list for node in expected] == [nodes] * len(expected)
 
 
-def test_who_left_one_row_can_stand_in_another() -> None:
-    one, other, placed = LinkedList(), LinkedList(), ListNode()
-    one.append(placed)
-    one.remove(placed)
-    other.prepend(placed)
-    one.remove(placed)
-    assert (list(one), list(other)) == ([], [placed])
+def test_removed_node_can_join_another_list() -> None:
+    one, other, node = LinkedList(), LinkedList(), ListNode()
+    one.append(node)
+    one.remove(node)
+    other.prepend(node)
+    one.remove(node)
+    assert (list(one), list(other)) == ([], [node])
 
 
-def test_each_may_leave_while_the_row_is_walked() -> None:
-    row = LinkedList()
+def test_nodes_can_be_removed_during_iteration() -> None:
+    nodes = LinkedList()
     for _ in range(3):
-        row.append(ListNode())
-    for placed in row:
-        row.remove(placed)
-    assert not row
+        nodes.append(ListNode())
+    for node in nodes:
+        nodes.remove(node)
+    assert not nodes

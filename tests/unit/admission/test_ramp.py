@@ -1,4 +1,4 @@
-"""The ramp: it never jumps, it always ends, and it steps back only while that makes sense."""
+"""Ramp of the concurrency limit after a failover."""
 
 from __future__ import annotations
 
@@ -30,87 +30,87 @@ from holdfast.model.ramp import RampAction
 
 GOOD = RampStepHealth(latency_ms=2, baseline_ms=2, queued=9)
 UNUSED = RampStepHealth(latency_ms=None, baseline_ms=2, queued=0)
-SO_SO = RampStepHealth(latency_ms=20, baseline_ms=2, queued=9)
+SLOW = RampStepHealth(latency_ms=20, baseline_ms=2, queued=9)
 BAD = RampStepHealth(latency_ms=2000, baseline_ms=2, queued=9)
 UNKNOWN = RampStepHealth(latency_ms=None, baseline_ms=None, queued=9)
-CALM = ServerLoad(sync_wait_ms=2, io_wait_percent=10, cache_miss_percent=30)
+NORMAL_LOAD = ServerLoad(sync_wait_ms=2, io_wait_percent=10, cache_miss_percent=30)
 
 
-def ramp(usual: int = 100, *, window_ms: int = 60_000, start_percent: int = 10) -> Ramp:
-    made = start_ramp(usual, start_percent=start_percent, window_ms=window_ms, now_ms=0)
-    assert made is not None
-    return made
+def make_ramp(baseline: int = 100, *, window_ms: int = 60_000, start_percent: int = 10) -> Ramp:
+    ramp = start_ramp(baseline, start_percent=start_percent, window_ms=window_ms, now_ms=0)
+    assert ramp is not None
+    return ramp
 
 
-def climb(made: Ramp, health: RampStepHealth, clients: int = 90) -> list[tuple[float, int, str]]:
-    """(when, limit before, rule) of each move until the end, judged ten times a second.
+def run_ramp(ramp: Ramp, health: RampStepHealth, clients: int = 90) -> list[tuple[float, int, str]]:
+    """Run the ramp to its end in 100 ms ticks and return (time, previous limit, rule) for each change.
 
-    ``clients`` want in without a pause, so that somebody waits while fewer may.
+    `clients` is the constant demand. Clients beyond the limit are queued.
     """
-    moves: list[tuple[float, int, str]] = []
-    now_ms, now = 0.0, made
-    while now_ms < 10 * made.window_ms:
+    changes: list[tuple[float, int, str]] = []
+    now_ms, current = 0.0, ramp
+    while now_ms < 10 * ramp.window_ms:
         now_ms += 100
-        next_turn = evaluate_ramp(now, now_ms, replace(health, queued=max(0, clients - now.limit)))
-        if next_turn.is_change:
-            moves.append((now_ms, now.limit, next_turn.rule))
-        if next_turn.ramp is None:
-            return moves
-        now = next_turn.ramp
-    raise AssertionError("it does not end")
+        decision = evaluate_ramp(current, now_ms, replace(health, queued=max(0, clients - current.limit)))
+        if decision.is_change:
+            changes.append((now_ms, current.limit, decision.rule))
+        if decision.ramp is None:
+            return changes
+        current = decision.ramp
+    raise AssertionError("the ramp did not end")
 
 
-def test_a_healthy_server_has_everything_back_within_seconds() -> None:
+def test_ramp_ends_within_seconds_on_healthy_server() -> None:
     for health in (GOOD, UNUSED):
-        moves = climb(ramp(), health, clients=80)
-        assert (moves[0][1], moves[-1][2]) == (10, "ramp.early")
-    moves = climb(ramp(), GOOD, clients=80)
-    assert [limit for _, limit, _ in moves] == [10, 20, 40, 80]
-    assert moves[-1][0] == 4 * STEP_MIN_MS
-    assert climb(ramp(), UNUSED, clients=5)[-1][0] == 4 * STEP_MIN_MS
+        changes = run_ramp(make_ramp(), health, clients=80)
+        assert (changes[0][1], changes[-1][2]) == (10, "ramp.early")
+    changes = run_ramp(make_ramp(), GOOD, clients=80)
+    assert [limit for _, limit, _ in changes] == [10, 20, 40, 80]
+    assert changes[-1][0] == 4 * STEP_MIN_MS
+    assert run_ramp(make_ramp(), UNUSED, clients=5)[-1][0] == 4 * STEP_MIN_MS
 
 
-def test_a_slow_one_takes_the_window() -> None:
-    for health in (SO_SO, UNKNOWN):
-        moves = climb(ramp(), health)
-        assert [limit for _, limit, _ in moves] == [10, 20, 40, 80, 160]
-        assert {rule for _, _, rule in moves[:-1]} == {"ramp.time"}
-        assert moves[-2][0] == 60_000
-        assert moves[-1] == (61_000, 160, "ramp.early")  # nobody waits any more
+def test_ramp_takes_full_window_on_slow_server() -> None:
+    for health in (SLOW, UNKNOWN):
+        changes = run_ramp(make_ramp(), health)
+        assert [limit for _, limit, _ in changes] == [10, 20, 40, 80, 160]
+        assert {rule for _, _, rule in changes[:-1]} == {"ramp.time"}
+        assert changes[-2][0] == 60_000
+        assert changes[-1] == (61_000, 160, "ramp.early")  # the queue is empty
 
 
-def test_one_that_gets_worse_steps_back_and_still_ends() -> None:
-    moves = climb(ramp(), BAD)
-    assert "ramp.step-back" in {rule for _, _, rule in moves}
-    assert moves[-1][0] <= 2 * 60_000
-    assert not [rule for at, _, rule in moves if at > 60_000 and rule == "ramp.step-back"]
+def test_ramp_steps_back_on_degraded_server_and_still_ends() -> None:
+    changes = run_ramp(make_ramp(), BAD)
+    assert "ramp.step-back" in {rule for _, _, rule in changes}
+    assert changes[-1][0] <= 2 * 60_000
+    assert not [rule for at, _, rule in changes if at > 60_000 and rule == "ramp.step-back"]
 
 
-def test_a_slow_server_before_which_nobody_waits_is_no_reason_to_step_back() -> None:
+def test_slow_server_without_queue_causes_no_step_back() -> None:
     slow = replace(BAD, queued=0)
-    assert evaluate_ramp(replace(ramp(), step=1), 1000, slow).rule == "ramp.early"
+    assert evaluate_ramp(replace(make_ramp(), step=1), 1000, slow).rule == "ramp.early"
 
 
-def test_it_is_not_over_while_a_backlog_is_left() -> None:
-    moves = climb(ramp(), GOOD, clients=5000)
-    limits = [limit for _, limit, _ in moves]
+def test_ramp_continues_while_backlog_remains() -> None:
+    changes = run_ramp(make_ramp(), GOOD, clients=5000)
+    limits = [limit for _, limit, _ in changes]
     assert limits == [10 << n for n in range(len(limits))]
     assert limits[-1] >= 5000
 
 
-def test_it_is_over_where_another_bound_is_narrower() -> None:
-    """Else it would go on for ever: somebody always waits before that one."""
+def test_ramp_ends_at_lower_static_limit() -> None:
+    """The queue behind the static limit never empties, so the ramp would otherwise never end."""
     assert start_ramp(100, start_percent=10, window_ms=60_000, now_ms=0, max_limit=10) is None
-    going = start_ramp(100, start_percent=10, window_ms=60_000, now_ms=0, max_limit=30)
-    assert going is not None
-    going = evaluate_ramp(going, 1000, GOOD, max_limit=30).ramp
-    assert going is not None
-    assert going.limit == 20
-    assert evaluate_ramp(going, 2000, GOOD, max_limit=30) == RampDecision(None, "ramp.early")
+    ramp = start_ramp(100, start_percent=10, window_ms=60_000, now_ms=0, max_limit=30)
+    assert ramp is not None
+    ramp = evaluate_ramp(ramp, 1000, GOOD, max_limit=30).ramp
+    assert ramp is not None
+    assert ramp.limit == 20
+    assert evaluate_ramp(ramp, 2000, GOOD, max_limit=30) == RampDecision(None, "ramp.early")
 
 
-def test_a_person_may_hold_it_speed_it_up_and_end_it() -> None:
-    held = ramp().apply_request(RampAction.HOLD)
+def test_operator_can_hold_advance_and_end_ramp() -> None:
+    held = make_ramp().apply_request(RampAction.HOLD)
     assert evaluate_ramp(held, 1e9, GOOD) == RampDecision(held, "ramp.hold")
     assert evaluate_ramp(held.apply_request(RampAction.RESUME), 1e9, GOOD).rule == "ramp.early"
     faster = evaluate_ramp(held.apply_request(RampAction.FASTER), 1, BAD)
@@ -124,82 +124,84 @@ def test_a_person_may_hold_it_speed_it_up_and_end_it() -> None:
     assert evaluate_ramp(held.apply_request(RampAction.END), 1, BAD).ramp is None
 
 
-def test_few_statements_are_not_limited() -> None:
+def test_ramp_never_limits_below_minimum_concurrency() -> None:
     assert start_ramp(MIN_CONCURRENCY, start_percent=10, window_ms=60_000, now_ms=0) is None
     assert start_ramp(1000, start_percent=100, window_ms=60_000, now_ms=0) is None
-    assert (ramp(MIN_CONCURRENCY + 1).limit, ramp(MIN_CONCURRENCY + 1).percent) == (MIN_CONCURRENCY, 80)
-    assert (ramp(3 * MIN_CONCURRENCY).limit, ramp(3 * MIN_CONCURRENCY).percent) == (MIN_CONCURRENCY, 20)
+    assert (make_ramp(MIN_CONCURRENCY + 1).limit, make_ramp(MIN_CONCURRENCY + 1).percent) == (MIN_CONCURRENCY, 80)
+    assert (make_ramp(3 * MIN_CONCURRENCY).limit, make_ramp(3 * MIN_CONCURRENCY).percent) == (MIN_CONCURRENCY, 20)
 
 
-def test_the_server_meets_the_backlog_as_the_ramp_says() -> None:
-    """Gate and ramp together: 5,000 held statements of 100 ms each; what is inside never more than doubles."""
-    gate, now = ConcurrencyLimiter(BUILT_IN_CLASSES), ramp(100)
-    gate.limit = now.limit
+def test_concurrency_at_most_doubles_while_backlog_drains() -> None:
+    """The limiter and the ramp process 5,000 held statements of 100 ms each."""
+    limiter, current = ConcurrencyLimiter(BUILT_IN_CLASSES), make_ramp(100)
+    limiter.limit = current.limit
     ends: deque[tuple[int, Permit]] = deque()
     for _ in range(5000):
         permit = Permit()
-        if gate.try_admit(permit, 0):
+        if limiter.try_admit(permit, 0):
             ends.append((100, permit))
         else:
-            assert gate.enqueue(permit, 0, 0.5) is None
-    inside, waited = [gate.in_flight], gate.queued_total
-    going: Ramp | None = now
+            assert limiter.enqueue(permit, 0, 0.5) is None
+    in_flight, waited = [limiter.in_flight], limiter.queued_total
+    ramp: Ramp | None = current
     for now_ms in range(100, 60_000, 100):
         while ends and ends[0][0] <= now_ms:
-            gate.complete(ends.popleft()[1], now_ms)
-        if going is not None:
+            limiter.complete(ends.popleft()[1], now_ms)
+        if ramp is not None:
             health = RampStepHealth(
-                compute_median(gate.durations_ms), 100, gate.queued_total - waited + gate.count_eligible(now_ms)
+                compute_median(limiter.durations_ms),
+                100,
+                limiter.queued_total - waited + limiter.count_eligible(now_ms),
             )
-            turned = evaluate_ramp(going, now_ms, health)
-            if turned.is_change:
-                going, waited = turned.ramp, gate.queued_total
-                gate.durations_ms.clear()
-                gate.limit = going.limit if going is not None else None
-        ends.extend((now_ms + 100, permit) for permit in gate.admit_waiting(now_ms))
-        inside.append(gate.in_flight)
-        if going is None and not ends:
+            decision = evaluate_ramp(ramp, now_ms, health)
+            if decision.is_change:
+                ramp, waited = decision.ramp, limiter.queued_total
+                limiter.durations_ms.clear()
+                limiter.limit = ramp.limit if ramp is not None else None
+        ends.extend((now_ms + 100, permit) for permit in limiter.admit_waiting(now_ms))
+        in_flight.append(limiter.in_flight)
+        if ramp is None and not ends:
             break
-    assert going is None
-    assert gate.waiting == gate.in_flight == 0
-    assert all(after <= max(2 * before, MIN_CONCURRENCY) for before, after in pairwise(inside) if after > before)
+    assert ramp is None
+    assert limiter.waiting == limiter.in_flight == 0
+    assert all(after <= max(2 * before, MIN_CONCURRENCY) for before, after in pairwise(in_flight) if after > before)
 
 
-def test_it_ends_although_a_class_goes_on_yielding_to_another() -> None:
-    """Whoever waits for that does not wait for the ramp's next step."""
-    gate = ConcurrencyLimiter({**BUILT_IN_CLASSES, "background": TrafficClass(weight=10, max_yield_ms=500)})
-    going: Ramp | None = ramp()
-    assert going is not None
-    gate.limit, waited = going.limit, 0
-    inside: list[Permit] = []
+def test_ramp_ends_while_class_is_yielding() -> None:
+    """Statements that yield to another class do not count as waiting for the ramp."""
+    limiter = ConcurrencyLimiter({**BUILT_IN_CLASSES, "background": TrafficClass(weight=10, max_yield_ms=500)})
+    ramp: Ramp | None = make_ramp()
+    assert ramp is not None
+    limiter.limit, waited = ramp.limit, 0
+    in_flight: list[Permit] = []
     for now_ms in range(0, 10_000, 10):
-        for permit in inside:
-            gate.complete(permit, now_ms)
-        inside = [Permit("critical")]
-        assert gate.try_admit(inside[0], now_ms)
+        for permit in in_flight:
+            limiter.complete(permit, now_ms)
+        in_flight = [Permit("critical")]
+        assert limiter.try_admit(in_flight[0], now_ms)
         late = Permit("background")
-        if gate.try_admit(late, now_ms):
-            inside.append(late)
+        if limiter.try_admit(late, now_ms):
+            in_flight.append(late)
         else:
-            assert gate.enqueue(late, now_ms, 0.5) is None
-        inside += gate.admit_waiting(now_ms)
-        turned = evaluate_ramp(
-            going, now_ms, RampStepHealth(10, 10, gate.queued_total - waited + gate.count_eligible(now_ms))
+            assert limiter.enqueue(late, now_ms, 0.5) is None
+        in_flight += limiter.admit_waiting(now_ms)
+        decision = evaluate_ramp(
+            ramp, now_ms, RampStepHealth(10, 10, limiter.queued_total - waited + limiter.count_eligible(now_ms))
         )
-        going, waited = turned.ramp, gate.queued_total if turned.is_change else waited
-        if going is None:
+        ramp, waited = decision.ramp, limiter.queued_total if decision.is_change else waited
+        if ramp is None:
             return
-        gate.limit = going.limit
-    raise AssertionError(f"it lets in {going.percent} %, and does not end")
+        limiter.limit = ramp.limit
+    raise AssertionError(f"the ramp is stuck at {ramp.percent} %")
 
 
-def test_a_burst_is_not_usual_and_neither_are_the_last_seconds_of_a_hung_primary() -> None:
+def test_baseline_ignores_short_bursts() -> None:
     assert compute_baseline([]) == 0
     assert compute_baseline([5]) == 5
     assert compute_baseline([10] * 56 + [500, 1000, 2000, 4000]) == 10
 
 
-def test_a_few_statements_are_no_measure() -> None:
+def test_median_requires_five_samples() -> None:
     assert compute_median([1, 2, 3, 4]) is None
     assert compute_median([1, 2, 3, 4, 100]) == 3
 
@@ -209,28 +211,28 @@ def test_a_few_statements_are_no_measure() -> None:
     [{"sync_wait_ms": 203}, {"io_wait_percent": 36}, {"cache_miss_percent": 51}],
     ids=lambda worse: next(iter(worse)),
 )
-def test_one_whose_own_readings_get_worse_steps_back_once_and_then_takes_its_time(worse: dict[str, float]) -> None:
-    """Although its statements are as fast as ever."""
-    calm, strained = replace(GOOD, load=CALM), replace(GOOD, load=replace(CALM, **worse))
-    second = evaluate_ramp(ramp(), 1000, calm).ramp
+def test_saturation_steps_back_once_and_then_advances_on_schedule(worse: dict[str, float]) -> None:
+    """Statement latency is unchanged; only the server's load metrics get worse."""
+    normal, saturated = replace(GOOD, load=NORMAL_LOAD), replace(GOOD, load=replace(NORMAL_LOAD, **worse))
+    second = evaluate_ramp(make_ramp(), 1000, normal).ramp
     assert second is not None
-    assert evaluate_ramp(second, 2000, calm).rule == "ramp.early"
-    back = evaluate_ramp(second, 2000, strained)
+    assert evaluate_ramp(second, 2000, normal).rule == "ramp.early"
+    back = evaluate_ramp(second, 2000, saturated)
     assert back.ramp is not None
     assert (back.rule, back.ramp.limit, back.ramp.handled_signals) == ("ramp.saturated", 10, frozenset(worse))
-    assert evaluate_ramp(back.ramp, 3000, strained).rule == "ramp.stay"
-    assert evaluate_ramp(back.ramp, 3000, calm).rule == "ramp.early"
-    assert evaluate_ramp(back.ramp, 2000 + ramp().step_max_ms, strained).rule == "ramp.time"
+    assert evaluate_ramp(back.ramp, 3000, saturated).rule == "ramp.stay"
+    assert evaluate_ramp(back.ramp, 3000, normal).rule == "ramp.early"
+    assert evaluate_ramp(back.ramp, 2000 + make_ramp().step_max_ms, saturated).rule == "ramp.time"
     assert (
-        evaluate_ramp(replace(second, step_started_ms=59_000), 60_000, strained).rule == "ramp.early"
-    )  # the window is over
+        evaluate_ramp(replace(second, step_started_ms=59_000), 60_000, saturated).rule == "ramp.early"
+    )  # the window has ended
 
 
-def test_readings_a_little_worse_or_before_which_nobody_waits_are_no_reason() -> None:
-    going = replace(ramp(), step=1, previous_load=CALM)
-    a_little = ServerLoad(sync_wait_ms=202, io_wait_percent=35, cache_miss_percent=50)
-    assert evaluate_ramp(going, 1000, replace(GOOD, load=a_little)).rule == "ramp.early"
-    assert evaluate_ramp(going, 1000, replace(UNUSED, load=ServerLoad(9999, 100, 100))).rule == "ramp.early"
+def test_load_within_margin_or_without_queue_is_not_saturation() -> None:
+    ramp = replace(make_ramp(), step=1, previous_load=NORMAL_LOAD)
+    within_margin = ServerLoad(sync_wait_ms=202, io_wait_percent=35, cache_miss_percent=50)
+    assert evaluate_ramp(ramp, 1000, replace(GOOD, load=within_margin)).rule == "ramp.early"
+    assert evaluate_ramp(ramp, 1000, replace(UNUSED, load=ServerLoad(9999, 100, 100))).rule == "ramp.early"
 
 
 LOADS = st.builds(
@@ -241,59 +243,58 @@ LOADS = st.builds(
 )
 
 
-@given(before=LOADS, now=LOADS, at=st.integers(0, 100_000), step=st.integers(0, 4))
-def test_a_reading_that_is_missing_changes_nothing(before: ServerLoad, now: ServerLoad, at: int, step: int) -> None:
-    going = replace(ramp(), step=step, previous_load=before)
-    for health in (GOOD, UNUSED, SO_SO, BAD, UNKNOWN):
-        plain = evaluate_ramp(replace(going, previous_load=UNKNOWN_LOAD), at, health).rule
-        assert evaluate_ramp(going, at, health).rule == plain
-        assert evaluate_ramp(replace(going, previous_load=UNKNOWN_LOAD), at, replace(health, load=now)).rule == plain
+@given(before=LOADS, current=LOADS, at=st.integers(0, 100_000), step=st.integers(0, 4))
+def test_missing_load_metric_does_not_affect_decision(
+    before: ServerLoad, current: ServerLoad, at: int, step: int
+) -> None:
+    ramp = replace(make_ramp(), step=step, previous_load=before)
+    for health in (GOOD, UNUSED, SLOW, BAD, UNKNOWN):
+        plain = evaluate_ramp(replace(ramp, previous_load=UNKNOWN_LOAD), at, health).rule
+        assert evaluate_ramp(ramp, at, health).rule == plain
+        assert evaluate_ramp(replace(ramp, previous_load=UNKNOWN_LOAD), at, replace(health, load=current)).rule == plain
 
 
 @given(loads=st.lists(LOADS, min_size=1, max_size=50), window_ms=st.integers(1000, 600_000))
 @settings(max_examples=60, deadline=None)
-def test_no_reading_keeps_it_from_its_end(loads: list[ServerLoad], window_ms: int) -> None:
-    """Whatever the server says: each reading steps back once at most, and all are in soon after the window."""
-    now_ms, now, back, moves = 0.0, ramp(window_ms=window_ms), 0, 0
+def test_ramp_ends_under_any_server_load(loads: list[ServerLoad], window_ms: int) -> None:
+    """Each metric causes at most one step back, and the ramp ends soon after the window."""
+    now_ms, current, back, changes = 0.0, make_ramp(window_ms=window_ms), 0, 0
     while now_ms < 2 * window_ms + 20_000:
         now_ms += 100
         load = loads[int(now_ms // 500) % len(loads)]
-        turned = evaluate_ramp(now, now_ms, RampStepHealth(2, 2, max(0, 90 - now.limit), load))
-        back += turned.rule == "ramp.saturated"
-        moves += turned.is_change
-        if turned.ramp is None:
+        decision = evaluate_ramp(current, now_ms, RampStepHealth(2, 2, max(0, 90 - current.limit), load))
+        back += decision.rule == "ramp.saturated"
+        changes += decision.is_change
+        if decision.ramp is None:
             break
-        now = turned.ramp
+        current = decision.ramp
     else:
-        raise AssertionError("it does not end")
+        raise AssertionError("the ramp did not end")
     assert back <= len(MARGINS)
-    assert moves <= 5 + 2 * len(MARGINS)
+    assert changes <= 5 + 2 * len(MARGINS)
 
 
-HEALTHS = st.builds(replace, st.sampled_from((GOOD, UNUSED, SO_SO, BAD, UNKNOWN)), load=LOADS)
-ORDERS = st.sampled_from((None, None, None, None, RampAction.HOLD, RampAction.RESUME, RampAction.FASTER))
-STEPS = st.lists(st.tuples(HEALTHS, ORDERS, st.integers(1, 5000)), max_size=200)
+HEALTHS = st.builds(replace, st.sampled_from((GOOD, UNUSED, SLOW, BAD, UNKNOWN)), load=LOADS)
+REQUESTS = st.sampled_from((None, None, None, None, RampAction.HOLD, RampAction.RESUME, RampAction.FASTER))
+STEPS = st.lists(st.tuples(HEALTHS, REQUESTS, st.integers(1, 5000)), max_size=200)
 
 
 @pytest.mark.parametrize("start_percent", [1, 10, 30, 99])
-@given(usual=st.integers(MIN_CONCURRENCY + 1, 5000), steps=STEPS)
+@given(baseline=st.integers(MIN_CONCURRENCY + 1, 5000), steps=STEPS)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-def test_it_never_jumps(
-    start_percent: int, usual: int, steps: list[tuple[RampStepHealth, RampAction | None, int]]
+def test_limit_at_most_doubles_per_step(
+    start_percent: int, baseline: int, steps: list[tuple[RampStepHealth, RampAction | None, int]]
 ) -> None:
-    """No step more than doubles what was let in, whatever the server does and people say; each has a rule.
-
-    It ends by itself only when nobody waits.
-    """
-    now_ms, now = 0.0, ramp(usual, start_percent=start_percent)
-    assert now.limit <= max(MIN_CONCURRENCY, usual * start_percent / 100 + 1)
-    for health, order, passes_ms in steps:
-        now_ms += passes_ms
-        moved = evaluate_ramp(now if order is None else now.apply_request(order), now_ms, health)
-        assert moved.rule in RULES
-        if moved.ramp is None:
+    """Every decision also has a known rule, and the ramp ends by itself only when the queue is empty."""
+    now_ms, current = 0.0, make_ramp(baseline, start_percent=start_percent)
+    assert current.limit <= max(MIN_CONCURRENCY, baseline * start_percent / 100 + 1)
+    for health, request, elapsed_ms in steps:
+        now_ms += elapsed_ms
+        decision = evaluate_ramp(current if request is None else current.apply_request(request), now_ms, health)
+        assert decision.rule in RULES
+        if decision.ramp is None:
             assert health.queued == 0
-            assert 2 * now.limit >= usual
+            assert 2 * current.limit >= baseline
             return
-        assert moved.ramp.limit <= max(2 * now.limit, MIN_CONCURRENCY)
-        now = moved.ramp
+        assert decision.ramp.limit <= max(2 * current.limit, MIN_CONCURRENCY)
+        current = decision.ramp

@@ -1,44 +1,44 @@
-"""What lasts for some seconds is told, and what is momentary is not."""
+"""Detection of sustained pool utilization and queue pressure."""
 
 from __future__ import annotations
 
 from holdfast.admission.sustained_conditions import WINDOW_SAMPLES, PoolUtilization, QueuePressure
 
 
-def news(use: PoolUtilization, *in_use: int) -> list[int]:
-    """At which looks a pool of ten changed its state."""
-    return [n for n, each in enumerate(in_use) if use.sample(each, 10)]
+def state_changes(utilization: PoolUtilization, *in_use: int) -> list[int]:
+    """Feed samples for a pool of 10 and return the indexes at which the state changed."""
+    return [n for n, each in enumerate(in_use) if utilization.sample(each, 10)]
 
 
-def test_a_pool_is_nearly_full_by_the_mean_of_ten_seconds() -> None:
-    use = PoolUtilization()
-    assert news(use, *[7] * WINDOW_SAMPLES) == [WINDOW_SAMPLES - 1]
-    assert (use.is_nearly_full, use.percent) == (True, 70)
+def test_pool_is_nearly_full_by_mean_over_window() -> None:
+    utilization = PoolUtilization()
+    assert state_changes(utilization, *[7] * WINDOW_SAMPLES) == [WINDOW_SAMPLES - 1]
+    assert (utilization.is_nearly_full, utilization.percent) == (True, 70)
 
 
-def test_a_burst_fills_no_pool() -> None:
-    use = PoolUtilization()
-    assert news(use, *[2] * WINDOW_SAMPLES, *[10] * 6, *[2] * WINDOW_SAMPLES) == []
-    assert not use.is_nearly_full
+def test_burst_does_not_mark_pool_nearly_full() -> None:
+    utilization = PoolUtilization()
+    assert state_changes(utilization, *[2] * WINDOW_SAMPLES, *[10] * 6, *[2] * WINDOW_SAMPLES) == []
+    assert not utilization.is_nearly_full
 
 
-def test_what_goes_up_and_down_around_the_bound_is_told_once() -> None:
-    use = PoolUtilization()
-    assert news(use, *[7] * WINDOW_SAMPLES, *[6, 7] * 50) == [WINDOW_SAMPLES - 1]
-    assert news(use, *[0] * WINDOW_SAMPLES) == [0]
-    assert not use.is_nearly_full
+def test_oscillation_around_threshold_is_reported_once() -> None:
+    utilization = PoolUtilization()
+    assert state_changes(utilization, *[7] * WINDOW_SAMPLES, *[6, 7] * 50) == [WINDOW_SAMPLES - 1]
+    assert state_changes(utilization, *[0] * WINDOW_SAMPLES) == [0]
+    assert not utilization.is_nearly_full
 
 
-def test_a_pool_whose_server_lets_nobody_in_is_full() -> None:
-    use = PoolUtilization()
-    assert any(use.sample(0, 0) for _ in range(WINDOW_SAMPLES))
+def test_pool_with_zero_capacity_is_full() -> None:
+    utilization = PoolUtilization()
+    assert any(utilization.sample(0, 0) for _ in range(WINDOW_SAMPLES))
 
 
-def test_who_waits_at_each_look_and_who_was_refused_in_the_last_minute() -> None:
+def test_queue_pressure_reports_sustained_waiters_and_recent_rejections() -> None:
     pressure = QueuePressure()
     assert (pressure.waiting, pressure.rejected) == (0, 0)
-    for refused in range(WINDOW_SAMPLES):
-        pressure.sample(3, refused)
+    for rejected in range(WINDOW_SAMPLES):
+        pressure.sample(3, rejected)
     assert (pressure.waiting, pressure.rejected) == (3, WINDOW_SAMPLES - 1)
     pressure.sample(0, WINDOW_SAMPLES)
     assert pressure.waiting == 0

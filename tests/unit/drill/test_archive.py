@@ -1,4 +1,4 @@
-"""The history of drills: kept line by line, and summed up so that only like is compared with like."""
+"""Archive of drill results, its summaries, and resumable campaigns."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ def result(rto_ms: float, *, drill: str = "host-loss", settings: str = "sha256:a
     )
 
 
-def entry(found: DrillResult | None, drill: str = "host-loss") -> ArchiveEntry:
-    return ArchiveEntry(drill, 1, AT, found, None if found else "no fsfreeze here")
+def entry(drill_result: DrillResult | None, drill: str = "host-loss") -> ArchiveEntry:
+    return ArchiveEntry(drill, 1, AT, drill_result, None if drill_result else "no fsfreeze here")
 
 
-def test_what_was_added_is_read_again(tmp_path: Path) -> None:
+def test_added_entries_are_read_back(tmp_path: Path) -> None:
     archive = DrillArchive(tmp_path / "deeper" / "history.jsonl")
     assert archive.read_entries() == []
     entries = [entry(result(100)), entry(None, "disk-full")]
@@ -64,14 +64,14 @@ def test_what_was_added_is_read_again(tmp_path: Path) -> None:
     }
 
 
-def test_a_file_that_is_none_of_ours_is_said(tmp_path: Path) -> None:
+def test_unrecognized_file_is_rejected_with_hint(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     path.write_text('{"something": 1}\n')
     with pytest.raises(ConfigurationError, match="Move the file"):
         DrillArchive(path).read_entries()
 
 
-def test_only_runs_under_the_same_settings_are_summed_up() -> None:
+def test_summary_groups_runs_by_drill_and_settings() -> None:
     entries = [
         *(entry(result(ms)) for ms in (900, 100, 300)),
         entry(result(5000, settings="sha256:b")),
@@ -90,27 +90,27 @@ def test_only_runs_under_the_same_settings_are_summed_up() -> None:
     assert len(format_phase_table([first, second, third, fourth])) == 4
 
 
-def test_a_campaign_goes_on_where_it_ended(tmp_path: Path) -> None:
+def test_campaign_resumes_after_last_finished_run(tmp_path: Path) -> None:
     drills = list(CATALOGUE.values())[:2]
-    turns = plan_runs(drills, runs=2, seed=5)
-    assert [(turn.drill.name, turn.seed) for turn in turns] == [(d.name, seed) for seed in (5, 6) for d in drills]
-    place = tmp_path / "unfinished.json"
-    campaign = Campaign.resume(place, turns, start_over=False)
-    campaign.mark_finished(turns[0])
-    again = Campaign.resume(place, turns, start_over=False)
-    assert again.remaining == turns[1:]
-    assert Campaign.resume(place, turns, start_over=True).remaining == turns
-    assert Campaign.resume(place, plan_runs(drills, runs=3, seed=5), start_over=False).done == []
-    for turn in turns[1:]:
-        again.mark_finished(turn)
-    assert not place.exists()
+    runs = plan_runs(drills, runs=2, seed=5)
+    assert [(run.drill.name, run.seed) for run in runs] == [(d.name, seed) for seed in (5, 6) for d in drills]
+    path = tmp_path / "unfinished.json"
+    campaign = Campaign.resume(path, runs, start_over=False)
+    campaign.mark_finished(runs[0])
+    again = Campaign.resume(path, runs, start_over=False)
+    assert again.remaining == runs[1:]
+    assert Campaign.resume(path, runs, start_over=True).remaining == runs
+    assert Campaign.resume(path, plan_runs(drills, runs=3, seed=5), start_over=False).done == []
+    for run in runs[1:]:
+        again.mark_finished(run)
+    assert not path.exists()
 
 
-def test_an_estimate_believes_what_was_measured(tmp_path: Path) -> None:
-    turns = plan_runs([CATALOGUE["host-loss"]], runs=1, seed=1)
-    campaign = Campaign.resume(tmp_path / "unfinished.json", turns, start_over=False)
-    lasted = result(100).model_copy(update={"duration_ms": 300_000.0})
-    assert campaign.estimate_s([]) < 120 < campaign.estimate_s([entry(lasted)])
+def test_estimate_uses_measured_durations(tmp_path: Path) -> None:
+    runs = plan_runs([CATALOGUE["host-loss"]], runs=1, seed=1)
+    campaign = Campaign.resume(tmp_path / "unfinished.json", runs, start_over=False)
+    long_run = result(100).model_copy(update={"duration_ms": 300_000.0})
+    assert campaign.estimate_s([]) < 120 < campaign.estimate_s([entry(long_run)])
 
 
 def test_archive_in_previous_format_is_rejected_with_hint(tmp_path: Path) -> None:

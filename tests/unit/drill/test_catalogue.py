@@ -1,4 +1,4 @@
-"""Every drill is described, named once, and says what is to be seen."""
+"""Descriptions and order of the drill catalogue."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from holdfast.drill.scenario import Drill
 TOOL = Path(__file__).parents[3] / "tools" / "drills.py"
 
 
-def test_the_page_has_every_drill() -> None:
-    done = subprocess.run([sys.executable, str(TOOL), "--check"], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_documentation_lists_every_drill() -> None:
+    process = subprocess.run([sys.executable, str(TOOL), "--check"], capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
 @pytest.mark.parametrize("drill", CATALOGUE.values(), ids=list(CATALOGUE))
-def test_each_drill_is_a_value_that_says_what_it_does(drill: Drill) -> None:
+def test_drill_has_well_formed_description_and_expectations(drill: Drill) -> None:
     assert drill == CATALOGUE[drill.name]
     assert drill.title[0].isupper()
     assert not drill.title.endswith(".")
@@ -29,5 +29,5 @@ def test_each_drill_is_a_value_that_says_what_it_does(drill: Drill) -> None:
     assert drill.expect.target_stall_ms <= drill.expect.max_stall_ms
 
 
-def test_the_first_is_the_one_that_needs_nothing() -> None:
+def test_first_drill_is_primary_crash() -> None:
     assert next(iter(CATALOGUE)) == "primary-crash"

@@ -1,4 +1,4 @@
-"""`holdfast drill` as it is typed: what is refused, and what an empty history says."""
+"""Argument validation and output of `holdfast drill`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.cli.runner import holdfast
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
         (("host-loss", "--hard"), "primary-crash on loopback"),
         (("host-loss", "--nodes", "5"), "primary-crash on loopback"),
@@ -22,18 +22,18 @@ from tests.support.cli.runner import holdfast
         (("flood",), "choose from primary-crash, host-loss"),
     ],
 )
-def test_what_makes_no_sense_is_refused(arguments: tuple[str, ...], words: str) -> None:
-    done = holdfast("drill", "run", *arguments)
-    assert done.returncode == 2
-    assert words in " ".join(done.stderr.split())
+def test_invalid_arguments_are_rejected(arguments: tuple[str, ...], message: str) -> None:
+    process = holdfast("drill", "run", *arguments)
+    assert process.returncode == 2
+    assert message in " ".join(process.stderr.split())
 
 
-def test_a_history_without_runs(tmp_path: Path) -> None:
+def test_empty_history_prints_hint_or_empty_json(tmp_path: Path) -> None:
     assert "drill run all" in holdfast("drill", "history", "--report", tmp_path).stdout
     assert json.loads(holdfast("drill", "history", "--report", tmp_path, "--json").stdout) == {"runs": []}
 
 
-def test_the_list_says_what_each_proves() -> None:
+def test_list_describes_every_drill() -> None:
     drills = json.loads(holdfast("drill", "list", "--json").stdout)
     assert len({drill["name"] for drill in drills}) == len(drills) > 30
     assert all(drill["fault"] and drill["proves"] and drill["title"] for drill in drills)

@@ -1,4 +1,4 @@
-"""The checker against forged histories: each kind of lie is found, and an honest run passes."""
+"""Detection of anomalies in synthetic client histories."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def row(sequence: int, payload: str | None = None) -> WrittenRow:
     return WrittenRow(0, sequence, payload_of(0, sequence) if payload is None else payload)
 
 
-def judge(
+def check(
     attempts: list[WriteAttempt], rows: list[WrittenRow], observed: set[tuple[int, int]] | None = None
 ) -> HistoryCheckResult:
     history = ClientHistory(attempts)
@@ -50,7 +50,7 @@ def judge(
     return check_history(history, rows, fault_at_ms=FAULT_MS, stopped_at_ms=STOPPED_MS, expected_payload=payload_of)
 
 
-def test_an_honest_run_is_clean() -> None:
+def test_correct_history_is_clean() -> None:
     attempts = [
         attempt(1),
         attempt(2, WriteOutcome.ERROR),
@@ -58,17 +58,17 @@ def test_an_honest_run_is_clean() -> None:
         attempt(4, WriteOutcome.UNKNOWN),
         attempt(5, at_ms=2990),
     ]
-    verdict = judge(attempts, [row(1), row(3), row(5)], observed={(0, 1), (0, 3)})
-    assert verdict.is_clean
-    assert verdict.recovered
-    assert (verdict.acknowledged, verdict.errors, verdict.unknown) == (2, 1, 2)
-    assert verdict.unknown_committed == ((0, 3),)
-    assert verdict.unknown_absent == ((0, 4),)
-    assert verdict.read_then_lost == ()
+    result = check(attempts, [row(1), row(3), row(5)], observed={(0, 1), (0, 3)})
+    assert result.is_clean
+    assert result.recovered
+    assert (result.acknowledged, result.errors, result.unknown) == (2, 1, 2)
+    assert result.unknown_committed == ((0, 3),)
+    assert result.unknown_absent == ((0, 4),)
+    assert result.read_then_lost == ()
 
 
 @pytest.mark.parametrize(
-    ("attempts", "rows", "lie", "ids"),
+    ("attempts", "rows", "anomaly", "ids"),
     [
         ([attempt(1), attempt(2)], [row(1)], "lost", ((0, 2),)),
         ([attempt(1)], [row(1), row(1)], "duplicated", ((0, 1),)),
@@ -79,40 +79,40 @@ def test_an_honest_run_is_clean() -> None:
         ([attempt(1)], [], "lost", ((0, 1),)),
     ],
 )
-def test_each_lie_is_found(
-    attempts: list[WriteAttempt], rows: list[WrittenRow], lie: str, ids: tuple[tuple[int, int], ...]
+def test_each_anomaly_is_detected(
+    attempts: list[WriteAttempt], rows: list[WrittenRow], anomaly: str, ids: tuple[tuple[int, int], ...]
 ) -> None:
-    verdict = judge(attempts, rows)
-    assert not verdict.is_clean
+    result = check(attempts, rows)
+    assert not result.is_clean
     for name in ("lost", "duplicated", "false_errors", "unexpected_rows", "altered"):
-        assert getattr(verdict, name) == (ids if name == lie else ()), name
+        assert getattr(result, name) == (ids if name == anomaly else ()), name
 
 
-def test_a_row_that_a_reader_saw_and_that_is_gone_is_named_but_breaks_no_promise() -> None:
-    verdict = judge([attempt(1, WriteOutcome.UNKNOWN)], [], observed={(0, 1)})
-    assert verdict.read_then_lost == ((0, 1),)
-    assert verdict.is_clean
+def test_unacknowledged_row_read_and_then_lost_is_reported_but_allowed() -> None:
+    result = check([attempt(1, WriteOutcome.UNKNOWN)], [], observed={(0, 1)})
+    assert result.read_then_lost == ((0, 1),)
+    assert result.is_clean
 
 
-def test_the_same_id_of_two_writers_is_no_duplicate() -> None:
+def test_same_sequence_from_two_writers_is_not_duplicate() -> None:
     other = WriteAttempt(1, 1, WriteOutcome.ACKNOWLEDGED, 5, 6)
-    assert judge([attempt(1), other], [row(1), WrittenRow(1, 1, payload_of(1, 1))]).is_clean
+    assert check([attempt(1), other], [row(1), WrittenRow(1, 1, payload_of(1, 1))]).is_clean
 
 
-def test_a_history_that_proves_nothing_is_refused() -> None:
+def test_inconsistent_history_is_rejected() -> None:
     with pytest.raises(ValueError, match="used sequence 1 twice"):
-        judge([attempt(1), attempt(1)], [row(1)])
+        check([attempt(1), attempt(1)], [row(1)])
     with pytest.raises(ValueError, match="ended before it started"):
-        judge([WriteAttempt(0, 1, WriteOutcome.ACKNOWLEDGED, 10, 9)], [row(1)])
+        check([WriteAttempt(0, 1, WriteOutcome.ACKNOWLEDGED, 10, 9)], [row(1)])
 
 
-def test_failures_in_flight_are_told_from_later_ones() -> None:
+def test_in_flight_failures_are_counted_separately() -> None:
     in_flight = WriteAttempt(0, 1, WriteOutcome.UNKNOWN, FAULT_MS - 1, FAULT_MS + 20)
     noticed_late = WriteAttempt(0, 2, WriteOutcome.UNKNOWN, FAULT_MS + 30, FAULT_MS + 40)
     later = WriteAttempt(0, 3, WriteOutcome.ERROR, FAULT_MS + 400, FAULT_MS + 401)
     before = WriteAttempt(0, 4, WriteOutcome.ERROR, 1, 2)
-    verdict = judge([in_flight, noticed_late, later, before], [])
-    assert (verdict.failed_in_flight, verdict.failed_later) == (2, 1)
+    result = check([in_flight, noticed_late, later, before], [])
+    assert (result.failed_in_flight, result.failed_later) == (2, 1)
 
 
 @pytest.mark.parametrize(
@@ -122,11 +122,11 @@ def test_failures_in_flight_are_told_from_later_ones() -> None:
         ([990, 1800, 2000, 2500, 2990], (800.0, True)),  # the first begins at the fault, not at 990
         ([100, 1100, 1200], (1800.0, False)),  # never resumed: until the stop
         ([], (2000.0, False)),
-        ([1000], (2000.0, False)),  # an acknowledgement at the very fault is before it
+        ([1000], (2000.0, False)),  # an acknowledgement at the time of the fault counts as before it
         ([1010, 3005], (1995.0, True)),  # a statement in flight at the stop still counts
     ],
 )
-def test_the_longest_interval_after_the_fault(acknowledged_ms: list[float], expected: tuple[float, bool]) -> None:
+def test_longest_gap_is_measured_from_fault(acknowledged_ms: list[float], expected: tuple[float, bool]) -> None:
     assert longest_gap_ms(array("d", acknowledged_ms), FAULT_MS, STOPPED_MS) == expected
 
 
@@ -137,7 +137,7 @@ def test_availability_counts_stalls_only() -> None:
     assert compute_availability([], 1000) == 0.0
 
 
-def test_a_history_gives_back_what_was_recorded() -> None:
+def test_history_returns_recorded_attempts() -> None:
     attempts = [
         WriteAttempt(3, 2**40, WriteOutcome.UNKNOWN, 1.5, 2.5),
         WriteAttempt(4, 1, WriteOutcome.ERROR, 2, 3, "57P03"),
@@ -150,67 +150,62 @@ def test_a_history_gives_back_what_was_recorded() -> None:
     assert history.count_sqlstates() == {"57P03": 1, "connection lost": 1}
 
 
-# -- reads that go back in time --------------------------------------------------------------------------------------
-
-
-def reads(attempts: list[WriteAttempt], answers: list[PrimaryRead]) -> tuple[PrimaryRead, ...]:
+def stale_reads(attempts: list[WriteAttempt], primary_reads: list[PrimaryRead]) -> tuple[PrimaryRead, ...]:
     history = ClientHistory(attempts)
-    history.primary_reads += answers
+    history.primary_reads += primary_reads
     return find_stale_reads(history)
 
 
 ACKNOWLEDGED = [attempt(1), attempt(2), attempt(3)]
-"""Their acknowledgements arrived at 10, 20 and 30 ms."""
+"""Writes acknowledged at 10, 20 and 30 ms."""
 
 
 @pytest.mark.parametrize(
-    ("answer", "is_stale"),
+    ("read", "is_stale"),
     [
         (PrimaryRead(31, 32, 0, 3), False),
         (PrimaryRead(31, 32, 0, 4), False),  # a later write that has not been acknowledged yet
-        (PrimaryRead(29, 40, 0, 2), False),  # asked before the third was acknowledged
-        (PrimaryRead(30, 40, 0, 2), False),  # in the very moment
+        (PrimaryRead(29, 40, 0, 2), False),  # sent before the third was acknowledged
+        (PrimaryRead(30, 40, 0, 2), False),  # sent at the time of the acknowledgement
         (PrimaryRead(31, 32, 0, 2), True),
         (PrimaryRead(31, 32, 0, 0), True),  # no row at all
-        (PrimaryRead(31, 32, 1, 0), False),  # of a writer that has written nothing
+        (PrimaryRead(31, 32, 1, 0), False),  # this writer has no writes
     ],
 )
-def test_a_read_must_show_what_was_acknowledged_before_it(answer: PrimaryRead, is_stale: bool) -> None:
-    assert reads(ACKNOWLEDGED, [answer]) == ((answer,) if is_stale else ())
+def test_read_that_misses_acknowledged_write_is_stale(read: PrimaryRead, is_stale: bool) -> None:
+    assert stale_reads(ACKNOWLEDGED, [read]) == ((read,) if is_stale else ())
 
 
-def test_a_read_must_show_what_another_read_has_shown() -> None:
-    seen_early = PrimaryRead(21, 22, 0, 3)  # not acknowledged yet, but told to a client
+def test_read_older_than_earlier_read_is_stale() -> None:
+    seen_early = PrimaryRead(21, 22, 0, 3)  # visible before its acknowledgement
     back_in_time = PrimaryRead(23, 24, 0, 2)
     at_the_same_time = PrimaryRead(21.5, 24, 0, 2)
-    assert reads(ACKNOWLEDGED, [back_in_time, seen_early, at_the_same_time]) == (back_in_time,)
+    assert stale_reads(ACKNOWLEDGED, [back_in_time, seen_early, at_the_same_time]) == (back_in_time,)
 
 
-def test_a_stale_read_convicts() -> None:
+def test_stale_read_fails_check() -> None:
     history = ClientHistory([*ACKNOWLEDGED, attempt(4, at_ms=2990)])
     history.primary_reads.append(PrimaryRead(31, 32, 0, 1))
     rows = [row(n) for n in (1, 2, 3, 4)]
-    verdict = check_history(history, rows, fault_at_ms=FAULT_MS, stopped_at_ms=STOPPED_MS, expected_payload=payload_of)
-    assert (verdict.lost, len(verdict.stale_reads), verdict.is_clean) == ((), 1, False)
+    result = check_history(history, rows, fault_at_ms=FAULT_MS, stopped_at_ms=STOPPED_MS, expected_payload=payload_of)
+    assert (result.lost, len(result.stale_reads), result.is_clean) == ((), 1, False)
 
 
-def test_what_an_asynchronous_cluster_forgot_need_not_be_shown_and_all_else_must() -> None:
+def test_may_lose_exempts_only_lost_writes_from_stale_read_check() -> None:
     history = ClientHistory([*ACKNOWLEDGED, attempt(4, at_ms=2990)])
-    saw_the_lost_one = PrimaryRead(31, 32, 0, 3)
-    honest, stale = PrimaryRead(40, 41, 0, 2), PrimaryRead(42, 43, 0, 1)
-    history.primary_reads += [saw_the_lost_one, honest, stale]
+    saw_lost_write = PrimaryRead(31, 32, 0, 3)
+    current, stale = PrimaryRead(40, 41, 0, 2), PrimaryRead(42, 43, 0, 1)
+    history.primary_reads += [saw_lost_write, current, stale]
     rows = [row(n) for n in (1, 2, 4)]
 
     def stale_if(may_lose: bool) -> tuple[PrimaryRead, ...]:
-        verdict = check_history(history, rows, fault_at_ms=FAULT_MS, stopped_at_ms=STOPPED_MS, may_lose=may_lose)
-        assert verdict.lost == ((0, 3),)
-        return verdict.stale_reads
+        result = check_history(history, rows, fault_at_ms=FAULT_MS, stopped_at_ms=STOPPED_MS, may_lose=may_lose)
+        assert result.lost == ((0, 3),)
+        return result.stale_reads
 
     assert stale_if(True) == (stale,)
-    assert stale_if(False) == (honest, stale)
+    assert stale_if(False) == (current, stale)
 
-
-# -- two leaders ----------------------------------------------------------------------------------------------------
 
 OLD, NEW, OTHER = (
     ServerIdentity("10.77.1.1:5432", 1),
@@ -219,29 +214,41 @@ OLD, NEW, OTHER = (
 )
 
 
-def by(server: ServerIdentity | None, sequence: int, start_ms: float, end_ms: float) -> WriteAttempt:
+def acknowledged_by(server: ServerIdentity | None, sequence: int, start_ms: float, end_ms: float) -> WriteAttempt:
     return WriteAttempt(0, sequence, WriteOutcome.ACKNOWLEDGED, start_ms, end_ms, server=server)
 
 
-def test_one_leader_after_the_other_is_right() -> None:
-    late_answer = by(OLD, 2, 9, 40)  # sent before the new one had acknowledged anything, heard of after it
-    assert find_split_brain_writes([by(OLD, 1, 0, 10), late_answer, by(NEW, 3, 20, 30), by(NEW, 4, 41, 42)]) == ()
+def test_successive_primaries_are_not_split_brain() -> None:
+    late_ack = acknowledged_by(OLD, 2, 9, 40)  # sent before the new primary's first commit, acknowledged after it
+    assert (
+        find_split_brain_writes(
+            [acknowledged_by(OLD, 1, 0, 10), late_ack, acknowledged_by(NEW, 3, 20, 30), acknowledged_by(NEW, 4, 41, 42)]
+        )
+        == ()
+    )
 
 
-def test_a_server_that_acknowledges_after_a_later_epoch_did() -> None:
-    liar = by(OLD, 3, 31, 35)
-    assert find_split_brain_writes([by(OLD, 1, 0, 10), by(NEW, 2, 20, 30), liar]) == (liar,)
+def test_commit_on_old_timeline_after_new_one_is_split_brain() -> None:
+    offending = acknowledged_by(OLD, 3, 31, 35)
+    assert find_split_brain_writes([acknowledged_by(OLD, 1, 0, 10), acknowledged_by(NEW, 2, 20, 30), offending]) == (
+        offending,
+    )
 
 
-def test_two_servers_on_one_timeline() -> None:
-    liar = by(OTHER, 2, 31, 35)
-    assert find_split_brain_writes([by(NEW, 1, 20, 30), liar]) == (liar,)
+def test_two_servers_on_same_timeline_are_split_brain() -> None:
+    offending = acknowledged_by(OTHER, 2, 31, 35)
+    assert find_split_brain_writes([acknowledged_by(NEW, 1, 20, 30), offending]) == (offending,)
 
 
-def test_who_did_not_say_who_he_is_proves_nothing() -> None:
-    assert find_split_brain_writes([by(None, 1, 0, 10), by(NEW, 2, 20, 30), by(None, 3, 40, 50)]) == ()
+def test_writes_without_server_identity_are_ignored() -> None:
+    assert (
+        find_split_brain_writes(
+            [acknowledged_by(None, 1, 0, 10), acknowledged_by(NEW, 2, 20, 30), acknowledged_by(None, 3, 40, 50)]
+        )
+        == ()
+    )
 
 
-def test_a_second_leader_convicts() -> None:
-    attempts = [by(NEW, 1, 20, 30), by(OLD, 2, 31, 35), by(NEW, 3, 2980, 2990)]
-    assert not judge(attempts, [row(1), row(2), row(3)]).is_clean
+def test_split_brain_fails_check() -> None:
+    attempts = [acknowledged_by(NEW, 1, 20, 30), acknowledged_by(OLD, 2, 31, 35), acknowledged_by(NEW, 3, 2980, 2990)]
+    assert not check(attempts, [row(1), row(2), row(3)]).is_clean

@@ -1,4 +1,4 @@
-"""The list of what was lost is held against the books: whatever is missing, wrong or invented is seen."""
+"""Comparison of reported lost transactions with the drill's ledger."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast.forensics.lost.operations import SalvagedRow
 SCHEMA = "drill_x"
 BEFORE, AFTER = {"client": "1", "sequence": "4"}, {"client": "1", "sequence": "5"}
 ENTRY = {"id": "9", "client": "1", "note": "new"}
-BOOKED = LedgerTransaction(
+TRANSACTION = LedgerTransaction(
     1,
     5,
     "insert",
@@ -38,23 +38,23 @@ ROWS = [row(PROGRESS_TABLE, 70, BEFORE, AFTER), row(ENTRIES_TABLE, 70, None, ENT
 
 
 def compared(rows: list[SalvagedRow], listed: set[int], timeline: int = 1) -> LossComparison:
-    found = {(timeline, xid): [r for r in rows if r.xid == xid] for xid in listed}
+    result = {(timeline, xid): [r for r in rows if r.xid == xid] for xid in listed}
     attempts = {(0, 3): make_payload(1, 0, 3)}
     keys = {(timeline, xid) for xid in listed}
-    return compare(SCHEMA, found, keys, attempts, [(0, 3)], {BOOKED.key: BOOKED}, [BOOKED.key])
+    return compare(SCHEMA, result, keys, attempts, [(0, 3)], {TRANSACTION.key: TRANSACTION}, [TRANSACTION.key])
 
 
-def test_what_is_listed_whole_is_matched() -> None:
-    found = compared(ROWS, {70, 71})
-    assert (found.listed, found.matched, found.rows, found.wrong_rows, found.unexpected) == (2, 2, 3, 0, 0)
-    assert (found.unlisted, found.differences) == ([], [])
+def test_complete_report_matches_ledger() -> None:
+    result = compared(ROWS, {70, 71})
+    assert (result.listed, result.matched, result.rows, result.wrong_rows, result.unexpected) == (2, 2, 3, 0, 0)
+    assert (result.unlisted, result.differences) == ([], [])
 
 
-def test_what_is_not_listed_is_named() -> None:
-    found = compared(ROWS, {70})
-    assert (found.matched, found.unlisted) == (1, ["write (0, 3)"])
-    found = compared(ROWS, {71})
-    assert (found.matched, found.unlisted) == (1, ["transaction (1, 70)"])
+def test_unreported_transactions_are_listed() -> None:
+    result = compared(ROWS, {70})
+    assert (result.matched, result.unlisted) == (1, ["write (0, 3)"])
+    result = compared(ROWS, {71})
+    assert (result.matched, result.unlisted) == (1, ["transaction (1, 70)"])
 
 
 @pytest.mark.parametrize(
@@ -70,23 +70,23 @@ def test_what_is_not_listed_is_named() -> None:
         ([*ROWS, ROWS[2]], 1),
     ],
 )
-def test_a_row_that_differs_is_seen(rows: list[SalvagedRow], wrong: int) -> None:
-    found = compared(rows, {70, 71})
-    assert (found.matched, found.wrong_rows) == (2, wrong)
-    assert found.differences
+def test_missing_extra_or_altered_row_is_detected(rows: list[SalvagedRow], wrong: int) -> None:
+    result = compared(rows, {70, 71})
+    assert (result.matched, result.wrong_rows) == (2, wrong)
+    assert result.differences
 
 
-def test_a_transaction_that_nobody_made_is_seen() -> None:
-    found = compared([*ROWS, row("writes", 72, None, {**WRITE, "sequence": "99"})], {70, 71, 72})
-    assert (found.unexpected, found.wrong_rows, found.matched) == (1, 1, 2)
+def test_transaction_not_in_ledger_is_unexpected() -> None:
+    result = compared([*ROWS, row("writes", 72, None, {**WRITE, "sequence": "99"})], {70, 71, 72})
+    assert (result.unexpected, result.wrong_rows, result.matched) == (1, 1, 2)
 
 
-def test_the_same_id_on_another_timeline_is_another_transaction() -> None:
-    found = compared(ROWS, {70, 71}, timeline=2)
-    assert (found.unexpected, found.unlisted) == (1, ["transaction (1, 70)"])
+def test_same_xid_on_other_timeline_does_not_match() -> None:
+    result = compared(ROWS, {70, 71}, timeline=2)
+    assert (result.unexpected, result.unlisted) == (1, ["transaction (1, 70)"])
 
 
-def test_what_is_left_of_a_transaction_counts() -> None:
+def test_net_changes_collapse_writes_to_same_row() -> None:
     changed = {**ENTRY, "note": "changed"}
     assert net_changes([ExpectedChange(ENTRIES_TABLE, None, ENTRY), ExpectedChange(ENTRIES_TABLE, ENTRY, changed)]) == [
         ExpectedChange(ENTRIES_TABLE, None, changed)
@@ -97,15 +97,15 @@ def test_what_is_left_of_a_transaction_counts() -> None:
     ) == [ExpectedChange(ENTRIES_TABLE, ENTRY, None)]
 
 
-def test_books_hold_what_the_last_transaction_left() -> None:
-    gone = replace(
-        BOOKED,
+def test_expected_tables_reflect_last_transaction() -> None:
+    deletion = replace(
+        TRANSACTION,
         changes=[
             ExpectedChange(PROGRESS_TABLE, AFTER, {**AFTER, "sequence": "6"}),
             ExpectedChange(ENTRIES_TABLE, ENTRY, None),
         ],
     )
-    assert compute_expected_tables([BOOKED])[ENTRIES_TABLE] == {("9",): ENTRY}
-    content = compute_expected_tables([BOOKED, gone])
+    assert compute_expected_tables([TRANSACTION])[ENTRIES_TABLE] == {("9",): ENTRY}
+    content = compute_expected_tables([TRANSACTION, deletion])
     assert content[ENTRIES_TABLE] == {}
     assert content[PROGRESS_TABLE] == {("1",): {"client": "1", "sequence": "6"}}

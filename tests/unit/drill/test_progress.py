@@ -1,4 +1,4 @@
-"""What a drill says on the terminal, as lines and live."""
+"""Plain and live progress output of a drill."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.drill.load.workload import WorkloadCounters
 from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
 from holdfast.drill.progress import LiveProgress, PlainProgress, make_console_observer
 from holdfast.model.event import Event
-from tests.unit.drill.test_report import FAULT_MS, a_result
+from tests.unit.drill.test_report import FAULT_MS, make_result
 
 PLAN = DrillPlan(
     drill="primary-crash",
@@ -41,7 +41,7 @@ def counters(after_ms: float, acknowledged: int, unknown: int = 0) -> WorkloadCo
     )
 
 
-def a_run(observer: DrillObserver) -> None:
+def play_run(observer: DrillObserver) -> None:
     observer.on_stage(DrillStage.WAITING)
     observer.on_start(PLAN)
     observer.on_stage(DrillStage.WARM_UP)
@@ -60,14 +60,14 @@ def a_run(observer: DrillObserver) -> None:
         observer.on_event(Event(FAULT_MS + after_ms, "n2", kind, 2))
     observer.on_first_write(FAULT_MS + 351)
     observer.on_sample(counters(1400, 850, unknown=3))
-    observer.on_end(a_result())
+    observer.on_end(make_result())
     observer.close()
 
 
-def test_plain_lines_tell_the_story_in_order() -> None:
+def test_plain_output_lists_stages_in_order() -> None:
     stream = io.StringIO()
-    a_run(PlainProgress(stream))
-    said = stream.getvalue()
+    play_run(PlainProgress(stream))
+    output = stream.getvalue()
     expected = [
         "waiting until the cluster is healthy",
         "Drill primary-crash: the primary's PostgreSQL is killed under load",
@@ -87,32 +87,32 @@ def test_plain_lines_tell_the_story_in_order() -> None:
     ]
     at = -1
     for text in expected:
-        found = said.find(text, at + 1)
-        assert found > at, f"{text!r} is missing or out of order in:\n{said}"
-        at = found
-    assert "\x1b" not in said
+        index = output.find(text, at + 1)
+        assert index > at, f"{text!r} is missing or out of order in:\n{output}"
+        at = index
+    assert "\x1b" not in output
 
 
 @pytest.mark.parametrize("width", [60, 120])
-def test_the_live_display_says_the_same_without_colour(width: int) -> None:
+def test_live_display_works_without_color(width: int) -> None:
     stream = io.StringIO()
     console = Console(file=stream, force_terminal=True, no_color=True, width=width, legacy_windows=False)
-    a_run(LiveProgress(console))
-    said = stream.getvalue()
+    play_run(LiveProgress(console))
+    output = stream.getvalue()
     for text in ("warming up under load", "█", "+90 ms", "✓", "elect", "✓ Passed", "12,345"):
-        assert text in said, text
-    assert "\x1b[31m" not in said
-    assert "\x1b[?25h" in said  # the cursor is given back
+        assert text in output, text
+    assert "\x1b[31m" not in output
+    assert "\x1b[?25h" in output  # the cursor is restored
 
 
-def test_a_problem_is_told() -> None:
+def test_failed_run_prints_problems() -> None:
     stream = io.StringIO()
-    PlainProgress(stream).on_end(a_result(passed=False, problems=("n1 does not have the rows of the primary",)))
+    PlainProgress(stream).on_end(make_result(passed=False, problems=("n1 does not have the rows of the primary",)))
     assert "FAILED" in stream.getvalue()
     assert "problem: n1 does not have" in stream.getvalue()
 
 
-def test_lines_unless_somebody_watches() -> None:
+def test_live_display_is_used_only_on_capable_terminal() -> None:
     terminal = Console(file=io.StringIO(), force_terminal=True, legacy_windows=False, _environ={"TERM": "xterm"})
     assert isinstance(make_console_observer(terminal, plain=False), LiveProgress)
     assert isinstance(make_console_observer(terminal, plain=True), PlainProgress)

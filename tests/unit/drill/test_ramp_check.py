@@ -1,4 +1,4 @@
-"""A ramp is judged by what the new primary and the clients saw, and can fail in each of these ways."""
+"""Evaluation of a ramp from server load samples and client results."""
 
 from __future__ import annotations
 
@@ -15,37 +15,39 @@ from holdfast.drill.report import render_report
 from holdfast.drill.results.result import DrillResult, PeakServerLoad, RampResult, RampStepResult
 from holdfast.drill.results.summary import format_figures
 from holdfast.model.event import Event
-from tests.unit.drill.test_overload import answers, comparison, half
-from tests.unit.drill.test_report import a_result, some_samples
+from tests.unit.drill.test_overload import make_comparison, make_results, make_trial
+from tests.unit.drill.test_report import make_result, make_samples
 
-TOLD = [("begun", -9000, 99), ("begun", 500, 8), ("step", 1500, 16), ("step", 2500, 8), ("ended", 5000, 0)]
-"""The primary is lost at 0; the first ramp is of an earlier failover."""
+RAMP_EVENTS = [("begun", -9000, 99), ("begun", 500, 8), ("step", 1500, 16), ("step", 2500, 8), ("ended", 5000, 0)]
+"""Ramp events as (kind, time, limit). The primary fails at 0; the first event is from an earlier failover."""
 
 
 def steps(active_by_ms: dict[int, int]) -> tuple[RampStepResult, ...]:
-    events = [Event(at_ms, "proxy", f"ramp.{kind}", 2, detail={"limit": limit}) for kind, at_ms, limit in TOLD]
+    events = [Event(at_ms, "proxy", f"ramp.{kind}", 2, detail={"limit": limit}) for kind, at_ms, limit in RAMP_EVENTS]
     return build_ramp_steps(
         events, [ServerLoadSample(at_ms, "n2", active, 0, 30, 97) for at_ms, active in active_by_ms.items()], 0
     )
 
 
-def climbed(**changes: object) -> OverloadComparison:
-    kept = steps({600: 8, 1600: 16, 2600: 15, 3600: 7, 5100: 40})
+def ramp_comparison(**changes: object) -> OverloadComparison:
+    ramp_steps = steps({600: 8, 1600: 16, 2600: 15, 3600: 7, 5100: 40})
     servers = PeakServerLoad(active=40, connections=50, max_connections=97)
-    good = RampResult(steps=kept, peak_tps=500, recovery_ms=7000, critical_refused=0, failovers=1, servers=servers)
-    return replace(comparison(half(answers(60))), ramp=good.model_copy(update=changes))
+    good = RampResult(
+        steps=ramp_steps, peak_tps=500, recovery_ms=7000, critical_refused=0, failovers=1, servers=servers
+    )
+    return replace(make_comparison(make_trial(make_results(60))), ramp=good.model_copy(update=changes))
 
 
-def test_a_ramp_that_is_kept_passes_and_is_shown() -> None:
-    found = climbed()
-    assert found.find_problems() == []
-    result = DrillResult.model_validate({**a_result().model_dump(), **to_result_fields(found)})
+def test_respected_ramp_passes_and_is_reported() -> None:
+    comparison = ramp_comparison()
+    assert comparison.find_problems() == []
+    result = DrillResult.model_validate({**make_result().model_dump(), **to_result_fields(comparison)})
     assert dict(format_figures(result))["ramp: peak concurrency of limit"] == "8 of 8, 16 of 16, 7 of 8"
-    assert '<td class="n">8</td><td class="n">7</td>' in render_report(result, some_samples(), [], found)
+    assert '<td class="n">8</td><td class="n">7</td>' in render_report(result, make_samples(), [], comparison)
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "message"),
     [
         ({"steps": steps({600: 9})}, "ran 9 statements concurrently while the ramp limit was 8"),
         ({"steps": steps({400: 30})}, "ran 30 statements"),
@@ -58,12 +60,12 @@ def test_a_ramp_that_is_kept_passes_and_is_shown() -> None:
         ({"critical_refused": 1}, "critical clients were rejected"),
     ],
 )
-def test_what_is_not_kept_fails_the_drill(changes: dict[str, object], words: str) -> None:
-    (problem,) = climbed(**changes).find_problems()
-    assert words in problem
+def test_ramp_violation_fails_drill(changes: dict[str, object], message: str) -> None:
+    (problem,) = ramp_comparison(**changes).find_problems()
+    assert message in problem
 
 
-def test_throughput_is_back_when_it_has_been_for_a_while() -> None:
+def test_recovery_requires_sustained_throughput() -> None:
     def done(from_s: int, to_s: int, error: str = "") -> list[StatementResult]:
         return [StatementResult(at_ms, 1, error) for at_ms in range(1000 * from_s, 1000 * to_s, 10)]
 

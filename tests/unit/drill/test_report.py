@@ -1,4 +1,4 @@
-"""The page: one file that needs nothing else, says the figures, and lets nobody put markup into it."""
+"""HTML report of a drill."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FAULT_MS = 1_700_000_000_000.0
 AT = datetime.fromtimestamp(FAULT_MS / 1000, UTC)
 
 
-def a_result(**changes: object) -> DrillResult:
+def make_result(**changes: object) -> DrillResult:
     result = DrillResult(
         drill="primary-crash",
         seed=7,
@@ -54,7 +54,7 @@ def a_result(**changes: object) -> DrillResult:
     return result.model_copy(update=changes)
 
 
-def some_samples() -> DrillChartData:
+def make_samples() -> DrillChartData:
     history = ClientHistory()
     for n in range(600):
         at_ms = FAULT_MS - 2000 + 5 * n + (430 if n > 400 else 0)
@@ -64,51 +64,51 @@ def some_samples() -> DrillChartData:
     return DrillChartData.from_history(history, fault_at_ms=FAULT_MS, stopped_at_ms=FAULT_MS + 1430)
 
 
-def some_events() -> list[Event]:
+def make_events() -> list[Event]:
     return [
         Event(FAULT_MS + 12, "n2", "epoch.opened", 2, "suspect.postmaster-died"),
         Event(FAULT_MS + 345, "n2", "something.new", 2, None, {"reason": "<script>alert(1)</script>", "n": [1, 2]}),
     ]
 
 
-class Outside(HTMLParser):
-    """Collects whatever would make a browser ask somebody else."""
+class ExternalReferenceParser(HTMLParser):
+    """Parser that collects references to external resources."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.found: list[str] = []
+        self.references: list[str] = []
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         if tag in ("link", "img", "iframe", "object", "embed", "audio", "video", "source", "base", "form", "image"):
-            self.found.append(tag)
-        self.found += [f"{tag} {name}" for name, _ in attrs if name in ("src", "href", "srcset", "action", "data")]
+            self.references.append(tag)
+        self.references += [f"{tag} {name}" for name, _ in attrs if name in ("src", "href", "srcset", "action", "data")]
 
 
-def test_the_page_is_self_contained() -> None:
-    page = render_report(a_result(), some_samples(), some_events())
-    outside = Outside()
-    outside.feed(page)
-    assert outside.found == []
-    for way_out in ("@import", "url(", "fetch(", "XMLHttpRequest", "importScripts", "import("):
-        assert way_out not in page, way_out
-    # The only address is the name of the chart library, in a comment of its own.
+def test_report_is_self_contained() -> None:
+    page = render_report(make_result(), make_samples(), make_events())
+    parser = ExternalReferenceParser()
+    parser.feed(page)
+    assert parser.references == []
+    for loader in ("@import", "url(", "fetch(", "XMLHttpRequest", "importScripts", "import("):
+        assert loader not in page, loader
+    # The only URL is in a comment of the chart library.
     assert re.findall(r"(?:https?:)?//[a-z][\w.-]+\.[a-z]{2,}[^\s\"')]*", page) == ["https://github.com/leeoniya/uPlot"]
     assert "default-src 'none'" in page
     assert "Permission is hereby granted, free of charge" in page
 
 
-def test_the_page_says_what_happened() -> None:
-    page = render_report(a_result(), some_samples(), some_events())
+def test_report_shows_results_and_escapes_markup() -> None:
+    page = render_report(make_result(), make_samples(), make_events())
     assert "<h1>Writes stalled for 432 ms. No acknowledged writes were lost.</h1>" in page
     assert f"The primary n1 was killed at {AT:%H:%M:%S} UTC, while 8 clients were writing." in page
-    for said in ("12,345", "3.21 s", "sha256:5e77135e", "17.10", "suspect.postmaster-died", "08007: 7", "All 100 idle"):
-        assert said in page, said
+    for text in ("12,345", "3.21 s", "sha256:5e77135e", "17.10", "suspect.postmaster-died", "08007: 7", "All 100 idle"):
+        assert text in page, text
     for name in ("detect", "elect", "choose", "promote", "barrier", "reroute"):
         assert f"<span>{name}</span>" in page
     assert "<script>alert" not in page
-    found = re.search(r'<script type="application/json" id="data">(.*?)</script>', page, re.DOTALL)
-    assert found is not None
-    data = json.loads(found[1])
+    actual = re.search(r'<script type="application/json" id="data">(.*?)</script>', page, re.DOTALL)
+    assert actual is not None
+    data = json.loads(actual[1])
     assert data["phases"][0]["name"] == "detect"
     assert data["phases"][-1]["to_s"] == pytest.approx(0.4315)
     assert sum(data["detail"]["failed"]) == 1
@@ -116,48 +116,48 @@ def test_the_page_says_what_happened() -> None:
     assert data["shaded"] == pytest.approx([0.0, 0.435])
 
 
-def test_a_failed_run_says_so_first() -> None:
-    lost = a_result().writes.model_copy(update={"lost": 3})
-    failed = a_result(passed=False, writes=lost, problems=("3 acknowledged writes are lost",))
-    page = render_report(failed, some_samples(), [])
+def test_headline_of_failed_run_states_failure() -> None:
+    lost = make_result().writes.model_copy(update={"lost": 3})
+    failed = make_result(passed=False, writes=lost, problems=("3 acknowledged writes are lost",))
+    page = render_report(failed, make_samples(), [])
     assert "<h1>Writes stalled for 432 ms. 3 acknowledged writes are lost.</h1>" in page
     assert "Failed" in page
     assert "are present exactly once" not in page
-    nobody = a_result(passed=False, new_primary=None, rejoined=False, rejoin_ms=None, phases_ms=PhaseDurations())
-    assert format_headline(nobody) == "No primary is available. The cluster accepts no writes."
-    assert "No primary is available" in render_report(nobody, some_samples(), [])
+    no_primary = make_result(passed=False, new_primary=None, rejoined=False, rejoin_ms=None, phases_ms=PhaseDurations())
+    assert format_headline(no_primary) == "No primary is available. The cluster accepts no writes."
+    assert "No primary is available" in render_report(no_primary, make_samples(), [])
 
 
-def test_losses_that_came_back_are_told_apart_from_others() -> None:
-    writes = a_result().writes.model_copy(update={"lost": 3})
-    whole = LostTransactionStats(known=3, listed=4, matched=3, salvaged_rows=9, wrong_rows=0)
-    back = a_result(writes=writes, lost_transactions=whole, no_loss_proven=False)
-    told = "3 acknowledged writes are lost, all of them reported and restored by the salvage script."
-    assert format_headline(back).endswith(told)
-    rows = dict(format_figures(back))
+def test_headline_distinguishes_restored_losses() -> None:
+    writes = make_result().writes.model_copy(update={"lost": 3})
+    complete = LostTransactionStats(known=3, listed=4, matched=3, salvaged_rows=9, wrong_rows=0)
+    restored = make_result(writes=writes, lost_transactions=complete, no_loss_proven=False)
+    expected = "3 acknowledged writes are lost, all of them reported and restored by the salvage script."
+    assert format_headline(restored).endswith(expected)
+    rows = dict(format_figures(restored))
     assert rows["  lost transactions / reported"] == "3 / 3, 4 including in-flight"
     assert rows["  salvaged rows"] == "9, 0 wrong, 0 not restored"
     assert rows["  zero data loss"] == "not proven by the cluster"
     for name, value in (("matched", 2), ("wrong_rows", 1), ("unrestored_rows", 1)):
-        found = whole.model_copy(update={name: value})
-        assert format_headline(a_result(writes=writes, lost_transactions=found)).endswith(
+        actual = complete.model_copy(update={name: value})
+        assert format_headline(make_result(writes=writes, lost_transactions=actual)).endswith(
             "3 acknowledged writes are lost."
         )
 
 
-def test_a_run_without_any_answer_still_has_a_page() -> None:
+def test_report_renders_for_empty_history() -> None:
     samples = DrillChartData.from_history(ClientHistory(), fault_at_ms=FAULT_MS, stopped_at_ms=FAULT_MS + 1)
-    assert "<h1>" in render_report(a_result(phases_ms=PhaseDurations()), samples, [])
+    assert "<h1>" in render_report(make_result(phases_ms=PhaseDurations()), samples, [])
 
 
-def test_it_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_report_is_written_atomically(tmp_path: Path) -> None:
     path = tmp_path / "new" / "report.html"
-    write_report(path, a_result(), some_samples(), some_events())
+    write_report(path, make_result(), make_samples(), make_events())
     assert path.read_text().startswith("<!doctype html>")
     assert [p.name for p in path.parent.iterdir()] == ["report.html"]
     (tmp_path / "file").write_text("")
     with pytest.raises(HostEnvironmentError, match="could not write report"):
-        write_report(tmp_path / "file" / "report.html", a_result(), some_samples(), [])
+        write_report(tmp_path / "file" / "report.html", make_result(), make_samples(), [])
 
 
 @pytest.mark.parametrize(
@@ -174,5 +174,5 @@ def test_it_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
         (125_000, "2 min 5 s"),
     ],
 )
-def test_durations_read_well(ms: float, text: str) -> None:
+def test_format_duration_chooses_unit_and_precision(ms: float, text: str) -> None:
     assert format_duration(ms) == text

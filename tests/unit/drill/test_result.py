@@ -1,4 +1,4 @@
-"""Phases out of the journal, and the object that --json writes."""
+"""Phase durations and JSON format of a drill result."""
 
 from __future__ import annotations
 
@@ -41,38 +41,38 @@ FAILOVER = [
 ]
 
 
-def test_the_phases_follow_each_other_and_add_up() -> None:
-    found = phases(FAILOVER, [-3, 1, 310, 320])
-    assert found == PhaseDurations(detect=5, elect=85, choose=10, promote=150, barrier=50, reroute=10)
-    assert sum(ms for _, ms in found.in_order()) == 310
+def test_phases_are_consecutive_and_add_up() -> None:
+    durations = phases(FAILOVER, [-3, 1, 310, 320])
+    assert durations == PhaseDurations(detect=5, elect=85, choose=10, promote=150, barrier=50, reroute=10)
+    assert sum(ms for _, ms in durations.in_order()) == 310
 
 
-def test_events_of_older_epochs_do_not_count() -> None:
+def test_events_of_older_epochs_are_ignored() -> None:
     older = [event(-9000, "epoch.opened", epoch=1), event(1, "epoch.serving", epoch=1)]
     assert phases([*older, *FAILOVER], [310]) == phases(FAILOVER, [310])
 
 
-def test_missing_events_take_no_time_and_nothing_is_negative() -> None:
+def test_missing_events_yield_no_negative_phase() -> None:
     assert phases([], [310]) == PhaseDurations()
     for kind in {e.kind for e in FAILOVER}:
-        found = phases([e for e in FAILOVER if e.kind != kind], [310])
-        assert all(ms >= 0 for _, ms in found.in_order()), kind
+        durations = phases([e for e in FAILOVER if e.kind != kind], [310])
+        assert all(ms >= 0 for _, ms in durations.in_order()), kind
     without_chosen = phases([e for e in FAILOVER if e.kind != "candidate.chosen"], [310])
     assert without_chosen.choose == 0
     assert sum(ms for _, ms in without_chosen.in_order()) == 310
 
 
-def test_clocks_that_disagree_give_no_negative_phase() -> None:
+def test_clock_skew_yields_no_negative_phase() -> None:
     skewed = [event(-4, "epoch.opened"), event(120, "election.joined"), event(100, "candidate.chosen")]
     skewed += [event(90, "primary.promoted"), event(300, "epoch.serving")]
-    found = phases(skewed, [299, 305])
-    assert found.detect == 0
-    assert found.promote == 0
-    assert sum(ms for _, ms in found.in_order()) == 305
+    durations = phases(skewed, [299, 305])
+    assert durations.detect == 0
+    assert durations.promote == 0
+    assert sum(ms for _, ms in durations.in_order()) == 305
 
 
-def test_the_time_of_an_epoch_that_was_given_up_goes_to_the_part_that_did_not_end() -> None:
-    given_up = [
+def test_time_of_abandoned_epoch_counts_toward_unfinished_phase() -> None:
+    abandoned = [
         event(5, "epoch.opened"),
         event(20, "election.joined"),
         event(30, "candidate.chosen"),
@@ -86,15 +86,15 @@ def test_the_time_of_an_epoch_that_was_given_up_goes_to_the_part_that_did_not_en
         event(1150, "epoch.serving", epoch=3),
         event(9000, "epoch.opened", epoch=4),
     ]
-    found = phases([*given_up, *later], [1155])
-    assert found == PhaseDurations(detect=5, elect=15 + 50, choose=20, promote=970 + 40, barrier=50, reroute=5)
+    durations = phases([*abandoned, *later], [1155])
+    assert durations == PhaseDurations(detect=5, elect=15 + 50, choose=20, promote=970 + 40, barrier=50, reroute=5)
 
 
-def test_nobody_served() -> None:
+def test_unfinished_failover_has_only_completed_phases() -> None:
     assert phases(FAILOVER[:4], [-3]) == PhaseDurations(detect=5, elect=85, choose=10)
 
 
-def test_rejoined_names_the_node() -> None:
+def test_rejoin_time_is_looked_up_by_node() -> None:
     events = [
         event(-50, "node.rejoined", epoch=1, node="n1"),
         event(500, "node.rejoined", node="n3"),
@@ -104,7 +104,7 @@ def test_rejoined_names_the_node() -> None:
     assert find_rejoin_time_ms(events, "n2", epoch_before=1) is None
 
 
-def test_the_json_has_the_fixed_keys() -> None:
+def test_json_keys_are_stable() -> None:
     result = DrillResult(
         drill="primary-crash",
         seed=1,

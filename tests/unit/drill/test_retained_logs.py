@@ -1,4 +1,4 @@
-"""What the processes of a run said is kept, if it did not pass."""
+"""Archiving of process logs after a failed drill."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from holdfast.drill.campaign import archive_logs
 
 
-def test_logs_are_kept_and_nothing_else(tmp_path: Path) -> None:
+def test_archive_contains_only_log_files(tmp_path: Path) -> None:
     root = tmp_path / "cluster"
     logs = ["n1/log/agent.log", "n1/data.holdfast/log/postgresql-1.log", "n1/data.holdfast/startup.log", "p1/proxy.log"]
     for name in (*logs, "secrets/superuser", "n1/data/PG_VERSION"):

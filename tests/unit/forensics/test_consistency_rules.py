@@ -1,4 +1,4 @@
-"""Judging a chunk of a table from three looks at it."""
+"""Comparison of a standby's rows with two snapshots of the primary."""
 
 from __future__ import annotations
 
@@ -26,35 +26,35 @@ BOTH = build_row_snapshot([ROW, OTHER])
 NONE: RowSnapshot = {}
 
 
-def test_nothing_differs() -> None:
+def test_identical_snapshots_have_no_difference() -> None:
     assert not compare_snapshots(BOTH, OLDEST_RUNNING, BOTH, BOTH)
 
 
-def test_what_the_primary_shows_both_times_must_be_there() -> None:
-    found = compare_snapshots(BOTH, OLDEST_RUNNING, build_row_snapshot([ROW]), BOTH)
-    assert (list(found.missing.values()), found.extra, found.different) == ([OTHER], {}, {})
-    assert str(found.list_versions()[0]) == "(2)"
+def test_row_in_both_primary_snapshots_is_missing_on_standby() -> None:
+    difference = compare_snapshots(BOTH, OLDEST_RUNNING, build_row_snapshot([ROW]), BOTH)
+    assert (list(difference.missing.values()), difference.extra, difference.different) == ([OTHER], {}, {})
+    assert str(difference.list_versions()[0]) == "(2)"
     assert str(ROW) == "ctid (0,1)"
 
 
-def test_what_was_deleted_meanwhile_may_be_gone() -> None:
+def test_concurrently_deleted_row_is_not_missing() -> None:
     assert not compare_snapshots(BOTH, OLDEST_RUNNING, build_row_snapshot([ROW]), build_row_snapshot([ROW]))
 
 
-def test_what_is_being_deleted_is_undecided() -> None:
-    """Its deleter waits for the standbys: they have replayed the commit that the primary does not show yet."""
-    leaving = build_row_snapshot([ROW, replace(OTHER, xmax=OLDEST_RUNNING + 5)])
-    found = compare_snapshots(leaving, OLDEST_RUNNING, build_row_snapshot([ROW]), leaving)
-    assert not found
-    assert found.undecided == 1
+def test_row_being_deleted_is_undecided() -> None:
+    """The standby may have replayed a commit that is invisible on the primary while it waits for the quorum."""
+    deleting = build_row_snapshot([ROW, replace(OTHER, xmax=OLDEST_RUNNING + 5)])
+    difference = compare_snapshots(deleting, OLDEST_RUNNING, build_row_snapshot([ROW]), deleting)
+    assert not difference
+    assert difference.undecided == 1
 
 
-def test_a_deletion_that_came_to_nothing_long_ago_excuses_nothing() -> None:
+def test_row_with_old_xmax_is_still_missing() -> None:
     locked = build_row_snapshot([ROW, replace(OTHER, xmax=OLDEST_RUNNING - 5)])
     assert compare_snapshots(locked, OLDEST_RUNNING, build_row_snapshot([ROW]), locked).missing
 
 
-def test_what_only_the_standby_shows_is_extra_if_it_is_old() -> None:
+def test_row_only_on_standby_is_extra_unless_new() -> None:
     assert compare_snapshots(build_row_snapshot([ROW]), OLDEST_RUNNING, BOTH, build_row_snapshot([ROW])).extra
     new = replace(OTHER, xmin=OLDEST_RUNNING)
     assert not compare_snapshots(
@@ -62,9 +62,9 @@ def test_what_only_the_standby_shows_is_extra_if_it_is_old() -> None:
     )
 
 
-def test_other_values_in_the_same_version() -> None:
-    forged = build_row_snapshot([ROW, replace(OTHER, digest=9)])
-    assert compare_snapshots(BOTH, OLDEST_RUNNING, forged, BOTH).different
+def test_same_version_with_other_digest_is_different() -> None:
+    modified = build_row_snapshot([ROW, replace(OTHER, digest=9)])
+    assert compare_snapshots(BOTH, OLDEST_RUNNING, modified, BOTH).different
 
 
 @pytest.mark.parametrize(
@@ -80,30 +80,30 @@ def test_other_values_in_the_same_version() -> None:
         ([], "", ""),
     ],
 )
-def test_the_range_of_keys(keys: list[str], first: str, last: str) -> None:
+def test_key_range_uses_natural_order(keys: list[str], first: str, last: str) -> None:
     assert find_key_range(keys) == (first, last)
 
 
 @given(st.lists(st.text(alphabet='(),-. a1290"', max_size=12)))
-def test_any_keys_have_an_order(keys: list[str]) -> None:
+def test_key_range_accepts_any_keys(keys: list[str]) -> None:
     first, last = find_key_range(keys)
     assert {first, last} <= {"", *keys}
 
 
-def test_what_is_found_once_may_not_be_found_again() -> None:
+def test_intersection_keeps_only_repeated_differences() -> None:
     once = compare_snapshots(BOTH, OLDEST_RUNNING, NONE, BOTH)
     again = compare_snapshots(BOTH, OLDEST_RUNNING, build_row_snapshot([ROW]), BOTH)
     assert once.intersect(again).list_versions() == [OTHER]
     assert not once.intersect(compare_snapshots(BOTH, OLDEST_RUNNING, BOTH, BOTH))
 
 
-def test_what_differs_must_do_so_twice_in_a_row() -> None:
+def test_difference_must_appear_in_two_consecutive_checks() -> None:
     nothing, missing, busy = (
         RowDifference(),
         compare_snapshots(BOTH, OLDEST_RUNNING, NONE, BOTH),
         RowDifference(undecided=1),
     )
-    for seen, told in (
+    for seen, expected in (
         ([nothing], nothing),
         ([missing, missing], missing),
         ([missing, nothing], nothing),
@@ -112,35 +112,38 @@ def test_what_differs_must_do_so_twice_in_a_row() -> None:
         ([busy, busy, busy, busy], busy),
         ([busy, missing, busy, missing], nothing),
     ):
-        looks = RecheckTracker(4)
-        judged = [looks.evaluate(difference) for difference in seen]
-        assert judged == [None] * (len(seen) - 1) + [told]
+        tracker = RecheckTracker(4)
+        results = [tracker.evaluate(difference) for difference in seen]
+        assert results == [None] * (len(seen) - 1) + [expected]
 
 
-def test_transaction_ids_wrap_around() -> None:
+def test_xid_comparison_handles_wraparound() -> None:
     assert xid_precedes(0xFFFFFFF0, 5)
     assert not xid_precedes(5, 0xFFFFFFF0)
-    assert xid_precedes(2, 0x90000000), "frozen before anything else"
+    assert xid_precedes(2, 0x90000000), "the frozen XID precedes all normal XIDs"
     assert not xid_precedes(7, 7)
 
 
 @given(st.data())
-def test_replication_alone_is_never_a_difference(data: st.DataObject) -> None:
-    """Rows come and go in the primary; the standby shows some state between the two looks, at times ahead of what the
-    primary shows, since commits that wait for it are shown there first."""
+def test_replication_timing_causes_no_difference(data: st.DataObject) -> None:
+    """The standby shows a state between the two primary snapshots, possibly with a commit that awaits the quorum."""
     numbers = range(1, 9)
-    born = {n: data.draw(st.integers(0, 3)) for n in numbers}  # 0: long ago; else in that step
-    died = {n: data.draw(st.integers(born[n] + 1, 5)) for n in numbers}  # 5: never
-    waits = data.draw(st.sampled_from(numbers))
+    inserted_at = {n: data.draw(st.integers(0, 3)) for n in numbers}  # step of the insert; 0: before the check
+    deleted_at = {n: data.draw(st.integers(inserted_at[n] + 1, 5)) for n in numbers}  # step of the delete; 5: never
+    waiting_row = data.draw(st.sampled_from(numbers))
 
     def at(step: int, ahead: bool = False) -> RowSnapshot:
-        shown = []
+        visible = []
         for n in numbers:
-            dies = died[n] - (ahead and n == waits)
-            begins = born[n] - (ahead and n == waits and born[n] > 0)
-            if begins <= step < dies:
-                doomed = OLDEST_RUNNING + 10 * died[n] if n == waits and step >= dies - 1 and died[n] < 5 else 0
-                shown.append(RowVersion(0, n, OLDEST_RUNNING + born[n] if born[n] else 50, doomed, n))
-        return build_row_snapshot(shown)
+            ends = deleted_at[n] - (ahead and n == waiting_row)
+            begins = inserted_at[n] - (ahead and n == waiting_row and inserted_at[n] > 0)
+            if begins <= step < ends:
+                xmax = (
+                    OLDEST_RUNNING + 10 * deleted_at[n]
+                    if n == waiting_row and step >= ends - 1 and deleted_at[n] < 5
+                    else 0
+                )
+                visible.append(RowVersion(0, n, OLDEST_RUNNING + inserted_at[n] if inserted_at[n] else 50, xmax, n))
+        return build_row_snapshot(visible)
 
     assert not compare_snapshots(at(0), OLDEST_RUNNING, at(data.draw(st.sampled_from((1, 2))), ahead=True), at(2))

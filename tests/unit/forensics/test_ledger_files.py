@@ -1,4 +1,4 @@
-"""A ledger in a file: what it says, and what is said of one that cannot be read."""
+"""Reading of external ledgers from files and queries."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from holdfast.forensics.reconcile.ledger_query import QueryLedger, is_dsn
 from holdfast.forensics.reconcile.seen_keys import SeenKeys
 from holdfast.model.errors import ConfigurationError
 
-Read = list[tuple[str, dict[str, str | None]]]
+Entries = list[tuple[str, dict[str, str | None]]]
 
 
-def read(path: Path, *, delimiter: str | None = None, null: str = "") -> Read:
+def read(path: Path, *, delimiter: str | None = None, null: str = "") -> Entries:
     ledger = FileLedger(str(path), None, delimiter, null)
-    shares: list[float | None] = []
-    found = [(e.position, dict(e.values)) for e in ledger.read_entries(["id"], ["amount"], shares.append)]
-    assert shares[-1] == 1.0
-    return found
+    progress: list[float | None] = []
+    entries = [(e.position, dict(e.values)) for e in ledger.read_entries(["id"], ["amount"], progress.append)]
+    assert progress[-1] == 1.0
+    return entries
 
 
-def test_csv(tmp_path: Path) -> None:
+def test_csv_handles_quoting_delimiters_and_nulls(tmp_path: Path) -> None:
     path = tmp_path / "l.csv"
     path.write_bytes('\ufeffid,more,amount\r\n7,"a\r\nb, ""c""",1.50\r\n\r\n8,,\r\n'.encode())
     assert read(path) == [("line 2", {"id": "7", "amount": "1.50"}), ("line 5", {"id": "8", "amount": None})]
@@ -36,7 +36,7 @@ def test_csv(tmp_path: Path) -> None:
     assert read(path) == [("line 2", {"id": "7", "amount": "1,5"})]
 
 
-def test_json_lines_keep_numbers_as_they_stand(tmp_path: Path) -> None:
+def test_json_lines_preserve_number_text(tmp_path: Path) -> None:
     path = tmp_path / "l.jsonl"
     path.write_text('{"id": 12345678901234567890, "amount": 1.10}\n\n{"id": "x"}\n{"id": null, "amount": true}\n')
     assert read(path) == [
@@ -47,7 +47,7 @@ def test_json_lines_keep_numbers_as_they_stand(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "words"),
+    ("name", "content", "fragments"),
     [
         ("l.csv", b"", ("line 1", "must name the columns")),
         ("l.csv", b"number,amount\n7,1\n", ("line 1", "missing column 'id'", "'number', 'amount'")),
@@ -64,25 +64,23 @@ def test_json_lines_keep_numbers_as_they_stand(tmp_path: Path) -> None:
         ("l.txt", b"id\n", ("--format csv or --format jsonl",)),
     ],
 )
-def test_what_cannot_be_read_is_told_with_its_line(
-    tmp_path: Path, name: str, content: bytes, words: tuple[str, ...]
-) -> None:
+def test_malformed_file_error_names_line(tmp_path: Path, name: str, content: bytes, fragments: tuple[str, ...]) -> None:
     path = tmp_path / name
     path.write_bytes(content)
     with pytest.raises(ConfigurationError) as error:
         read(path)
-    for word in ("--ledger", *words):
-        assert word in str(error.value)
+    for fragment in ("--ledger", *fragments):
+        assert fragment in str(error.value)
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_file_and_invalid_delimiter_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"none\.csv: could not read file: No such file"):
         read(tmp_path / "none.csv")
     with pytest.raises(ConfigurationError, match="--delimiter"):
         FileLedger("l.csv", None, ";;", "")
 
 
-def test_a_connection_string_is_told_from_a_file(tmp_path: Path) -> None:
+def test_connection_string_is_distinguished_from_file_name(tmp_path: Path) -> None:
     odd = tmp_path / "a=b.csv"
     odd.touch()
     assert not is_dsn(str(odd))
@@ -94,7 +92,7 @@ def test_a_connection_string_is_told_from_a_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "dsn", ["postgresql://u:hidden@h/d", "host=h password=hidden", "postgresql://h/?password=hidden"]
 )
-def test_a_password_on_the_command_line_is_refused_and_not_repeated(dsn: str) -> None:
+def test_password_in_connection_string_is_rejected_and_not_echoed(dsn: str) -> None:
     with pytest.raises(ConfigurationError, match="PGPASSFILE") as error:
         QueryLedger(dsn, "SELECT 1")
     assert "hidden" not in str(error.value)
@@ -103,7 +101,7 @@ def test_a_password_on_the_command_line_is_refused_and_not_repeated(dsn: str) ->
     assert "hidden" not in str(error.value)
 
 
-def test_a_key_is_seen_again() -> None:
+def test_seen_keys_detects_duplicates() -> None:
     with SeenKeys() as seen:
         assert [seen.check_and_add(key) for key in (("1", "2"), ("12", ""), ("1", "2"), ("1", "2"))] == [
             False,

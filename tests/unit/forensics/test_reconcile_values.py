@@ -1,4 +1,4 @@
-"""Values are compared by what they mean."""
+"""Canonical text form of values for reconciliation."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ ZONED, UNZONED = "timestamp with time zone", "timestamp without time zone"
         ("public.citext", ["Ann@example.com", "ann@EXAMPLE.com"]),
     ],
 )
-def test_one_value_has_one_text(type_name: str, same: list[str]) -> None:
+def test_equal_values_have_same_canonical_text(type_name: str, same: list[str]) -> None:
     assert len({canonicalize(text, type_name) for text in same}) == 1
     assert canonicalize(same[0], type_name) is not None
 
@@ -70,17 +70,17 @@ def test_one_value_has_one_text(type_name: str, same: list[str]) -> None:
         ("real", "0\x1f"),
     ],
 )  # fmt: skip
-def test_what_is_no_value_of_a_type(type_name: str, text: str) -> None:
+def test_invalid_value_has_no_canonical_text(type_name: str, text: str) -> None:
     assert canonicalize(text, type_name) is None
 
 
-def test_texts_and_what_is_not_known_stand_for_themselves() -> None:
+def test_text_and_unknown_types_are_unchanged() -> None:
     for type_name in ("text", "character varying", "jsonb", "app.mood"):
         assert canonicalize(" A ", type_name) == " A "
 
 
 @given(st.decimals(allow_nan=False, allow_infinity=False, places=6), st.decimals(allow_nan=False, allow_infinity=False))
-def test_numbers_are_the_same_if_they_are_equal(one: Decimal, other: Decimal) -> None:
+def test_canonical_numbers_match_only_if_equal(one: Decimal, other: Decimal) -> None:
     texts = canonicalize(str(one), "numeric"), canonicalize(str(other), "numeric")
     if texts[0] is not None and texts[1] is not None:
         assert (texts[0] == texts[1]) is (one == other)
@@ -88,30 +88,32 @@ def test_numbers_are_the_same_if_they_are_equal(one: Decimal, other: Decimal) ->
 
 
 zones = st.integers(-14 * 60, 14 * 60).map(lambda minutes: timezone(timedelta(minutes=minutes)))
-moments = st.datetimes(datetime(1, 1, 3), datetime(9999, 12, 29))
+timestamps = st.datetimes(datetime(1, 1, 3), datetime(9999, 12, 29))
 
 
-@given(moments, zones, zones)
-def test_an_instant_is_the_same_in_every_zone(moment: datetime, here: timezone, there: timezone) -> None:
-    instant = moment.replace(tzinfo=here)
+@given(timestamps, zones, zones)
+def test_canonical_timestamp_is_independent_of_time_zone(
+    timestamp: datetime, zone: timezone, other_zone: timezone
+) -> None:
+    instant = timestamp.replace(tzinfo=zone)
     text = canonicalize(instant.isoformat(), ZONED)
-    assert text == canonicalize(instant.astimezone(there).isoformat(" "), ZONED)
+    assert text == canonicalize(instant.astimezone(other_zone).isoformat(" "), ZONED)
     assert text is not None
     assert datetime.fromisoformat(text) == instant.astimezone(UTC)
 
 
 @given(st.dates())
-def test_every_day_is_its_own(day: date) -> None:
+def test_iso_date_is_canonical(day: date) -> None:
     assert canonicalize(day.isoformat(), "date") == day.isoformat()
 
 
 @given(st.uuids(), st.booleans())
-def test_a_uuid_has_no_case(value: UUID, upper: bool) -> None:
+def test_canonical_uuid_ignores_case_and_hyphens(value: UUID, upper: bool) -> None:
     assert canonicalize(str(value).upper() if upper else value.hex, "uuid") == str(value)
 
 
 @given(st.text(), st.sampled_from(["numeric", "integer", "real", "uuid", "boolean", "date", ZONED, UNZONED, "text"]))
-def test_the_text_that_stands_for_a_value_stands_for_itself(text: str, type_name: str) -> None:
+def test_canonicalize_is_idempotent(text: str, type_name: str) -> None:
     once = canonicalize(text, type_name)
     if once is not None:
         assert canonicalize(once, type_name) == once

@@ -1,4 +1,4 @@
-"""Passwords go; everything else stays as it was."""
+"""Redaction of passwords in configuration files and statements."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from holdfast.forensics.capture.redaction import redact_configuration, redact_te
         "something that is no setting: password sesame",
     ],
 )
-def test_a_password_in_a_configuration_file_is_hidden(line: str) -> None:
+def test_password_in_configuration_is_redacted(line: str) -> None:
     text = redact_configuration(f"work_mem = 4MB\n{line}\nport = 1\n")
     assert "sesame" not in text
     assert "se same" not in text
@@ -44,23 +44,23 @@ def test_a_password_in_a_configuration_file_is_hidden(line: str) -> None:
         "CREATE SUBSCRIPTION s CONNECTION 'postgresql://u:sesame@h/db'",
     ],
 )
-def test_a_password_in_a_statement_is_hidden(statement: str) -> None:
+def test_password_in_statement_is_redacted(statement: str) -> None:
     assert "sesame" not in redact_text(statement)
 
 
-def test_what_is_no_password_stays() -> None:
+def test_text_without_password_is_unchanged() -> None:
     text = "password_encryption = scram-sha-256\nhost all all 127.0.0.1/32 password\nlisten_addresses = '*'\n"
     assert redact_configuration(text) == text
     assert redact_text("SELECT 1 FROM tokens") == "SELECT 1 FROM tokens"
 
 
 @given(st.text(alphabet="abc =#'\n\t\\$@:/", max_size=200))
-def test_lines_without_telling_words_are_left_alone(text: str) -> None:
+def test_lines_without_secret_keywords_are_unchanged(text: str) -> None:
     if "://" not in text:
         assert redact_configuration(text) == text
 
 
 @given(st.text(max_size=200))
-def test_any_text_is_taken(text: str) -> None:
+def test_arbitrary_text_does_not_raise(text: str) -> None:
     redact_configuration(text)
     redact_text(text)

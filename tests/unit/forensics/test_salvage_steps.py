@@ -1,4 +1,4 @@
-"""What a record wrote and where, what is left of it, when it can be read, and how it is written down."""
+"""Tuple locations, net changes, replay steps and SQL output of salvage."""
 
 from __future__ import annotations
 
@@ -25,69 +25,73 @@ REL = "1663/5/20000"
 AT = f"blkref #0: rel {REL} blk 3"
 
 
-def place(offset: int, block: int = 3, relation: str = REL) -> TupleLocation:
+def location(offset: int, block: int = 3, relation: str = REL) -> TupleLocation:
     return TupleLocation(relation, block, offset)
 
 
 @pytest.mark.parametrize(
     ("operation", "desc", "expected"),
     [
-        ("INSERT", f"INSERT off 2 flags 0x00, {AT}", [(None, place(2))]),
-        ("INSERT", f"INSERT+INIT off: 1, flags: 0x00, {AT} FPW", [(None, place(1))]),
-        ("DELETE", f"DELETE off 4 flags 0x00 KEYS_UPDATED , {AT}", [(place(4), None)]),
-        ("DELETE", f"DELETE xmax: 740, off: 2, infobits: [KEYS_UPDATED], {AT}", [(place(2), None)]),
-        ("HOT_UPDATE", f"HOT_UPDATE off 1 xmax 727 flags 0x20 ; new off 5 xmax 0, {AT}", [(place(1), place(5))]),
+        ("INSERT", f"INSERT off 2 flags 0x00, {AT}", [(None, location(2))]),
+        ("INSERT", f"INSERT+INIT off: 1, flags: 0x00, {AT} FPW", [(None, location(1))]),
+        ("DELETE", f"DELETE off 4 flags 0x00 KEYS_UPDATED , {AT}", [(location(4), None)]),
+        ("DELETE", f"DELETE xmax: 740, off: 2, infobits: [KEYS_UPDATED], {AT}", [(location(2), None)]),
+        ("HOT_UPDATE", f"HOT_UPDATE off 1 xmax 727 flags 0x20 ; new off 5 xmax 0, {AT}", [(location(1), location(5))]),
         (
             "UPDATE",
             f"UPDATE old_xmax: 741, old_off: 1, old_infobits: [], flags: 0x00, new_xmax: 0, new_off: 7, {AT}, "
             f"blkref #1: rel {REL} blk 2",
-            [(place(1, block=2), place(7))],
+            [(location(1, block=2), location(7))],
         ),
-        ("MULTI_INSERT", f"MULTI_INSERT+INIT 3 tuples flags 0x02, {AT}", [(None, place(n)) for n in (1, 2, 3)]),
-        ("MULTI_INSERT", f"MULTI_INSERT 3 tuples flags 0x02, {AT}", [(None, place(UNKNOWN_OFFSET))]),
+        ("MULTI_INSERT", f"MULTI_INSERT+INIT 3 tuples flags 0x02, {AT}", [(None, location(n)) for n in (1, 2, 3)]),
+        ("MULTI_INSERT", f"MULTI_INSERT 3 tuples flags 0x02, {AT}", [(None, location(UNKNOWN_OFFSET))]),
         (
             "MULTI_INSERT",
             f"MULTI_INSERT ntuples: 2, flags: 0x02, offsets: [6, 9], {AT}",
-            [(None, place(6)), (None, place(9))],
+            [(None, location(6)), (None, location(9))],
         ),
         ("LOCK", f"LOCK off 4: xid 735: flags 0x00 LOCK_ONLY EXCL_LOCK , {AT}", []),
         ("INSERT", f"INSERT off 2 flags 0x00, blkref #0: rel {REL} fork vm blk 3", []),
     ],
 )
-def test_where_a_record_wrote(
+def test_parses_tuple_locations_from_wal_record(
     operation: str, desc: str, expected: list[tuple[TupleLocation | None, TupleLocation | None]]
 ) -> None:
     assert list(parse_tuple_locations(operation, desc)) == expected
 
 
-def lost(xid: int = 7, lsn: int = 100, prepared_gid: str | None = None, open_as: str | None = None) -> LostTransaction:
+def lost(
+    xid: int = 7, lsn: int = 100, prepared_gid: str | None = None, in_doubt_gid: str | None = None
+) -> LostTransaction:
     relations = {REL: TupleCounts(inserted=1)}
-    return LostTransaction(xid, Lsn(lsn), "then", prepared_gid=prepared_gid, in_doubt_gid=open_as, relations=relations)
+    return LostTransaction(
+        xid, Lsn(lsn), "then", prepared_gid=prepared_gid, in_doubt_gid=in_doubt_gid, relations=relations
+    )
 
 
-def left_of(
+def net_changes(
     *writes: tuple[TupleLocation | None, TupleLocation | None],
 ) -> list[tuple[TupleLocation | None, TupleLocation | None]]:
-    made = [RowWrite(n, 7, old, new) for n, (old, new) in enumerate(writes)]
-    return [(c.before, c.after) for c in compute_net_changes(lost(), made).changes]
+    row_writes = [RowWrite(n, 7, old, new) for n, (old, new) in enumerate(writes)]
+    return [(c.before, c.after) for c in compute_net_changes(lost(), row_writes).changes]
 
 
-def test_what_is_left_of_the_writes_of_a_transaction() -> None:
-    a, b, c = place(1), place(2), place(3)
-    assert left_of((None, a), (a, b)) == [(None, b)]
-    assert left_of((None, a), (a, None)) == []
-    assert left_of((a, b), (b, c)) == [(a, c)]
-    assert left_of((a, b), (b, None)) == [(a, None)]
-    assert left_of((a, None), (None, b)) == [(a, None), (None, b)]
+def test_net_changes_collapse_writes_to_same_row() -> None:
+    a, b, c = location(1), location(2), location(3)
+    assert net_changes((None, a), (a, b)) == [(None, b)]
+    assert net_changes((None, a), (a, None)) == []
+    assert net_changes((a, b), (b, c)) == [(a, c)]
+    assert net_changes((a, b), (b, None)) == [(a, None)]
+    assert net_changes((a, None), (None, b)) == [(a, None), (None, b)]
 
 
 def changes(xid: int, lsn: int, before: TupleLocation | None, after: TupleLocation | None) -> TransactionChanges:
     return TransactionChanges(lost(xid, lsn), (TupleChange(xid, before, after),))
 
 
-def test_a_row_is_read_before_somebody_replaces_it() -> None:
-    one, two = changes(7, 100, None, place(1)), changes(8, 200, place(1), place(2))
-    other = changes(9, 300, place(8), place(9))
+def test_row_is_read_before_later_transaction_replaces_it() -> None:
+    one, two = changes(7, 100, None, location(1)), changes(8, 200, location(1), location(2))
+    other = changes(9, 300, location(8), location(9))
     next_record = {Lsn(100): Lsn(110), Lsn(200): Lsn(210), Lsn(300): Lsn(310)}
 
     def at(first: int) -> list[tuple[int, list[int], bool]]:
@@ -95,37 +99,37 @@ def test_a_row_is_read_before_somebody_replaces_it() -> None:
         return [(s.limit, [c.transaction.xid for c in s.transactions], s.has_before_images) for s in steps]
 
     assert at(50) == [(110, [7], True), (310, [8, 9], True)]
-    # A checkpoint came between: what was before it cannot be seen any more.
+    # Replay cannot stop before the checkpoint, so earlier row versions are unavailable.
     assert at(250) == [(250, [7, 8], False), (310, [9], True)]
     assert at(400) == [(400, [7, 8, 9], False)]
 
 
-def test_a_row_is_read_before_its_table_is_locked() -> None:
-    three = [changes(7 + number, 100 * (1 + number), None, place(number)) for number in range(3)]
+def test_row_is_read_before_its_table_is_locked() -> None:
+    three = [changes(7 + number, 100 * (1 + number), None, location(number)) for number in range(3)]
     steps = plan_salvage_steps(three, {Lsn(100): Lsn(110), Lsn(200): Lsn(210)}, Lsn(50), Lsn(400), [Lsn(150), Lsn(160)])
     assert [[c.transaction.xid for c in s.transactions] for s in steps] == [[7], [8, 9]]
 
 
-def test_what_changes_the_catalog_is_read_alone() -> None:
-    ddl = changes(8, 200, None, place(5, relation="1663/5/1259"))
-    all_three = [changes(7, 100, None, place(1)), ddl, changes(9, 300, None, place(2))]
+def test_catalog_change_gets_its_own_step() -> None:
+    ddl = changes(8, 200, None, location(5, relation="1663/5/1259"))
+    all_three = [changes(7, 100, None, location(1)), ddl, changes(9, 300, None, location(2))]
     steps = plan_salvage_steps(all_three, {}, Lsn(50), Lsn(400))
     assert [[c.transaction.xid for c in s.transactions] for s in steps] == [[7], [8], [9]]
 
 
-def test_no_more_transactions_are_taken_than_a_step_needs() -> None:
-    alike = TupleChange(7, None, place(1))
-    taken = 0
+def test_planner_consumes_transactions_lazily() -> None:
+    change = TupleChange(7, None, location(1))
+    consumed = 0
 
     def many() -> Iterator[TransactionChanges]:
-        nonlocal taken
+        nonlocal consumed
         for number in range(100):
-            taken += 1
-            yield TransactionChanges(lost(7 + number, 100 + number), (alike,) * (MAX_STEP_CHANGES // 4))
+            consumed += 1
+            yield TransactionChanges(lost(7 + number, 100 + number), (change,) * (MAX_STEP_CHANGES // 4))
 
     steps = plan_salvage_steps(many(), {}, Lsn(50), Lsn(400))
     assert [len(next(steps).transactions) for _ in range(3)] == [4, 4, 4]
-    assert taken == 13
+    assert consumed == 13
     assert sum(len(step.transactions) for step in steps) == 88
 
 
@@ -134,7 +138,7 @@ TABLE = TableDefinition("app", "public", 'T "x"', COLUMNS, ("id",))
 ROW = {"id": "1", "note": "it's", "doc": None}
 
 
-def written(change: RowChange, **more: str) -> list[str]:
+def script_lines(change: RowChange, **more: str) -> list[str]:
     transaction = replace(lost(), **more)  # type: ignore[arg-type]
     return list(script.build_transaction(transaction, [change], []))
 
@@ -146,32 +150,32 @@ def call(statement: str, table: str = NAME) -> str:
     return f"CALL pg_temp.holdfast_apply('{table}', $${statement}$$);"
 
 
-def test_statements_name_the_row_as_it_was() -> None:
+def test_statements_match_row_by_before_image() -> None:
     after = {**ROW, "note": None, "doc": "{}"}
     values = """("id", "note", "doc") VALUES ('1', 'it''s', NULL)"""
-    assert written(RowChange(TABLE, None, ROW))[2:] == [
+    assert script_lines(RowChange(TABLE, None, ROW))[2:] == [
         call(f"INSERT INTO {NAME} {values} ON CONFLICT DO NOTHING"),
         "CALL pg_temp.holdfast_finish();",
         "COMMIT;",
     ]
     where = """WHERE "id" = '1' AND "note" = 'it''s' AND "doc" IS NULL"""
     update = f"""UPDATE ONLY {NAME} SET "note" = NULL, "doc" = '{{}}' {where}"""
-    assert written(RowChange(TABLE, ROW, after))[2] == call(update)
-    assert written(RowChange(TABLE, ROW, None))[2] == call(f"DELETE FROM ONLY {NAME} {where}")
+    assert script_lines(RowChange(TABLE, ROW, after))[2] == call(update)
+    assert script_lines(RowChange(TABLE, ROW, None))[2] == call(f"DELETE FROM ONLY {NAME} {where}")
     as_text = build_text_expression('"doc"')
-    assert written(RowChange(TABLE, after, None))[2].endswith(f"""AND "note" IS NULL AND {as_text} = '{{}}'$$);""")
+    assert script_lines(RowChange(TABLE, after, None))[2].endswith(f"""AND "note" IS NULL AND {as_text} = '{{}}'$$);""")
 
 
-def test_of_a_table_without_a_key_one_row_is_meant() -> None:
+def test_statement_on_table_without_key_affects_one_row() -> None:
     keyless = TableDefinition("app", "public", "k", (TableColumn("n", "integer"),))
     inner = """SELECT tableoid, ctid FROM ONLY "public"."k" WHERE "n" = '1' LIMIT 1"""
-    assert written(RowChange(keyless, {"n": "1"}, None))[2] == call(
+    assert script_lines(RowChange(keyless, {"n": "1"}, None))[2] == call(
         f'DELETE FROM ONLY "public"."k" WHERE (tableoid, ctid) IN ({inner})', '"public"."k"'
     )
 
 
 @pytest.mark.parametrize("more", [{"prepared_gid": "a\nDROP TABLE t; --"}, {"in_doubt_gid": "a\nDROP TABLE t; --"}])
-def test_no_name_ends_a_comment(more: dict[str, str]) -> None:
-    lines = "\n".join(written(RowChange(TABLE, None, ROW), **more)).splitlines()
+def test_newline_in_gid_cannot_escape_comment(more: dict[str, str]) -> None:
+    lines = "\n".join(script_lines(RowChange(TABLE, None, ROW), **more)).splitlines()
     assert not [line for line in lines if line.startswith("DROP")]
     assert lines[-1].startswith("ROLLBACK;")

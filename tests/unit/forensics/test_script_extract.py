@@ -1,4 +1,4 @@
-"""Some transactions of a script, though their rows hold text that looks like a script."""
+"""Extraction of transactions from a salvage script whose row values resemble script text."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from holdfast.forensics.lost.types import RowChange, TableColumn, TableDefinitio
 from holdfast.model.lost_transactions import LostTransaction
 from holdfast.model.lsn import Lsn
 
-NASTY = [
+SCRIPT_FRAGMENTS = [
     "-- transaction 2, committed", "\n-- transaction 1, committed then\nBEGIN;", "'", "''", '"', "\r\n", "\\connect x",
     "\n\\connect \"x\"\n", "COMMIT;", "\n\n", "", "a", "--'", "\n--\"",
 ]  # fmt: skip
-values = st.one_of(st.none(), st.lists(st.sampled_from(NASTY), max_size=4).map("".join))
+values = st.one_of(st.none(), st.lists(st.sampled_from(SCRIPT_FRAGMENTS), max_size=4).map("".join))
 
 
 def lines_of(text: str) -> list[str]:
     return [f"{line}\n" for line in text.split("\n")[:-1]]
 
 
-def block(xid: int, database: str, name: str, found: list[tuple[str | None, str | None]]) -> str:
+def block(xid: int, database: str, name: str, rows: list[tuple[str | None, str | None]]) -> str:
     table = TableDefinition(database, "public", name, (TableColumn("a", "text"), TableColumn("b", "text")))
-    changes = [RowChange(table, None, {"a": a, "b": b}) for a, b in found]
+    changes = [RowChange(table, None, {"a": a, "b": b}) for a, b in rows]
     lost = LostTransaction(xid, Lsn(xid), "then")
     return "".join(f"{line}\n" for line in script.build_transaction(lost, changes, ["a note"]))
 
@@ -35,17 +35,17 @@ some_transactions = st.tuples(st.sampled_from("ab"), st.sampled_from(["t", 'o"dd
 
 
 @given(st.lists(some_transactions, max_size=5), st.sets(st.integers(0, 4)))
-def test_only_the_chosen_transactions_are_taken(
+def test_extracts_only_selected_transactions(
     transactions: list[tuple[str, str, list[tuple[str | None, str | None]]]], chosen: set[int]
 ) -> None:
-    whole, expected = "-- the head, isn't it\n", ""
-    present = written = None
-    for xid, (database, name, found) in enumerate(transactions):
-        if database != present:
-            present = database
-            whole += build_preamble(database)
-        text = block(xid, database, name, found)
-        whole += text
+    full_script, expected = "-- the head, isn't it\n", ""
+    current = written = None
+    for xid, (database, name, rows) in enumerate(transactions):
+        if database != current:
+            current = database
+            full_script += build_preamble(database)
+        text = block(xid, database, name, rows)
+        full_script += text
         if xid in chosen:
             if database != written:
                 written = database
@@ -53,11 +53,11 @@ def test_only_the_chosen_transactions_are_taken(
             expected += text
         elif database != written:
             written = None
-    taken = "".join(extract_transactions(lines_of(whole), {xid: [] for xid in chosen}))
-    assert taken == expected
+    extracted = "".join(extract_transactions(lines_of(full_script), {xid: [] for xid in chosen}))
+    assert extracted == expected
 
 
-def test_what_is_said_of_a_transaction_stands_at_its_head() -> None:
-    whole = build_preamble("app") + block(7, "app", "t", [("1", None)])
-    taken = "".join(extract_transactions(lines_of(whole), {7: ["it needs another"]}))
-    assert "-- transaction 7, committed then\n-- it needs another\n-- a note\nBEGIN;\n" in taken
+def test_notes_are_inserted_after_transaction_header() -> None:
+    full_script = build_preamble("app") + block(7, "app", "t", [("1", None)])
+    extracted = "".join(extract_transactions(lines_of(full_script), {7: ["it needs another"]}))
+    assert "-- transaction 7, committed then\n-- it needs another\n-- a note\nBEGIN;\n" in extracted

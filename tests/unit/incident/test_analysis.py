@@ -1,4 +1,4 @@
-"""Incidents, told from journals: what clients met, what was lost, why, and what to change."""
+"""Analysis of incidents from the event log: impact, losses, causes and recommendations."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from holdfast.model.lsn import Lsn
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover, health_event
 
 
-def held(at: int, proxy: str, epoch: int, **figures: int) -> Event:
+def held(at: int, proxy: str, epoch: int, **values: int) -> Event:
     zero = {"held": 0, "longest_ms": 0, "refused": 0, "unknown": 0, "rolled_back": 0}
-    return event(at, proxy, "clients.held", epoch, None, **{**zero, **figures})
+    return event(at, proxy, "clients.held", epoch, None, **{**zero, **values})
 
 
 def lost(epoch: int, transactions: int) -> LostTransactionReport:
@@ -32,23 +32,23 @@ def lost(epoch: int, transactions: int) -> LostTransactionReport:
     return LostTransactionReport(Member("n1", "00000001"), epoch, epoch - 1, Lsn(5), Lsn(9), "/evidence", listed)
 
 
-def only(events: list[Event], *accounts: LostTransactionReport, silent: tuple[str, ...] = ()) -> Incident:
-    (incident,) = build_incidents(events, accounts, silent)
+def build_incident(events: list[Event], *reports: LostTransactionReport, unreachable: tuple[str, ...] = ()) -> Incident:
+    (incident,) = build_incidents(events, reports, unreachable)
     return incident
 
 
-LOCAL = "ANY 0 (n2_00000002, n3_00000003)"
+ASYNC = "ANY 0 (n2_00000002, n3_00000003)"
 BEFORE = [CREATED, SERVING]
 PLAIN = [*BEFORE, *failover(0, "n1", "n2", 2)]
 
 
-def test_a_cluster_that_never_changed_its_leader_had_no_incident() -> None:
+def test_no_incident_without_leader_change() -> None:
     assert build_incidents([]) == ()
     assert build_incidents(BEFORE) == ()
 
 
-def test_the_parts_add_up_to_the_time_until_an_epoch_served() -> None:
-    incident = only(PLAIN)
+def test_phases_add_up_to_time_until_serving() -> None:
+    incident = build_incident(PLAIN)
     assert incident.number == 2
     assert [(p.name, p.ms) for p in incident.phases] == [
         *(("detect", 50.0), ("elect", 10.0), ("choose", 30.0), ("promote", 60.0), ("barrier", 40.0)),
@@ -57,26 +57,27 @@ def test_the_parts_add_up_to_the_time_until_an_epoch_served() -> None:
     assert {p.name for p in incident.phases} == set(PHASES) - {"reroute"}
 
 
-def test_the_time_that_a_person_took_is_a_part_of_its_own() -> None:
-    first_sign, *rest = failover(0, "n1", "n2", 2)
-    asks = [
-        event(ms, who, "waiting", 1, None, reason="asks", condition="approval") for ms, who in ((40, "n2"), (55, "n3"))
+def test_wait_for_approval_is_separate_phase() -> None:
+    first_event, *rest = failover(0, "n1", "n2", 2)
+    waiting = [
+        event(ms, node, "waiting", 1, None, reason="asks", condition="approval")
+        for ms, node in ((40, "n2"), (55, "n3"))
     ]
     approved = event(60_000, "n3", "failover.approved", 1, None, author="alice as root on db1")
     later = [e for e in failover(60_000, "n1", "n2", 2) if e.kind != "health_status.changed"]
-    incident = only([*BEFORE, first_sign, rest[0], *asks, approved, *later])
+    incident = build_incident([*BEFORE, first_event, rest[0], *waiting, approved, *later])
     assert [(p.name, p.ms) for p in incident.phases][:3] == [("detect", 40.0), ("approve", 60_010.0), ("elect", 10.0)]
     assert sum(p.ms for p in incident.phases) == incident.stall_ms == 60_190
-    for_nodes = dataclasses.replace(asks[0], detail={"reason": "asks", "condition": "nodes"})
-    assert "approve" not in {p.name for p in only([*BEFORE, first_sign, for_nodes, *rest]).phases}
+    for_nodes = dataclasses.replace(waiting[0], detail={"reason": "asks", "condition": "nodes"})
+    assert "approve" not in {p.name for p in build_incident([*BEFORE, first_event, for_nodes, *rest]).phases}
 
 
-def test_what_clients_met_is_what_all_proxies_say() -> None:
-    told = [
+def test_impact_is_summed_over_proxies() -> None:
+    proxy_events = [
         held(250, "p1", 2, held=7, longest_ms=240, rolled_back=2),
         held(260, "p2", 2, held=3, longest_ms=900, unknown=1),
     ]
-    incident = only([*PLAIN, *told])
+    incident = build_incident([*PLAIN, *proxy_events])
     assert incident.impact is not None
     assert (incident.impact.held, incident.impact.longest_ms, incident.stall_ms) == (10, 900, 900)
     assert incident.impact.proxies == ("p1", "p2")
@@ -84,11 +85,11 @@ def test_what_clients_met_is_what_all_proxies_say() -> None:
         "10 statements had to wait, the longest for 900 ms; "
         "1 with an unknown outcome, 2 in transactions that were rolled back."
     )
-    assert "is unknown" in only(PLAIN).summary[2]
+    assert "is unknown" in build_incident(PLAIN).summary[2]
 
 
-def test_five_lines_say_it() -> None:
-    incident = only([*PLAIN, held(250, "p1", 2, held=1, longest_ms=240)])
+def test_summary_has_five_lines() -> None:
+    incident = build_incident([*PLAIN, held(250, "p1", 2, held=1, longest_ms=240)])
     assert incident.summary == (
         "n1 failed, and n2 took over.",
         "Writes resumed 190 ms after the incident began; the longest phase was promote, 60 ms.",
@@ -98,9 +99,9 @@ def test_five_lines_say_it() -> None:
     )
 
 
-def test_each_incident_has_its_own_losses() -> None:
-    local = [*BEFORE, *failover(0, "n1", "n2", 2, quorum=LOCAL), *failover(90_000, "n2", "n1", 3)]
-    first, second = build_incidents(local, [lost(2, 4)])
+def test_losses_are_assessed_per_incident() -> None:
+    events = [*BEFORE, *failover(0, "n1", "n2", 2, quorum=ASYNC), *failover(90_000, "n2", "n1", 3)]
+    first, second = build_incidents(events, [lost(2, 4)])
     assert (first.losses.nothing_lost, first.losses.transactions) == (False, 4)
     assert first.summary[3].endswith("n1 may have acknowledged 4 transactions that are not in epoch 2.")
     assert (second.losses.nothing_lost, second.losses.transactions, second.losses.doubts) == (True, 0, ())
@@ -108,13 +109,13 @@ def test_each_incident_has_its_own_losses() -> None:
     assert not any("durability=strict" in g.command for g in second.recommendations)
 
 
-def test_without_a_list_nothing_is_proved() -> None:
-    incident = only([*BEFORE, *failover(0, "n1", "n2", 2, quorum=LOCAL)[:-1]])
+def test_asynchronous_failover_without_report_has_unknown_losses() -> None:
+    incident = build_incident([*BEFORE, *failover(0, "n1", "n2", 2, quorum=ASYNC)[:-1]])
     assert incident.summary[3].startswith("It is unknown whether acknowledged commits were lost: ")
 
 
-def test_the_likeliest_cause_comes_first_with_who_saw_it_and_where_to_look() -> None:
-    incident = only(PLAIN)
+def test_likeliest_cause_comes_first_with_evidence_and_hint() -> None:
+    incident = build_incident(PLAIN)
     first = incident.causes[0]
     assert first.description.startswith("host, network or power failure")
     assert first.evidence == ("n2: as the test says", "n3: as the test says")
@@ -122,43 +123,43 @@ def test_the_likeliest_cause_comes_first_with_who_saw_it_and_where_to_look() -> 
     assert incident.recommendations[-1].command == "holdfast drill run power-loss"
 
 
-def test_what_was_short_before_is_named_with_its_figures() -> None:
+def test_earlier_resource_pressure_is_a_cause() -> None:
     busy = health_event(-60_000, "n3", "overloaded", "n1")
-    figures: JsonValue = {"cpu_waits_percent": 97.0, "io_waits_percent": 3.0}
+    values: JsonValue = {"cpu_waits_percent": 97.0, "io_waits_percent": 3.0}
     reading: JsonValue = {
         "source": "load",
         "age_ms": 40,
         "message": "waits for cpu 97 %, io 3 %",
-        "measurements": figures,
+        "measurements": values,
     }
     signs = [
         dataclasses.replace(busy, at_ms=busy.at_ms, rule="health.slow", detail={**busy.detail, "readings": [reading]})
     ]
-    names = [c.description for c in only([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
+    names = [c.description for c in build_incident([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
     assert names[1:] == ["CPU pressure was high", "the primary was degraded before it failed"]
 
 
-def test_a_change_of_policy_shortly_before_is_a_candidate_and_one_of_yesterday_is_none() -> None:
+def test_only_recent_policy_change_is_a_cause() -> None:
     def changed(at: int) -> Event:
         return event(at, "n1", "policy.changed", 1, None, changes={"durability": "asynchronous"})
 
-    recent = only([*BEFORE, changed(-60_000), *failover(0, "n1", "n2", 2)])
+    recent = build_incident([*BEFORE, changed(-60_000), *failover(0, "n1", "n2", 2)])
     assert recent.causes[-1].evidence == ("1 min 0 s before: durability = asynchronous",)
-    old = only([CREATED, changed(-86_400_000), SERVING, *failover(0, "n1", "n2", 2)])
+    old = build_incident([CREATED, changed(-86_400_000), SERVING, *failover(0, "n1", "n2", 2)])
     assert not any("policy" in c.description for c in old.causes)
 
 
-def test_a_switchover_was_asked_for() -> None:
-    begun = event(0, "n1", "switchover.started", 1, None, target="n2")
+def test_switchover_has_request_as_cause_and_no_recommendations() -> None:
+    started = event(0, "n1", "switchover.started", 1, None, target="n2")
     rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
-    incident = only([*BEFORE, begun, *rest])
+    incident = build_incident([*BEFORE, started, *rest])
     assert [c.description for c in incident.causes] == ["a switchover was requested"]
     assert incident.recommendations == ()
     assert incident.summary[0] == "Switchover from n1 to n2."
 
 
-def test_one_that_goes_on_says_so() -> None:
-    incident = only(PLAIN[:5])
+def test_ongoing_incident_has_no_stall_time() -> None:
+    incident = build_incident(PLAIN[:5])
     assert incident.stall_ms is None
     assert incident.summary[:2] == (
         "n1 failed, and no standby has been promoted yet.",
@@ -167,8 +168,8 @@ def test_one_that_goes_on_says_so() -> None:
     assert describe_against_objectives(ServiceObjectives(1000, 99.9), incident) == ()
 
 
-def test_a_stall_is_held_against_what_was_promised() -> None:
-    incident = only([*PLAIN, held(250, "p1", 2, held=1, longest_ms=2592)])
+def test_stall_is_compared_with_objectives() -> None:
+    incident = build_incident([*PLAIN, held(250, "p1", 2, held=1, longest_ms=2592)])
     assert describe_against_objectives(ServiceObjectives(2000, 99.9), incident) == (
         "RTO missed: the stall was 2.59 s, the objective is 2.00 s.",
         "The 30-day error budget at 99.9 % is 43 min 12 s; the stall used 0.1 %.",
@@ -176,20 +177,20 @@ def test_a_stall_is_held_against_what_was_promised() -> None:
     assert describe_against_objectives(ServiceObjectives(), incident) == ()
 
 
-def test_every_reason_is_a_rule_of_the_verdicts_and_names_a_drill_that_there_is() -> None:
+def test_causes_refer_to_existing_rules_and_drills() -> None:
     assert set(_CAUSES_BY_RULE) <= {rule.id for rule in list_detection_rules()}
     assert {reason.drill for reason in _CAUSES_BY_RULE.values()} <= {*CATALOGUE, "primary-crash"}
 
 
-def test_who_gave_up_before_anybody_took_over_is_told_of() -> None:
-    """A failover may wait for a person for longer than a statement is held."""
+def test_impact_includes_clients_rejected_before_promotion() -> None:
+    """The wait for approval can exceed the hold timeout."""
     early = held(20, "p1", 1, held=1, longest_ms=30_001, refused=1)
     first, *later = failover(0, "n1", "n2", 2)
-    incident = only([*BEFORE, first, early, *later, held(400, "p1", 2, held=1, longest_ms=2980)])
+    incident = build_incident([*BEFORE, first, early, *later, held(400, "p1", 2, held=1, longest_ms=2980)])
     assert incident.impact is not None
     assert (incident.impact.held, incident.impact.refused, incident.stall_ms) == (2, 1, 30_001)
 
 
-def test_where_nobody_had_to_wait_the_stall_is_the_time_until_an_epoch_served() -> None:
-    incident = only([*PLAIN, held(230, "p1", 2, unknown=1)])
+def test_stall_is_time_until_serving_if_no_statement_was_held() -> None:
+    incident = build_incident([*PLAIN, held(230, "p1", 2, unknown=1)])
     assert incident.stall_ms == incident.history.serving_ms == 190

@@ -1,4 +1,4 @@
-"""The last change of leadership, told from the journal."""
+"""Reconstruction of failovers from the event log."""
 
 from __future__ import annotations
 
@@ -9,96 +9,101 @@ from holdfast.incident.failover_history import find_failovers, find_last_failove
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event
 
 
-def test_a_cluster_that_never_changed_its_leader_has_no_story() -> None:
+def test_no_history_without_leader_change() -> None:
     assert find_last_failover([]) is None
     assert find_last_failover([CREATED, SERVING, health_event(0, "n2", "overloaded")]) is None
 
 
-def test_a_failover_from_its_first_sign_to_the_return_of_the_old_primary() -> None:
-    story = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)])
-    assert story is not None
-    assert (story.old_primary, story.new_primary, story.epoch, story.switchover) == ("n1", "n2", 2, False)
-    assert (story.opened_ms, story.chosen_ms, story.promoted_ms, story.serving_ms) == (50, 90, 150, 190)
-    assert story.rejoined_ms == 900
-    assert story.headline == "Last failover: n2 took over from n1 in epoch 2, after 190 ms."
-    first = story.entries[0]
+def test_history_spans_detection_to_rejoin() -> None:
+    history = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)])
+    assert history is not None
+    assert (history.old_primary, history.new_primary, history.epoch, history.switchover) == ("n1", "n2", 2, False)
+    assert (history.opened_ms, history.chosen_ms, history.promoted_ms, history.serving_ms) == (50, 90, 150, 190)
+    assert history.rejoined_ms == 900
+    assert history.headline == "Last failover: n2 took over from n1 in epoch 2, after 190 ms."
+    first = history.entries[0]
     assert (first.offset_ms, first.source, first.message) == (0, "n2", "considers n1 unreachable: as the test says")
     assert first.evidence == ("fresh session: answered in 3 ms (1600 ms before)",)
     assert first.rule_description == "no response on any path"
-    assert [line.source for line in story.entries if line.kind == "election.joined"] == ["n2"]
+    assert [line.source for line in history.entries if line.kind == "election.joined"] == ["n2"]
 
 
-def test_the_last_one_is_told_and_entries_may_come_in_any_order() -> None:
+def test_last_failover_is_found_in_unordered_events() -> None:
     events = [CREATED, SERVING, *failover(0, "n1", "n2", 2), *failover(50_000, "n2", "n1", 3)]
-    story = find_last_failover(list(reversed(events)))
-    assert story is not None
-    assert (story.old_primary, story.new_primary, story.began_at_ms, len(story.entries)) == ("n2", "n1", T0 + 50_000, 8)
+    history = find_last_failover(list(reversed(events)))
+    assert history is not None
+    assert (history.old_primary, history.new_primary, history.began_at_ms, len(history.entries)) == (
+        "n2",
+        "n1",
+        T0 + 50_000,
+        8,
+    )
 
 
-def test_a_doubt_that_passed_does_not_belong_to_it() -> None:
-    passed = [health_event(-5000, "n2", "overloaded"), health_event(-4000, "n2", "healthy")]
-    story = find_last_failover([CREATED, SERVING, *passed, *failover(0, "n1", "n2", 2)])
-    assert story is not None
-    assert story.began_at_ms == T0
+def test_resolved_health_problem_is_not_part_of_failover() -> None:
+    transient = [health_event(-5000, "n2", "overloaded"), health_event(-4000, "n2", "healthy")]
+    history = find_last_failover([CREATED, SERVING, *transient, *failover(0, "n1", "n2", 2)])
+    assert history is not None
+    assert history.began_at_ms == T0
 
 
-def test_one_that_has_not_ended_says_so() -> None:
-    story = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4]])
-    assert story is not None
-    assert (story.new_primary, story.serving_ms) == (None, None)
-    assert story.headline == "A failover from n1 is in progress (epoch 2)."
+def test_unfinished_failover_is_reported_in_progress() -> None:
+    history = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4]])
+    assert history is not None
+    assert (history.new_primary, history.serving_ms) == (None, None)
+    assert history.headline == "A failover from n1 is in progress (epoch 2)."
 
 
-def test_an_epoch_that_had_to_be_replaced_is_part_of_the_same_story() -> None:
-    replaced = event(55, "n2", "epoch.opened", 3, "epoch.replace", reason="recruiting did not advance")
+def test_replaced_epoch_belongs_to_same_failover() -> None:
+    replaced = event(55, "n2", "epoch.opened", 3, "epoch.replace", reason="the election made no progress")
     later = [e for e in failover(100, "n1", "n2", 3) if e.kind != "health_status.changed"][1:]
-    story = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4], replaced, *later])
-    assert story is not None
-    assert (story.began_at_ms, story.opened_ms, story.serving_ms, story.epoch) == (T0, 50, 290, 3)
-    assert [line.kind for line in story.entries].count("epoch.opened") == 2
+    history = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4], replaced, *later])
+    assert history is not None
+    assert (history.began_at_ms, history.opened_ms, history.serving_ms, history.epoch) == (T0, 50, 290, 3)
+    assert [line.kind for line in history.entries].count("epoch.opened") == 2
 
 
-def test_a_switchover_begins_with_the_wish() -> None:
-    begun = event(0, "n1", "switchover.started", 1, None, target="n2")
+def test_switchover_begins_with_request() -> None:
+    started = event(0, "n1", "switchover.started", 1, None, target="n2")
     rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
-    story = find_last_failover([CREATED, SERVING, begun, *rest])
-    assert story is not None
-    assert (story.switchover, story.serving_ms) == (True, 690)
-    assert story.entries[0].message == "was asked to switch over to n2"
+    history = find_last_failover([CREATED, SERVING, started, *rest])
+    assert history is not None
+    assert (history.switchover, history.serving_ms) == (True, 690)
+    assert history.entries[0].message == "was asked to switch over to n2"
 
 
-def test_a_failover_that_waited_for_a_person_says_who_approved() -> None:
-    first_sign, *rest = failover(0, "n1", "n2", 2)
+def test_history_names_approver() -> None:
+    first_event, *rest = failover(0, "n1", "n2", 2)
     waited = [e for e in failover(3_600_000, "n1", "n2", 2) if e.kind != "health_status.changed"]
     approved = event(3_599_900, "n3", "failover.approved", 1, None, author="alice as root on db1", address="10.0.0.7")
-    story = find_last_failover([CREATED, SERVING, first_sign, rest[0], approved, *waited])
-    assert story is not None
-    assert (story.began_at_ms, story.opened_ms) == (T0, 3_600_050)
-    says = [(line.offset_ms, line.message) for line in story.entries]
-    assert (3_599_900, "received approval for the failover by alice as root on db1 (10.0.0.7)") in says
+    history = find_last_failover([CREATED, SERVING, first_event, rest[0], approved, *waited])
+    assert history is not None
+    assert (history.began_at_ms, history.opened_ms) == (T0, 3_600_050)
+    messages = [(line.offset_ms, line.message) for line in history.entries]
+    assert (3_599_900, "received approval for the failover by alice as root on db1 (10.0.0.7)") in messages
 
 
-def test_orders_are_told_with_who_gave_them() -> None:
-    asked = {"author": "alice as root on db1", "address": "10.0.0.7"}
+def test_operator_requests_are_listed_with_requester() -> None:
+    requester = {"author": "alice as root on db1", "address": "10.0.0.7"}
     changes: dict[str, JsonValue] = {"durability": "degrading", "nodes": {"n2": {"priority": 10}}}
-    told = [
-        event(10, "n1", "switchover.started", 1, None, target="n2", **asked),
+    events = [
+        event(10, "n1", "switchover.started", 1, None, target="n2", **requester),
         *(e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"),
-        event(9000, "n2", "policy.changed", 2, None, changes=changes, **asked),
+        event(9000, "n2", "policy.changed", 2, None, changes=changes, **requester),
         event(9100, "n2", "ramp.requested", 2, None, action="hold"),
     ]
-    story = find_last_failover([CREATED, SERVING, *told])
-    assert story is not None
-    says = [line.message for line in story.entries]
-    assert says[0] == "was asked to switch over to n2 by alice as root on db1 (10.0.0.7)"
+    history = find_last_failover([CREATED, SERVING, *events])
+    assert history is not None
+    messages = [line.message for line in history.entries]
+    assert messages[0] == "was asked to switch over to n2 by alice as root on db1 (10.0.0.7)"
     changed = "durability = degrading, nodes.n2.priority = 10"
-    assert says[-2] == f"received a policy change by alice as root on db1 (10.0.0.7): {changed}"
-    assert says[-1] == "received a ramp request: hold"
+    assert messages[-2] == f"received a policy change by alice as root on db1 (10.0.0.7): {changed}"
+    assert messages[-1] == "received a ramp request: hold"
 
 
-def test_every_one_is_told_each_with_what_came_after_it() -> None:
-    doubt = health_event(40_000, "n1", "overloaded", "n2", 2)
-    events = [CREATED, SERVING, *failover(0, "n1", "n2", 2), doubt, *failover(50_000, "n2", "n1", 3)]
+def test_find_failovers_splits_events_by_failover() -> None:
+    overloaded = health_event(40_000, "n1", "overloaded", "n2", 2)
+    events = [CREATED, SERVING, *failover(0, "n1", "n2", 2), overloaded, *failover(50_000, "n2", "n1", 3)]
     first, second = find_failovers(events)
     assert (first.old_primary, first.new_primary, first.epoch, first.rejoined_ms) == ("n1", "n2", 2, 900)
     assert (second.old_primary, second.new_primary, second.epoch, second.began_at_ms) == ("n2", "n1", 3, T0 + 40_000)
@@ -107,23 +112,23 @@ def test_every_one_is_told_each_with_what_came_after_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "detail", "said"),
+    ("kind", "detail", "expected"),
     [
-        ("candidate.chosen", {"candidate": "n3", "reason": "most log"}, "chose n3: most log"),
-        ("epoch.opened", {"reason": "its PostgreSQL is gone"}, "opened epoch 2: its PostgreSQL is gone"),
+        ("candidate.chosen", {"candidate": "n3", "reason": "most WAL"}, "chose n3: most WAL"),
+        ("epoch.opened", {"reason": "the primary exited"}, "opened epoch 2: the primary exited"),
         ("epoch.opened", {}, "opened epoch 2: ?"),
         ("quorum.dcs", {"quorum": "ANY 1 (n2)"}, "recorded in the cluster state that commits need ANY 1 (n2)"),
         ("session.ended", {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?", "waiting": 0},
          "terminated a session of bi in shop after 7 ms; last statement: select ?"),
-        ("session.cancelled", {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?", "waiting": 2,
-                               "longest_blocked": "app in shop (web): update a set b = ?"},
+        ("session.cancelled", {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?",
+                               "waiting": 2, "longest_blocked": "app in shop (web): update a set b = ?"},
          "cancelled a statement of bi in shop after 7 ms: select ?; 2 waited for its locks, longest: "
          "app in shop (web): update a set b = ?"),
-        ("never.heard.of", {"a": "b"}, "never.heard.of: a b"),
-        ("never.heard.of", {}, "never.heard.of"),
-        ("health_status.changed", {"about": "n1", "state": "dead", "evidence": "it refuses", "readings": [{"age_ms": 3}]},
-         "considers n1 dead: it refuses"),
+        ("unknown.kind", {"a": "b"}, "unknown.kind: a b"),
+        ("unknown.kind", {}, "unknown.kind"),
+        ("health_status.changed", {"about": "n1", "state": "dead", "evidence": "refused", "readings": [{"age_ms": 3}]},
+         "considers n1 dead: refused"),
     ],
 )  # fmt: skip
-def test_the_journal_in_words(kind: str, detail: dict[str, JsonValue], said: str) -> None:
-    assert format_event_with_kind(event(0, "n1", kind, 2, "rule", **detail)) == said
+def test_formats_event_message(kind: str, detail: dict[str, JsonValue], expected: str) -> None:
+    assert format_event_with_kind(event(0, "n1", kind, 2, "rule", **detail)) == expected

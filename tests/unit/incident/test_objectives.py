@@ -1,4 +1,4 @@
-"""What a policy promises is what incidents are held against."""
+"""Service objectives in the policy."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from holdfast.incident.slo_impact import ServiceObjectives
 from holdfast.model.errors import ConfigurationError
 
 
-def test_each_objective_of_the_policy_is_one_of_the_reports() -> None:
+def test_objectives_are_read_from_policy() -> None:
     assert get_objectives(DEFAULT_POLICY) == ServiceObjectives()
     changes = {"objective_rto_ms": 2000, "objective_rpo_ms": 0, "objective_availability_percent": 99.95}
     assert get_objectives(DEFAULT_POLICY.with_changes(changes)) == ServiceObjectives(2000, 99.95, 0)
 
 
 @pytest.mark.parametrize("availability", [100, -1])
-def test_an_availability_leaves_a_budget(availability: float) -> None:
+def test_availability_out_of_range_is_rejected(availability: float) -> None:
     with pytest.raises(ConfigurationError, match="policy objective_availability_percent"):
         DEFAULT_POLICY.with_changes({"objective_availability_percent": availability})

@@ -1,4 +1,4 @@
-"""What is said of a transaction is what became of it, whatever was lost, given away again, or is not known."""
+"""Transaction outcomes by XID, across failovers and XID reuse."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from holdfast.model.outcome import (
 )
 from holdfast.outcome.rules import RULES, OutcomeEvidence, decide_outcome
 
-QUORUM, LOCAL = "ANY 1 (n2_0000000a, n3_0000000b)", "ANY 0 (n2_0000000a)"
+QUORUM, ASYNC = "ANY 1 (n2_0000000a, n3_0000000b)", "ANY 0 (n2_0000000a)"
 SERVED = (Event(1, "n1", "epoch.serving", 1, None, {"leader": "n1"}),)
 
 
@@ -36,75 +36,80 @@ def joined(epoch: int, node: str, timeline: int, position: str) -> Event:
     return Event(epoch, node, "election.joined", epoch, None, {"timeline": timeline, "position": position})
 
 
-def lost(xid: int, *subxids: int, prepared_gid: str | None = None, open_as: str | None = None) -> LostTransaction:
-    return LostTransaction(xid, Lsn(0x110), "then", subxids, prepared_gid, {}, open_as)
+def lost(xid: int, *subxids: int, prepared_gid: str | None = None, in_doubt_gid: str | None = None) -> LostTransaction:
+    return LostTransaction(xid, Lsn(0x110), "then", subxids, prepared_gid, {}, in_doubt_gid)
 
 
-def account(
-    *transactions: LostTransaction, node: str = "n1", timeline: int = 1, fork: int = 0x100, unread: str = ""
+def report(
+    *transactions: LostTransaction,
+    node: str = "n1",
+    timeline: int = 1,
+    divergence_lsn: int = 0x100,
+    read_error: str = "",
 ) -> LostTransactionReport:
     return LostTransactionReport(
-        Member(node, "0000000c"), 2, timeline, Lsn(fork), Lsn(0x200), "", transactions, read_error=unread
+        Member(node, "0000000c"), 2, timeline, Lsn(divergence_lsn), Lsn(0x200), "", transactions, read_error=read_error
     )
 
 
-WHOLE = account(lost(1005, 1006))
-FORKED = OutcomeEvidence(
+COMPLETE_REPORT = report(lost(1005, 1006))
+DIVERGED = OutcomeEvidence(
     current_epoch=2,
     status=XactStatus.COMMITTED,
     is_confirmed=True,
     epoch_starts=(EpochStart(1, Lsn(0), 700), EpochStart(2, Lsn(0x100), 1000)),
     history=(TimelineSwitch(1, Lsn(0x100)),),
-    lost_reports=(WHOLE,),
-    events=(*SERVED, opened(2, LOCAL)),
+    lost_reports=(COMPLETE_REPORT,),
+    events=(*SERVED, opened(2, ASYNC)),
 )
-"""Epoch 2 forked from epoch 1, whose next xid was 1000 there; n1 had committed 1005 beyond the fork."""
+"""Evidence where epoch 2 diverged from epoch 1 at next XID 1000, and n1 committed 1005 after that."""
 
 
-def said(status: XactStatus, evidence: OutcomeEvidence = FORKED) -> OutcomeEvidence:
+def with_status(status: XactStatus, evidence: OutcomeEvidence = DIVERGED) -> OutcomeEvidence:
     return replace(evidence, status=status)
 
 
-NOT_LISTED = replace(FORKED, lost_reports=())
-NOT_CONFIRMED = replace(FORKED, is_confirmed=False)
-PREPARED = replace(FORKED, lost_reports=(account(lost(900, open_as="gid")),))
-PARTIAL = replace(FORKED, lost_reports=(account(replace(lost(900), is_partial=True)),))
-AHEAD = account(lost(999), lost(1005))
-"""As seen from an earlier fork than the one that the present epoch began with."""
-NO_RECORD = replace(FORKED, epoch_starts=FORKED.epoch_starts[:1])
-OFF_LINE = replace(
-    FORKED, current_epoch=3, epoch_starts=(FORKED.epoch_starts[0], EpochStart(3, Lsn(0x100), 1000)), lost_reports=(),
-    events=(Event(2, "n2", "epoch.serving", 2, None, {"leader": "n2"}),),
+NOT_LISTED = replace(DIVERGED, lost_reports=())
+NOT_CONFIRMED = replace(DIVERGED, is_confirmed=False)
+PREPARED = replace(DIVERGED, lost_reports=(report(lost(900, in_doubt_gid="gid")),))
+PARTIAL = replace(DIVERGED, lost_reports=(report(replace(lost(900), is_partial=True)),))
+AHEAD = report(lost(999), lost(1005))
+"""Report that starts before the divergence point of the current epoch."""
+NO_RECORD = replace(DIVERGED, epoch_starts=DIVERGED.epoch_starts[:1])
+ABANDONED = replace(
+    DIVERGED, current_epoch=3, epoch_starts=(DIVERGED.epoch_starts[0], EpochStart(3, Lsn(0x100), 1000)),
+    lost_reports=(), events=(Event(2, "n2", "epoch.serving", 2, None, {"leader": "n2"}),),
 )  # fmt: skip
-OF_EPOCH_2 = replace(account(lost(1005), node="n2", timeline=2), epoch=3)
+EPOCH_2_REPORT = replace(report(lost(1005), node="n2", timeline=2), epoch=3)
 ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, XactStatus.IN_PROGRESS
 
 
 @pytest.mark.parametrize(
     ("xid", "epoch", "evidence", "rule"),
     [
-        (1005, 2, FORKED, "committed.confirmed"),
-        (1005, 2, said(ABORTED), "aborted.current-epoch"),
-        (1005, 2, said(IN_PROGRESS), "progress.current-epoch"),
-        (1005, 2, said(XactStatus.FUTURE), "unknown.not-assigned"),
-        (1005, 2, said(XactStatus.TOO_OLD), "unknown.too-old"),
+        (1005, 2, DIVERGED, "committed.confirmed"),
+        (1005, 2, with_status(ABORTED), "aborted.current-epoch"),
+        (1005, 2, with_status(IN_PROGRESS), "progress.current-epoch"),
+        (1005, 2, with_status(XactStatus.FUTURE), "unknown.not-assigned"),
+        (1005, 2, with_status(XactStatus.TOO_OLD), "unknown.too-old"),
         (1005, 2, NOT_CONFIRMED, "unknown.unconfirmed"),
-        (1005, 2, said(XactStatus.UNREADABLE), "unknown.status-unreadable"),
-        (1005, 1, FORKED, "lost.listed"),
-        (1005, 1, said(XactStatus.UNREADABLE), "lost.listed"),
-        (1005, 1, replace(FORKED, lost_reports=(AHEAD,)), "lost.listed"),
-        (999, 1, replace(FORKED, history=(TimelineSwitch(1, Lsn(0x118)),), lost_reports=(AHEAD,)), "committed.confirmed"),
-        (1006, 1, FORKED, "lost.listed"),
-        (1005, 1, replace(FORKED, lost_reports=(account(lost(1005, prepared_gid="gid")),)), "lost.listed"),
-        (1005, 1, replace(FORKED, lost_reports=(account(lost(1005), node="n3"),)), "lost.listed"),
-        (1000, 1, FORKED, "aborted.not-listed"),
-        (1000, 1, said(XactStatus.FUTURE), "aborted.not-listed"),
+        (1005, 2, with_status(XactStatus.UNREADABLE), "unknown.status-unreadable"),
+        (1005, 1, DIVERGED, "lost.listed"),
+        (1005, 1, with_status(XactStatus.UNREADABLE), "lost.listed"),
+        (1005, 1, replace(DIVERGED, lost_reports=(AHEAD,)), "lost.listed"),
+        (999, 1, replace(DIVERGED, history=(TimelineSwitch(1, Lsn(0x118)),), lost_reports=(AHEAD,)),
+         "committed.confirmed"),
+        (1006, 1, DIVERGED, "lost.listed"),
+        (1005, 1, replace(DIVERGED, lost_reports=(report(lost(1005, prepared_gid="gid")),)), "lost.listed"),
+        (1005, 1, replace(DIVERGED, lost_reports=(report(lost(1005), node="n3"),)), "lost.listed"),
+        (1000, 1, DIVERGED, "aborted.not-listed"),
+        (1000, 1, with_status(XactStatus.FUTURE), "aborted.not-listed"),
         (1000, 1, NOT_LISTED, "unknown.not-listed"),
         (1000, 1, replace(NOT_LISTED, unreachable=("n1",)), "unknown.not-listed"),
-        (1000, 1, replace(FORKED, events=()), "unknown.not-listed"),
-        (1000, 1, replace(FORKED, lost_reports=(account(unread="a record is broken"),)), "unknown.not-listed"),
-        (1000, 1, replace(FORKED, lost_reports=(account(node="n3"),)), "unknown.not-listed"),
-        (1000, 1, replace(FORKED, lost_reports=(account(fork=0x180),)), "unknown.not-listed"),
+        (1000, 1, replace(DIVERGED, events=()), "unknown.not-listed"),
+        (1000, 1, replace(DIVERGED, lost_reports=(report(read_error="a record is broken"),)), "unknown.not-listed"),
+        (1000, 1, replace(DIVERGED, lost_reports=(report(node="n3"),)), "unknown.not-listed"),
+        (1000, 1, replace(DIVERGED, lost_reports=(report(divergence_lsn=0x180),)), "unknown.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "0/100"))), "aborted.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "0/101"))), "unknown.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n3", 1, "0/100"))), "unknown.not-listed"),
@@ -112,206 +117,208 @@ ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, Xact
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 2, "0/100"))), "unknown.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "?"))), "unknown.not-listed"),
         (1000, 1, NO_RECORD, "unknown.no-record"),
-        (1000, 2, replace(FORKED, epoch_starts=(), lost_reports=(account(lost(1000)),)), "unknown.no-record"),
-        (999, 1, FORKED, "committed.confirmed"),
+        (1000, 2, replace(DIVERGED, epoch_starts=(), lost_reports=(report(lost(1000)),)), "unknown.no-record"),
+        (999, 1, DIVERGED, "committed.confirmed"),
         (999, 1, NOT_LISTED, "committed.confirmed"),
         (999, 1, NOT_CONFIRMED, "unknown.unconfirmed"),
-        (999, 1, said(IN_PROGRESS), "progress.prepared"),
-        (999, 1, said(XactStatus.TOO_OLD), "unknown.too-old"),
-        (999, 1, said(ABORTED), "aborted.before-divergence"),
-        (999, 1, said(ABORTED, NOT_LISTED), "unknown.may-be-lost"),
-        (999, 1, said(ABORTED, replace(NOT_LISTED, events=(opened(2, QUORUM),))), "aborted.before-divergence"),
-        (999, 2, said(ABORTED, NOT_LISTED), "unknown.may-be-lost"),  # the id was given away before that epoch
-        (999, 1, said(ABORTED, replace(FORKED, lost_reports=(account(lost(999)),))), "lost.listed"),
+        (999, 1, with_status(IN_PROGRESS), "progress.prepared"),
+        (999, 1, with_status(XactStatus.TOO_OLD), "unknown.too-old"),
+        (999, 1, with_status(ABORTED), "aborted.before-divergence"),
+        (999, 1, with_status(ABORTED, NOT_LISTED), "unknown.may-be-lost"),
+        (999, 1, with_status(ABORTED, replace(NOT_LISTED, events=(opened(2, QUORUM),))), "aborted.before-divergence"),
+        (999, 2, with_status(ABORTED, NOT_LISTED), "unknown.may-be-lost"),  # assigned before that epoch
+        (999, 1, with_status(ABORTED, replace(DIVERGED, lost_reports=(report(lost(999)),))), "lost.listed"),
         (900, 1, PREPARED, "committed.again"),
         (900, 1, replace(PREPARED, is_confirmed=False), "unknown.unconfirmed"),
-        (900, 1, said(IN_PROGRESS, PREPARED), "progress.prepared"),
-        (900, 1, said(ABORTED, PREPARED), "lost.listed"),
-        (900, 1, said(XactStatus.TOO_OLD, PREPARED), "unknown.too-old"),
+        (900, 1, with_status(IN_PROGRESS, PREPARED), "progress.prepared"),
+        (900, 1, with_status(ABORTED, PREPARED), "lost.listed"),
+        (900, 1, with_status(XactStatus.TOO_OLD, PREPARED), "unknown.too-old"),
         (900, 1, PARTIAL, "committed.again"),
-        (900, 1, said(IN_PROGRESS, PARTIAL), "progress.prepared"),
-        (900, 1, said(ABORTED, PARTIAL), "lost.listed"),
-        (1005, 2, OFF_LINE, "unknown.abandoned-timeline"),
-        (1005, 2, replace(OFF_LINE, lost_reports=(OF_EPOCH_2,)), "lost.listed"),
-        (1004, 2, replace(OFF_LINE, lost_reports=(OF_EPOCH_2,)), "aborted.not-listed"),
-        (999, 2, replace(OFF_LINE, lost_reports=(OF_EPOCH_2,)), "unknown.abandoned-timeline"),
-        (1004, 2, replace(OFF_LINE, lost_reports=(replace(OF_EPOCH_2, epoch=2),)), "unknown.abandoned-timeline"),
-        (999, None, FORKED, "committed.confirmed"),
-        (1005, None, FORKED, "unknown.reused"),
-        (1003, None, FORKED, "unknown.reused"),
-        (1007, None, FORKED, "committed.confirmed"),
-        (1005, None, said(XactStatus.FUTURE), "lost.listed"),
-        (1007, None, replace(FORKED, lost_reports=(replace(WHOLE, next_xid=1008),)), "unknown.reused"),
-        (1008, None, replace(FORKED, lost_reports=(replace(WHOLE, next_xid=1008),)), "committed.confirmed"),
+        (900, 1, with_status(IN_PROGRESS, PARTIAL), "progress.prepared"),
+        (900, 1, with_status(ABORTED, PARTIAL), "lost.listed"),
+        (1005, 2, ABANDONED, "unknown.abandoned-timeline"),
+        (1005, 2, replace(ABANDONED, lost_reports=(EPOCH_2_REPORT,)), "lost.listed"),
+        (1004, 2, replace(ABANDONED, lost_reports=(EPOCH_2_REPORT,)), "aborted.not-listed"),
+        (999, 2, replace(ABANDONED, lost_reports=(EPOCH_2_REPORT,)), "unknown.abandoned-timeline"),
+        (1004, 2, replace(ABANDONED, lost_reports=(replace(EPOCH_2_REPORT, epoch=2),)), "unknown.abandoned-timeline"),
+        (999, None, DIVERGED, "committed.confirmed"),
+        (1005, None, DIVERGED, "unknown.reused"),
+        (1003, None, DIVERGED, "unknown.reused"),
+        (1007, None, DIVERGED, "committed.confirmed"),
+        (1005, None, with_status(XactStatus.FUTURE), "lost.listed"),
+        (1007, None, replace(DIVERGED, lost_reports=(replace(COMPLETE_REPORT, next_xid=1008),)), "unknown.reused"),
+        (1008, None, replace(DIVERGED, lost_reports=(replace(COMPLETE_REPORT, next_xid=1008),)), "committed.confirmed"),
         (1005, None, NOT_LISTED, "unknown.possibly-reused"),
-        (1009, None, replace(FORKED, lost_reports=(replace(WHOLE, read_error="a record is broken"),)), "unknown.possibly-reused"),
+        (1009, None, replace(DIVERGED, lost_reports=(replace(COMPLETE_REPORT, read_error="a record is broken"),)),
+         "unknown.possibly-reused"),
         (1005, None, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "0/100"))), "committed.confirmed"),
         (999, None, NOT_LISTED, "committed.confirmed"),
-        (1005, None, OFF_LINE, "unknown.possibly-reused"),
-        (1005, None, said(XactStatus.FUTURE, NOT_LISTED), "unknown.not-listed"),
-        (1005, None, said(XactStatus.FUTURE, replace(NOT_LISTED, events=())), "unknown.not-assigned"),
+        (1005, None, ABANDONED, "unknown.possibly-reused"),
+        (1005, None, with_status(XactStatus.FUTURE, NOT_LISTED), "unknown.not-listed"),
+        (1005, None, with_status(XactStatus.FUTURE, replace(NOT_LISTED, events=())), "unknown.not-assigned"),
         (900, None, PREPARED, "committed.again"),
     ],
 )  # fmt: skip
-def test_every_rule(xid: int, epoch: int | None, evidence: OutcomeEvidence, rule: str) -> None:
-    answer = decide_outcome(xid, epoch, evidence)
-    assert (answer.rule, answer.outcome) == (rule, RULES[rule][0])
-    assert answer.reason == RULES[rule][1] != ""
-    assert OutcomeResult.from_json(answer.to_json()) == answer
+def test_evidence_selects_rule(xid: int, epoch: int | None, evidence: OutcomeEvidence, rule: str) -> None:
+    result = decide_outcome(xid, epoch, evidence)
+    assert (result.rule, result.outcome) == (rule, RULES[rule][0])
+    assert result.reason == RULES[rule][1] != ""
+    assert OutcomeResult.from_json(result.to_json()) == result
 
 
-def test_every_rule_is_tried_here() -> None:
-    (parameters,) = (m for m in test_every_rule.pytestmark if m.name == "parametrize")  # type: ignore[attr-defined]
+def test_every_rule_has_a_test_case() -> None:
+    (parameters,) = (m for m in test_evidence_selects_rule.pytestmark if m.name == "parametrize")  # type: ignore[attr-defined]
     assert {rule for *_, rule in parameters.args[1]} == set(RULES)
 
 
-def test_an_id_that_was_given_away_twice_wants_its_epoch() -> None:
-    answer = decide_outcome(1005, None, FORKED)
-    assert (answer.outcome, answer.epoch, answer.candidate_epochs, answer.is_present) == (
+def test_reused_xid_requires_epoch() -> None:
+    result = decide_outcome(1005, None, DIVERGED)
+    assert (result.outcome, result.epoch, result.candidate_epochs, result.is_present) == (
         TransactionOutcome.UNKNOWN,
         None,
         (1, 2),
         None,
     )
-    assert [decide_outcome(1005, epoch, FORKED).outcome for epoch in answer.candidate_epochs] == [
+    assert [decide_outcome(1005, epoch, DIVERGED).outcome for epoch in result.candidate_epochs] == [
         TransactionOutcome.LOST,
         TransactionOutcome.COMMITTED,
     ]
 
 
-def test_what_is_surely_not_there_is_said_to_be_so() -> None:
-    answers = [decide_outcome(1000, 1, NOT_LISTED), decide_outcome(999, 1, said(ABORTED, NOT_LISTED))]
-    assert [(a.outcome, a.is_present) for a in answers] == [(TransactionOutcome.UNKNOWN, False)] * 2
-    assert "the lost transaction report of n1, the primary of epoch 1, is missing" in answers[0].evidence
+def test_unknown_outcome_can_still_report_absence() -> None:
+    results = [decide_outcome(1000, 1, NOT_LISTED), decide_outcome(999, 1, with_status(ABORTED, NOT_LISTED))]
+    assert [(a.outcome, a.is_present) for a in results] == [(TransactionOutcome.UNKNOWN, False)] * 2
+    assert "the lost transaction report of n1, the primary of epoch 1, is missing" in results[0].evidence
 
 
-def test_an_epoch_to_come_is_refused() -> None:
+def test_future_epoch_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match="epoch 3 has not begun: the current epoch is 2"):
-        decide_outcome(1005, 3, FORKED)
-
-
-# -- a cluster whose every transaction is known ------------------------------------------------------------------------
+        decide_outcome(1005, 3, DIVERGED)
 
 
 @dataclass
-class Life:
-    """A transaction: what the log that was kept and the logs that were not say of it."""
+class Transaction:
+    """Transaction with its state in the surviving WAL (`kept`) and its records in discarded WAL (`discarded`)."""
 
     epoch: int
     xid: int
     kept: str = "assigned"
-    beyond: set[str] = field(default_factory=set)
+    discarded: set[str] = field(default_factory=set)
 
-    def truth(self, present: int) -> TransactionOutcome:
+    def true_outcome(self, current_epoch: int) -> TransactionOutcome:
         if self.kept == "commit":
             return TransactionOutcome.COMMITTED
-        if self.kept == "prepare" or (self.kept in ("assigned", "write") and self.epoch == present):
+        if self.kept == "prepare" or (self.kept in ("assigned", "write") and self.epoch == current_epoch):
             return TransactionOutcome.IN_PROGRESS
-        is_lost = self.beyond & {"commit", "prepare"} and "abort" not in self.beyond
+        is_lost = self.discarded & {"commit", "prepare"} and "abort" not in self.discarded
         return TransactionOutcome.LOST if is_lost else TransactionOutcome.ABORTED
 
 
 Record = tuple[int, int, str, int]
-"""LSN, epoch, what, xid; an epoch begins with a record ``start`` that has its next xid."""
+"""LSN, epoch, kind and XID. Each epoch begins with a `start` record that holds its next XID."""
 
 
 class Cluster:
-    """Transactions and forks as they happen to a cluster of which everything is known."""
+    """Model of a cluster in which the true outcome of every transaction is known."""
 
     def __init__(self, first_xid: int) -> None:
         self.epoch, self.next_xid, self.lsn = 1, first_xid, 0x100
-        self.log: list[Record] = []
-        self.lives: dict[tuple[int, int], Life] = {}
-        self.mine: dict[int, Life] = {}
-        """By the ids as the present line has them."""
-        self.accounts: list[LostTransactionReport] = []
+        self.wal: list[Record] = []
+        self.transactions: dict[tuple[int, int], Transaction] = {}
+        self.current: dict[int, Transaction] = {}
+        """Transactions by XID on the current timeline."""
+        self.reports: list[LostTransactionReport] = []
         self.write("start", first_xid)
 
-    def write(self, what: str, xid: int) -> None:
+    def write(self, action: str, xid: int) -> None:
         self.lsn += 8
-        self.log.append((self.lsn, self.epoch, what, xid))
+        self.wal.append((self.lsn, self.epoch, action, xid))
 
-    def act(self, what: str, which: int) -> None:
-        if what in ("assigned", "write"):
-            life = self.mine[self.next_xid] = Life(self.epoch, self.next_xid, what)
-            self.lives[self.epoch, self.next_xid] = life
+    def act(self, action: str, which: int) -> None:
+        if action in ("assigned", "write"):
+            transaction = self.current[self.next_xid] = Transaction(self.epoch, self.next_xid, action)
+            self.transactions[self.epoch, self.next_xid] = transaction
             self.next_xid += 1
-            if what == "write":
-                self.write(what, life.xid)
+            if action == "write":
+                self.write(action, transaction.xid)
             return
-        able = {"commit": ("write", "prepare"), "abort": ("write", "prepare"), "prepare": ("write",)}[what]
-        found = [x for x, life in self.mine.items() if life.kept in able]
-        found = [x for x in found if self.mine[x].kept == "prepare" or self.mine[x].epoch == self.epoch]
-        if found:
-            xid = found[which % len(found)]
-            self.mine[xid].kept = what
-            self.write(what, xid)
+        from_states = {"commit": ("write", "prepare"), "abort": ("write", "prepare"), "prepare": ("write",)}[action]
+        matching = [x for x, transaction in self.current.items() if transaction.kept in from_states]
+        matching = [x for x in matching if self.current[x].kept == "prepare" or self.current[x].epoch == self.epoch]
+        if matching:
+            xid = matching[which % len(matching)]
+            self.current[xid].kept = action
+            self.write(action, xid)
 
-    def fork(self, cut: int, *, whole: bool) -> None:
-        """The next epoch begins after the record number ``cut``."""
-        kept, gone = self.log[:cut], self.log[cut:]
-        fork = gone[0][0] if gone else self.lsn + 8
-        for _, _, what, xid in gone:
-            if what != "start":
-                self.mine[xid].beyond.add(what)
-        if whole:
-            self.accounts.append(self._account(kept, gone, fork))
-        self.log, self.epoch, self.lsn = kept, self.epoch + 1, fork - 8
-        self.next_xid = max(xid + (what != "start") for _, _, what, xid in kept)
-        for xid in [x for x in self.mine if x >= self.next_xid]:
-            self.mine.pop(xid).kept = "nothing"
-        for xid, life in self.mine.items():
-            states = [what for _, _, what, x in kept if x == xid and what != "start"]
-            life.kept = states[-1] if states else "abort"  # given away, and never seen in the log
-            if life.kept == "write":
-                life.kept = "abort"  # what ran is over
+    def diverge(self, cut: int, *, is_reported: bool) -> None:
+        """Start the next epoch after record number `cut`."""
+        kept, discarded = self.wal[:cut], self.wal[cut:]
+        divergence_lsn = discarded[0][0] if discarded else self.lsn + 8
+        for _, _, action, xid in discarded:
+            if action != "start":
+                self.current[xid].discarded.add(action)
+        if is_reported:
+            self.reports.append(self._build_report(kept, discarded, divergence_lsn))
+        self.wal, self.epoch, self.lsn = kept, self.epoch + 1, divergence_lsn - 8
+        self.next_xid = max(xid + (action != "start") for _, _, action, xid in kept)
+        for xid in [x for x in self.current if x >= self.next_xid]:
+            self.current.pop(xid).kept = "nothing"
+        for xid, transaction in self.current.items():
+            states = [action for _, _, action, x in kept if x == xid and action != "start"]
+            transaction.kept = states[-1] if states else "abort"  # assigned, but never written to WAL
+            if transaction.kept == "write":
+                transaction.kept = "abort"  # the failover aborted it
         self.write("start", self.next_xid)
 
-    def _account(self, kept: list[Record], gone: list[Record], fork: int) -> LostTransactionReport:
-        """As an agent lists it: what the log of the last epoch has beyond the fork."""
-        before = {xid for _, _, what, xid in kept if what == "prepare"}
-        found: dict[int, LostTransaction] = {}
-        for lsn, epoch, what, xid in gone:
-            if epoch != self.epoch or what in ("start", "write"):
+    def _build_report(self, kept: list[Record], discarded: list[Record], divergence_lsn: int) -> LostTransactionReport:
+        """Build the report that an agent would write for the last epoch's divergent WAL."""
+        before = {xid for _, _, action, xid in kept if action == "prepare"}
+        matching: dict[int, LostTransaction] = {}
+        for lsn, epoch, action, xid in discarded:
+            if epoch != self.epoch or action in ("start", "write"):
                 continue
-            found.pop(xid, None)
-            if what != "abort":
-                gid, open_as = ("gid" if what == "prepare" else None), ("gid" if xid in before else None)
-                found[xid] = LostTransaction(xid % 2**32, Lsn(lsn), "then", (), gid, {}, open_as)
+            matching.pop(xid, None)
+            if action != "abort":
+                gid, in_doubt_gid = ("gid" if action == "prepare" else None), ("gid" if xid in before else None)
+                matching[xid] = LostTransaction(xid % 2**32, Lsn(lsn), "then", (), gid, {}, in_doubt_gid)
         member = Member(f"n{self.epoch}", "0000000c")
-        newest = max((xid for _, _, what, xid in gone if what != "start"), default=None)
+        newest = max((xid for _, _, action, xid in discarded if action != "start"), default=None)
         following = None if newest is None else (newest + 1) % 2**32
-        listed = tuple(found.values())
+        listed = tuple(matching.values())
         end = Lsn(self.lsn)
-        return LostTransactionReport(member, self.epoch + 1, self.epoch, Lsn(fork), end, "", listed, next_xid=following)
+        return LostTransactionReport(
+            member, self.epoch + 1, self.epoch, Lsn(divergence_lsn), end, "", listed, next_xid=following
+        )
 
     def evidence(self, xid: int) -> OutcomeEvidence:
-        starts = [EpochStart(e, Lsn(lsn), x) for lsn, e, what, x in self.log if what == "start"]
-        line = [s.epoch for s in starts]
-        switches = [TimelineSwitch(e, starts[n + 1].divergence_lsn) for n, e in enumerate(line[:-1])]
-        led = [Event(e, f"n{e}", "epoch.serving", e, None, {"leader": f"n{e}"}) for e in range(1, self.epoch + 1)]
-        local = [opened(e, LOCAL) for e in range(2, self.epoch + 1)]
+        starts = [EpochStart(e, Lsn(lsn), x) for lsn, e, action, x in self.wal if action == "start"]
+        epochs = [s.epoch for s in starts]
+        switches = [TimelineSwitch(e, starts[n + 1].divergence_lsn) for n, e in enumerate(epochs[:-1])]
+        serving = [Event(e, f"n{e}", "epoch.serving", e, None, {"leader": f"n{e}"}) for e in range(1, self.epoch + 1)]
+        openings = [opened(e, ASYNC) for e in range(2, self.epoch + 1)]
         return OutcomeEvidence(
-            self.epoch, self._status(xid), True, tuple(starts), tuple(switches), tuple(self.accounts), (),
-            (*led, *local),
+            self.epoch, self._status(xid), True, tuple(starts), tuple(switches), tuple(self.reports), (),
+            (*serving, *openings),
         )  # fmt: skip
 
     def _status(self, xid: int) -> XactStatus:
         if xid >= self.next_xid:
             return XactStatus.FUTURE
-        life = self.mine.get(xid)
-        if life is None:
+        transaction = self.current.get(xid)
+        if transaction is None:
             return XactStatus.ABORTED
-        if life.kept == "commit":
+        if transaction.kept == "commit":
             return XactStatus.COMMITTED
-        running = life.kept == "prepare" or (life.kept in ("assigned", "write") and life.epoch == self.epoch)
+        running = transaction.kept == "prepare" or (
+            transaction.kept in ("assigned", "write") and transaction.epoch == self.epoch
+        )
         return XactStatus.IN_PROGRESS if running else XactStatus.ABORTED
 
 
-ACTS = ["assigned", "write", "write", "commit", "commit", "abort", "prepare"]
+ACTIONS = ["assigned", "write", "write", "commit", "commit", "abort", "prepare"]
 STEPS = st.lists(
     st.one_of(
-        st.tuples(st.sampled_from(ACTS), st.integers(0, 9)),
+        st.tuples(st.sampled_from(ACTIONS), st.integers(0, 9)),
         st.tuples(st.just("fork"), st.integers(0, 6)),
         st.tuples(st.just("fork unlisted"), st.integers(0, 6)),
     ),
@@ -319,79 +326,85 @@ STEPS = st.lists(
 )  # fmt: skip
 
 
-def lived(first_xid: int, steps: list[tuple[str, int]]) -> Cluster:
+def run_steps(first_xid: int, steps: list[tuple[str, int]]) -> Cluster:
     cluster = Cluster(first_xid)
-    for what, number in steps:
-        if what.startswith("fork"):
-            cluster.fork(max(1, len(cluster.log) - number), whole=what == "fork")
+    for action, number in steps:
+        if action.startswith("fork"):
+            cluster.diverge(max(1, len(cluster.wal) - number), is_reported=action == "fork")
         else:
-            cluster.act(what, number)
+            cluster.act(action, number)
     return cluster
 
 
-TAKEN_BACK = [("write", 0), ("prepare", 0), ("abort", 0), ("fork", 2)]
-"""What was prepared on the lost log was rolled back there, too."""
+ROLLED_BACK = [("write", 0), ("prepare", 0), ("abort", 0), ("fork", 2)]
+"""Steps that prepare and roll back a transaction in divergent WAL."""
 
 REUSED = [("write", 0), ("commit", 0), ("fork unlisted", 2), ("write", 0), ("commit", 0)]
-"""The id of a lost commit is that of another one."""
+"""Steps that reuse the XID of a lost commit."""
 
 
 @example(3, REUSED)
-@example(3, TAKEN_BACK)
+@example(3, ROLLED_BACK)
 @example(3, [("write", 0), ("fork", 1), ("write", 0), ("commit", 0)])
 @given(st.sampled_from([3, 700, 2**32 - 4, 5 * 2**32 + 3]), STEPS)
-def test_no_answer_is_wrong(first_xid: int, steps: list[tuple[str, int]]) -> None:
-    cluster = lived(first_xid, steps)
-    for (epoch, xid), life in cluster.lives.items():
-        answer = decide_outcome(xid, epoch, cluster.evidence(xid))
-        truth = life.truth(cluster.epoch)
-        assert answer.outcome in (truth, TransactionOutcome.UNKNOWN), (answer, life)
-        if answer.is_present is not None:
-            assert answer.is_present == (truth is TransactionOutcome.COMMITTED), (answer, life)
+def test_outcome_is_true_or_unknown(first_xid: int, steps: list[tuple[str, int]]) -> None:
+    cluster = run_steps(first_xid, steps)
+    for (epoch, xid), transaction in cluster.transactions.items():
+        result = decide_outcome(xid, epoch, cluster.evidence(xid))
+        expected = transaction.true_outcome(cluster.epoch)
+        assert result.outcome in (expected, TransactionOutcome.UNKNOWN), (result, transaction)
+        if result.is_present is not None:
+            assert result.is_present == (expected is TransactionOutcome.COMMITTED), (result, transaction)
 
 
 @given(st.sampled_from([3, 2**32 - 4]), STEPS)
-def test_nothing_is_unknown_where_every_log_was_listed(first_xid: int, steps: list[tuple[str, int]]) -> None:
-    """And no fork took place before the last epoch had begun."""
+def test_outcome_is_known_if_all_divergent_wal_was_reported(first_xid: int, steps: list[tuple[str, int]]) -> None:
+    """This assumes that no timeline diverges before the start of the previous epoch."""
     cluster = Cluster(first_xid)
-    for what, number in steps:
-        if what.startswith("fork"):
-            begun = max(n for n, (_, _, kind, _) in enumerate(cluster.log) if kind == "start")
-            cluster.fork(max(begun + 1, len(cluster.log) - number), whole=True)
+    for action, number in steps:
+        if action.startswith("fork"):
+            begun = max(n for n, (_, _, kind, _) in enumerate(cluster.wal) if kind == "start")
+            cluster.diverge(max(begun + 1, len(cluster.wal) - number), is_reported=True)
         else:
-            cluster.act(what, number)
-    for (epoch, xid), life in cluster.lives.items():
-        answer = decide_outcome(xid, epoch, cluster.evidence(xid))
-        assert answer.outcome is life.truth(cluster.epoch), (answer, life)
+            cluster.act(action, number)
+    for (epoch, xid), transaction in cluster.transactions.items():
+        result = decide_outcome(xid, epoch, cluster.evidence(xid))
+        assert result.outcome is transaction.true_outcome(cluster.epoch), (result, transaction)
 
 
 @example(3, REUSED)
-@example(3, TAKEN_BACK)
+@example(3, ROLLED_BACK)
 @example(3, [("write", 0), ("fork", 1), ("write", 0), ("commit", 0)])
 @given(st.sampled_from([3, 2**32 - 4]), STEPS)
-def test_without_an_epoch_nobody_is_told_of_another_transaction(first_xid: int, steps: list[tuple[str, int]]) -> None:
-    """But for what has left no trace in any log."""
-    cluster = lived(first_xid, steps)
-    for xid in {xid for _, xid in cluster.lives}:
-        answer = decide_outcome(xid, None, cluster.evidence(xid))
-        if answer.epoch is not None:
-            assert answer == decide_outcome(xid, answer.epoch, cluster.evidence(xid))
-        if answer.outcome is not TransactionOutcome.UNKNOWN:
-            lives = [life for (_, x), life in cluster.lives.items() if x == xid]
-            traced = [life for life in lives if life.beyond or cluster.mine.get(xid) is life]
-            assert {life.truth(cluster.epoch) for life in traced} <= {answer.outcome}, (answer, lives)
-
-
-# -- what is asked ---------------------------------------------------------------------------------------------------
+def test_outcome_without_epoch_never_describes_another_transaction(
+    first_xid: int, steps: list[tuple[str, int]]
+) -> None:
+    """Transactions that wrote no WAL are exempt."""
+    cluster = run_steps(first_xid, steps)
+    for xid in {xid for _, xid in cluster.transactions}:
+        result = decide_outcome(xid, None, cluster.evidence(xid))
+        if result.epoch is not None:
+            assert result == decide_outcome(xid, result.epoch, cluster.evidence(xid))
+        if result.outcome is not TransactionOutcome.UNKNOWN:
+            transactions = [transaction for (_, x), transaction in cluster.transactions.items() if x == xid]
+            traced = [
+                transaction
+                for transaction in transactions
+                if transaction.discarded or cluster.current.get(xid) is transaction
+            ]
+            assert {transaction.true_outcome(cluster.epoch) for transaction in traced} <= {result.outcome}, (
+                result,
+                transactions,
+            )
 
 
 @pytest.mark.parametrize("text", ["3", "745", "4294967299", "18446744073709551615"])
-def test_transaction_ids(text: str) -> None:
+def test_valid_xid_is_parsed(text: str) -> None:
     assert parse_xid(text) == int(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("", "is not a transaction ID"), ("-5", "is not a transaction ID"), ("0x10", "is not a transaction ID"),
         ("7.0", "is not a transaction ID"), ("٣", "is not a transaction ID"), (" 7", "is not a transaction ID"),
@@ -399,26 +412,26 @@ def test_transaction_ids(text: str) -> None:
         ("0", "reserved"), ("2", "reserved"), ("4294967296", "reserved"),
     ],
 )  # fmt: skip
-def test_what_is_no_transaction_id_is_refused(text: str, words: str) -> None:
-    with pytest.raises(ConfigurationError, match=words) as refused:
+def test_invalid_xid_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message) as refused:
         parse_xid(text)
     assert "XID" in str(refused.value)
     assert "pg_current_xact_id()" in str(refused.value)
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "two", "1.5", "2147483648", "9" * 5000])
-def test_what_is_no_epoch_is_refused(text: str) -> None:
+def test_invalid_epoch_is_rejected(text: str) -> None:
     with pytest.raises(ConfigurationError, match=r"epoch .* is invalid: give the number"):
         parse_epoch(text)
 
 
 @given(st.integers(0, 2**64 - 1), st.integers(-(2**31) + 1, 2**31 - 1))
-def test_an_id_of_32_bits_is_widened_to_the_nearest(near: int, offset: int) -> None:
+def test_xid_is_widened_to_nearest_64_bit_value(near: int, offset: int) -> None:
     xid = near + offset
     if xid >= 0:
         assert widen_xid(xid % 2**32, near) == xid
 
 
-def test_an_answer_that_cannot_be_read() -> None:
+def test_malformed_result_is_rejected() -> None:
     with pytest.raises(StoredStateError, match="the outcome result cannot be read"):
         OutcomeResult.from_json(b"{}")

@@ -1,4 +1,4 @@
-"""Which hash of a certificate both sides of a connection know, against the certificates of another library."""
+"""Certificate hash for tls-server-end-point channel binding."""
 
 from __future__ import annotations
 
@@ -31,27 +31,27 @@ def certificate(key: Any, algorithm: Any, rsa_padding: Any = None) -> bytes:
 
 @pytest.mark.parametrize("algorithm", [hashes.SHA224(), hashes.SHA256(), hashes.SHA384(), hashes.SHA512()])
 @pytest.mark.parametrize("kind", ["rsa", "pss", "ec"])
-def test_the_hash_is_that_of_the_signature(kind: str, algorithm: hashes.HashAlgorithm) -> None:
+def test_channel_binding_uses_signature_hash(kind: str, algorithm: hashes.HashAlgorithm) -> None:
     pss = padding.PSS(padding.MGF1(algorithm), algorithm.digest_size) if kind == "pss" else None
-    shown = certificate(EC if kind == "ec" else RSA, algorithm, pss)
-    assert compute_end_point_hash(shown) == hashlib.new(algorithm.name, shown).digest()
+    der = certificate(EC if kind == "ec" else RSA, algorithm, pss)
+    assert compute_end_point_hash(der) == hashlib.new(algorithm.name, der).digest()
 
 
 @pytest.mark.parametrize("weak", ["2a864886f70d010104", "2a864886f70d010105"], ids=["md5", "sha1"])
-def test_what_is_too_weak_is_replaced(weak: str) -> None:
-    shown = certificate(RSA, hashes.SHA256()).replace(SHA256_RSA, bytes.fromhex(weak))
-    assert compute_end_point_hash(shown) == hashlib.sha256(shown).digest()
+def test_channel_binding_uses_sha256_for_weak_signature_hash(weak: str) -> None:
+    der = certificate(RSA, hashes.SHA256()).replace(SHA256_RSA, bytes.fromhex(weak))
+    assert compute_end_point_hash(der) == hashlib.sha256(der).digest()
 
 
-def test_nothing_is_defined_for_some() -> None:
+def test_ed25519_certificate_has_no_hash() -> None:
     assert compute_end_point_hash(certificate(ed25519.Ed25519PrivateKey.generate(), None)) is None
 
 
 @given(st.binary(max_size=60))
-def test_what_is_no_certificate_has_none(data: bytes) -> None:
+def test_random_bytes_have_no_hash(data: bytes) -> None:
     assert compute_end_point_hash(data) is None
 
 
 @given(st.integers(min_value=0, max_value=700))
-def test_what_is_cut_off_has_none(length: int) -> None:
+def test_truncated_certificate_has_no_hash(length: int) -> None:
     assert compute_end_point_hash(certificate(EC, hashes.SHA256())[:-1][:length]) is None

@@ -1,4 +1,4 @@
-"""Messages come out the same, however the stream was cut."""
+"""Decoding of a byte stream into protocol messages."""
 
 from __future__ import annotations
 
@@ -16,41 +16,41 @@ some_messages = st.lists(st.tuples(st.integers(1, 255), bodies), max_size=12)
 
 
 @given(some_messages, st.lists(st.integers(0, 800)))
-def test_any_fragmentation(parts: list[tuple[int, bytes]], cuts: list[int]) -> None:
+def test_messages_are_independent_of_fragmentation(parts: list[tuple[int, bytes]], cuts: list[int]) -> None:
     stream = b"".join(m.message(kind, body) for kind, body in parts)
-    cutter = FrameDecoder()
-    seen = []
+    decoder = FrameDecoder()
+    decoded = []
     for piece in cut_at(stream, cuts):
-        buffer, frames = cutter.feed(piece)
-        seen += [(kind, buffer[start + 5 : end]) for kind, start, end in frames]
-    assert seen == parts
-    assert cutter.buffered_bytes == 0
+        buffer, frames = decoder.feed(piece)
+        decoded += [(kind, buffer[start + 5 : end]) for kind, start, end in frames]
+    assert decoded == parts
+    assert decoder.buffered_bytes == 0
 
 
 @given(st.binary(max_size=200), st.lists(st.integers(0, 200)))
-def test_garbage_ends_or_waits(garbage: bytes, cuts: list[int]) -> None:
-    cutter = FrameDecoder(size_max=100)
+def test_random_bytes_raise_or_stay_within_size_limit(garbage: bytes, cuts: list[int]) -> None:
+    decoder = FrameDecoder(size_max=100)
     try:
         for piece in cut_at(garbage, cuts):
-            for _, start, end in cutter.feed(piece)[1]:
+            for _, start, end in decoder.feed(piece)[1]:
                 assert 5 <= end - start <= 101
     except ProtocolViolationError:
         return
-    assert cutter.buffered_bytes <= 105
+    assert decoder.buffered_bytes <= 105
 
 
 @given(st.integers(BUFFERED_BYTES_MAX + 1, 3 * BUFFERED_BYTES_MAX), st.integers(500, 100_000))
-def test_large_rows_pass_in_pieces(size: int, step: int) -> None:
+def test_large_rows_are_streamed_without_buffering(size: int, step: int) -> None:
     stream = m.message(m.DATA_ROW, b"r" * size) + m.ready_for_query(m.IDLE)
-    cutter = FrameDecoder(frozenset((m.DATA_ROW,)))
+    decoder = FrameDecoder(frozenset((m.DATA_ROW,)))
     passed = bytearray()
     kinds = []
     for start in range(0, len(stream), step):
-        buffer, frames = cutter.feed(stream[start : start + step])
+        buffer, frames = decoder.feed(stream[start : start + step])
         kinds += [kind for kind, _, _ in frames]
         for _, begin, end in frames:
             passed += buffer[begin:end]
-        assert cutter.buffered_bytes < 6
+        assert decoder.buffered_bytes < 6
     assert passed == stream
     assert kinds[0] == m.DATA_ROW
     assert kinds[-1] == m.READY_FOR_QUERY
@@ -58,29 +58,28 @@ def test_large_rows_pass_in_pieces(size: int, step: int) -> None:
 
 
 @given(some_messages.filter(len), st.data())
-def test_pushed_back_messages_come_again(parts: list[tuple[int, bytes]], data: st.DataObject) -> None:
+def test_pushed_back_messages_are_decoded_again(parts: list[tuple[int, bytes]], data: st.DataObject) -> None:
     stream = b"".join(m.message(kind, body) for kind, body in parts)
     end = data.draw(st.integers(0, len(stream)))
-    cutter = FrameDecoder()
-    buffer, frames = cutter.feed(stream[:end])
+    decoder = FrameDecoder()
+    buffer, frames = decoder.feed(stream[:end])
     stop = data.draw(st.integers(0, len(frames)))
-    seen = [(kind, buffer[start + 5 : end]) for kind, start, end in frames[:stop]]
+    decoded = [(kind, buffer[start + 5 : end]) for kind, start, end in frames[:stop]]
     if stop < len(frames):
-        cutter.push_back(buffer[frames[stop][1] : frames[-1][2]])
-    cutter.append(stream[end:])
-    buffer, frames = cutter.feed(b"")
-    seen += [(kind, buffer[start + 5 : end]) for kind, start, end in frames]
-    assert seen == parts
+        decoder.push_back(buffer[frames[stop][1] : frames[-1][2]])
+    decoder.append(stream[end:])
+    buffer, frames = decoder.feed(b"")
+    decoded += [(kind, buffer[start + 5 : end]) for kind, start, end in frames]
+    assert decoded == parts
 
 
 @pytest.mark.parametrize("length", [0, 3, 0x40000000, 0xFFFFFFFF])
-def test_absurd_lengths(length: int) -> None:
+def test_invalid_length_is_protocol_violation(length: int) -> None:
     with pytest.raises(ProtocolViolationError, match=str(length)):
         FrameDecoder().feed(b"Q" + length.to_bytes(4, "big"))
 
 
-def test_a_forged_tail_is_no_message() -> None:
-    """A row that ends in the bytes of ReadyForQuery."""
+def test_ready_for_query_bytes_inside_row_are_not_decoded() -> None:
     stream = m.message(m.DATA_ROW, b"\0\1\0\0\0\6" + m.ready_for_query(m.IDLE))
     _, frames = FrameDecoder().feed(stream)
     assert [kind for kind, _, _ in frames] == [m.DATA_ROW]

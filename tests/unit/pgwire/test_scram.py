@@ -30,7 +30,7 @@ def log_in(server: ScramServer, client: ScramClient, keys: ScramKeys, offered: l
 
 
 @given(st.text(min_size=1, max_size=20))
-def test_both_sides_agree(password: str) -> None:
+def test_client_and_server_derive_same_keys(password: str) -> None:
     keys = derive_keys(password, SALT, 2)
     server = ScramServer(keys.to_secret(), "server")
     log_in(server, ScramClient("client"), keys)
@@ -41,7 +41,7 @@ KEYS = derive_keys("right", SALT, 2)
 
 
 @pytest.mark.parametrize(
-    ("shown", "seen", "chosen"),
+    ("server_hash", "client_hash", "chosen"),
     [
         (b"certificate", b"certificate", PLUS_MECHANISM),
         (b"certificate", None, MECHANISM),
@@ -49,26 +49,28 @@ KEYS = derive_keys("right", SALT, 2)
         (None, None, MECHANISM),
     ],
 )
-def test_a_login_is_bound_if_both_can(shown: bytes | None, seen: bytes | None, chosen: str) -> None:
-    server, client = ScramServer(KEYS.to_secret(), "server", end_point=shown), ScramClient("client", seen)
+def test_channel_binding_is_used_if_both_sides_support_it(
+    server_hash: bytes | None, client_hash: bytes | None, chosen: str
+) -> None:
+    server, client = ScramServer(KEYS.to_secret(), "server", end_point=server_hash), ScramClient("client", client_hash)
     assert client.choose_mechanism(server.mechanisms) == chosen
     log_in(server, client, KEYS)
     assert server.get_keys() == KEYS
 
 
-def test_who_sees_another_certificate_is_refused() -> None:
+def test_certificate_mismatch_is_rejected() -> None:
     with pytest.raises(ChannelBindingError, match="another certificate"):
         log_in(ScramServer(KEYS.to_secret(), "server", end_point=b"one"), ScramClient("client", b"another"), KEYS)
 
 
-def test_a_header_that_changes_on_the_way_is_noticed() -> None:
+def test_modified_gs2_header_is_rejected() -> None:
     server = ScramServer(KEYS.to_secret(), "server")
     server.handle_client_first(b"y,,n=,r=client")
     with pytest.raises(ProtocolViolationError, match="does not match"):
         server.handle_client_final(b"c=biws,r=clientserver,p=" + b"A" * 43 + b"=")
 
 
-def test_nobody_can_take_the_binding_out_of_the_offer() -> None:
+def test_channel_binding_downgrade_is_rejected() -> None:
     server = ScramServer(KEYS.to_secret(), "server", end_point=b"certificate")
     with pytest.raises(ChannelBindingError, match="did not receive the offer"):
         log_in(server, ScramClient("client", b"certificate"), KEYS, [MECHANISM])
@@ -85,13 +87,13 @@ def test_nobody_can_take_the_binding_out_of_the_offer() -> None:
         ("PLAIN", b"n,,", True),
     ],
 )
-def test_what_does_not_go_together(mechanism: str, header: bytes, offers: bool) -> None:
+def test_inconsistent_mechanism_and_header_are_rejected(mechanism: str, header: bytes, offers: bool) -> None:
     server = ScramServer(KEYS.to_secret(), "server", end_point=b"certificate" if offers else None)
     with pytest.raises(ProtocolViolationError):
         server.handle_client_first(header + b"n=,r=client", mechanism)
 
 
-def test_a_server_that_offers_nothing_known() -> None:
+def test_no_mechanism_is_chosen_from_unsupported_offer() -> None:
     assert ScramClient("client").choose_mechanism(["OAUTHBEARER", ""]) is None
 
 
@@ -108,13 +110,13 @@ def test_rfc_7677_example() -> None:
     client.verify_server_final(b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=")
 
 
-def test_wrong_password() -> None:
+def test_wrong_password_is_rejected() -> None:
     server = ScramServer(derive_keys("right", SALT, 2).to_secret(), "server")
     with pytest.raises(AuthenticationError):
         log_in(server, ScramClient("client"), derive_keys("wrong", SALT, 2))
 
 
-def test_stranger_is_refused_even_with_the_right_proof() -> None:
+def test_unknown_user_is_rejected_despite_valid_proof() -> None:
     keys = derive_keys("right", SALT, 2)
     with pytest.raises(AuthenticationError):
         log_in(ScramServer(keys.to_secret(), "server", user_exists=False), ScramClient("client"), keys)
@@ -130,7 +132,7 @@ def test_client_refuses_a_server_without_the_secret() -> None:
 
 
 @given(st.binary(max_size=80))
-def test_garbage(data: bytes) -> None:
+def test_server_rejects_random_bytes(data: bytes) -> None:
     secret = derive_keys("x", SALT, 1).to_secret()
     with pytest.raises(ProtocolViolationError):
         ScramServer(secret, "server").handle_client_first(b"p=" + data)
@@ -145,7 +147,7 @@ def test_garbage(data: bytes) -> None:
     [b"", b"r=other,s=QUJD,i=1", b"r=client,s=QUJD,i=1", b"r=clientx,s=?,i=1", b"r=clientx,s=QUJD,i=0",
      b"r=clientx,s=QUJD,i=9999999", b"r=clientx,s=QUJD", b"s=QUJD,r=clientx,i=1", b"r=clientx,s=QUJD,i=-1"],
 )  # fmt: skip
-def test_bad_challenges(challenge: bytes) -> None:
+def test_client_rejects_malformed_challenge(challenge: bytes) -> None:
     with pytest.raises(ProtocolViolationError):
         ScramClient("client").handle_server_first(challenge)
 
@@ -154,12 +156,12 @@ def test_bad_challenges(challenge: bytes) -> None:
     "text",
     ["", "md5abc", "SCRAM-SHA-256$4096:QUJD$QUJD:QUJD", "SCRAM-SHA-256$x:QUJD$QUJD:QUJD", "SCRAM-SHA-256$1:!$A:A"],
 )
-def test_broken_secrets(text: str) -> None:
+def test_malformed_secret_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="SCRAM secret"):
         ScramSecret.parse(text)
 
 
-def test_secrets_are_not_shown() -> None:
+def test_repr_omits_keys() -> None:
     keys = derive_keys("x", SALT, 1)
     assert "client_key" not in repr(keys)
     assert "stored_key" not in repr(keys.to_secret())
@@ -173,7 +175,7 @@ def test_secrets_are_not_shown() -> None:
         ("\u00aa", b"a"),
         ("\u2168", b"IX"),
         ("a\u00a0b", b"a b"),
-        ("\u0627\u0031", "\u0627\u0031".encode()),  # prohibited: as it is
+        ("\u0627\u0031", "\u0627\u0031".encode()),  # prohibited, so left unchanged
         ("x\u0007\u00aa", "x\u0007\u00aa".encode()),
     ],
 )

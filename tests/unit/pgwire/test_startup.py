@@ -25,7 +25,7 @@ def packet(code: int, body: bytes = b"") -> bytes:
 
 
 @given(st.dictionaries(names, names, max_size=5), names, st.integers(0, 9))
-def test_login(parameters: dict[str, str], user: str, minor: int) -> None:
+def test_startup_message_is_parsed_incrementally(parameters: dict[str, str], user: str, minor: int) -> None:
     given_parameters = {**parameters, "user": user}
     stream = m.startup_message(given_parameters, minor)
     buffer = bytearray()
@@ -48,11 +48,11 @@ def test_database_defaults_to_the_user() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 4, 32, 256])
-def test_cancel_keys_of_any_length(size: int) -> None:
+def test_cancel_request_accepts_variable_key_length(size: int) -> None:
     assert pop_startup_packet(bytearray(m.cancel_request(7, b"k" * size))) == CancelRequest(7, b"k" * size)
 
 
-def test_encryption_requests() -> None:
+def test_encryption_requests_and_old_version_are_recognized() -> None:
     assert pop_startup_packet(bytearray(packet(80877103))) == TlsRequest()
     assert pop_startup_packet(bytearray(packet(80877104))) == GssRequest()
     assert pop_startup_packet(bytearray(packet(2 << 16, b"x"))) == UnsupportedVersion(2, 0)
@@ -77,13 +77,13 @@ def test_encryption_requests() -> None:
         packet(3 << 16),
     ],
 )
-def test_malformed(raw: bytes) -> None:
+def test_malformed_packet_is_protocol_violation(raw: bytes) -> None:
     with pytest.raises(ProtocolViolationError):
         pop_startup_packet(bytearray(raw))
 
 
 @given(st.binary(max_size=400))
-def test_garbage(raw: bytes) -> None:
+def test_random_bytes_raise_only_protocol_violation(raw: bytes) -> None:
     buffer = bytearray(raw)
     try:
         while pop_startup_packet(buffer) is not None:

@@ -1,4 +1,4 @@
-"""Which database a statement wants for itself."""
+"""Detection of statements that need exclusive access to a database."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ from holdfast.sql.databases import find_exclusive_database
         ("drop table shop", None),
     ],
 )
-def test_database_to_leave(sql: str, name: str | None) -> None:
+def test_finds_database_that_needs_exclusive_access(sql: str, name: str | None) -> None:
     assert find_exclusive_database(sql.encode()) == name

@@ -1,4 +1,4 @@
-"""Fingerprints: literals, white space, comments and the lengths of lists do not matter; all else does."""
+"""Query fingerprints, which ignore literals, white space, comments and list lengths."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ DIFFERENT = (
 
 
 @pytest.mark.parametrize(("one", "other"), SAME)
-def test_the_same(one: str, other: str) -> None:
+def test_equivalent_statements_have_same_fingerprint(one: str, other: str) -> None:
     assert fingerprint(one.encode()) == fingerprint(other.encode())
 
 
 @pytest.mark.parametrize(("one", "other"), DIFFERENT)
-def test_not_the_same(one: str, other: str) -> None:
+def test_different_statements_have_different_ids(one: str, other: str) -> None:
     assert fingerprint(one.encode()).id != fingerprint(other.encode()).id
 
 
-def test_the_text_is_for_people() -> None:
+def test_normalized_text_is_readable() -> None:
     sql = b"INSERT INTO app.t (a, b) VALUES (1, 'x'::text), (2, NULL) RETURNING f(a);"
     assert fingerprint(sql).text == "insert into app.t (a, b) values (?::text), (?) returning f (a)"
 
@@ -54,7 +54,7 @@ def test_the_text_is_for_people() -> None:
 @pytest.mark.parametrize(
     "sql", ["begin", "COMMIT", "rollback to a", "set x = 1", "", "commit prepared 'x'", "end; begin"]
 )
-def test_what_begins_ends_or_sets_does_no_work(sql: str) -> None:
+def test_transaction_control_and_set_are_not_data_statements(sql: str) -> None:
     assert not has_data_statement(sql.encode())
     assert has_data_statement(f"{sql}; select 1".encode())
 
@@ -72,7 +72,9 @@ spaces = st.sampled_from([" ", "\n\t ", " -- a comment\n", "/* x */", " /* ' */ 
 
 
 @given(st.lists(literals, min_size=1, max_size=20), st.lists(spaces, min_size=9, max_size=9), st.booleans())
-def test_literals_lists_white_space_and_comments_do_not_matter(values: list[str], gaps: list[str], upper: bool) -> None:
+def test_fingerprint_ignores_literals_lists_white_space_and_comments(
+    values: list[str], gaps: list[str], upper: bool
+) -> None:
     words = ["select", "a", "from", "t", "where", "b", "in", "(" + ", ".join(values) + ")", "and c =", values[0]]
     words = [word.upper() if upper and word.isalpha() else word for word in words]
     sql = "".join(word + gap for word, gap in zip(words, [*gaps, ""], strict=True))
@@ -80,28 +82,28 @@ def test_literals_lists_white_space_and_comments_do_not_matter(values: list[str]
 
 
 @given(st.integers(1, 300), st.integers(0, 100))
-def test_rows_of_values_do_not_matter_however_many(rows: int, size: int) -> None:
+def test_fingerprint_ignores_number_of_values_rows(rows: int, size: int) -> None:
     row = f"(1, '{'x' * size}', 'a, b (c', null)"
     sql = f"insert into t (a, b, c, d) values {', '.join([row] * rows)}".encode()
     assert fingerprint(sql).id == fingerprint(b"insert into t (a, b, c, d) values (1, 2, 3, 4)").id
 
 
 @given(st.binary(max_size=6000))
-def test_any_bytes_have_a_short_text_and_an_id(sql: bytes) -> None:
-    found = fingerprint(sql)
-    assert len(found.text) <= TEXT_LENGTH_MAX
-    assert len(found.id) == 12
+def test_any_input_has_bounded_text_and_id(sql: bytes) -> None:
+    result = fingerprint(sql)
+    assert len(result.text) <= TEXT_LENGTH_MAX
+    assert len(result.id) == 12
 
 
 PARTS = ["a", "bb", "'x'", '"q"', "(", ")", ",", "1", ";", "$a$ b $a$", "+", "-", "e", "null", "1e", "::"]
 
 
 @given(st.lists(st.tuples(st.sampled_from(PARTS), spaces)))
-def test_what_is_between_tokens_does_not_matter(parts: list[tuple[str, str]]) -> None:
+def test_fingerprint_ignores_token_separators(parts: list[tuple[str, str]]) -> None:
     sql = "".join(part + gap for part, gap in parts)
     assert fingerprint(sql.encode()) == fingerprint(" ".join(part for part, _ in parts).encode())
 
 
-def test_only_the_beginning_of_a_long_statement_is_read() -> None:
+def test_only_prefix_of_long_statement_is_read() -> None:
     begin = b"select " + b"a, " * READ_BYTES_MAX
     assert fingerprint(begin + b"b").id == fingerprint(begin + b"c").id

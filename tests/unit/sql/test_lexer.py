@@ -28,7 +28,7 @@ from holdfast.sql.lexer import TransactionControl, classify_control, split_state
         ("select 1) ; select 2", 2),
     ],
 )
-def test_split(sql: str, texts: list[str] | int) -> None:
+def test_splits_at_top_level_semicolons(sql: str, texts: list[str] | int) -> None:
     statements = split_statements(sql.encode())
     if isinstance(texts, int):
         assert len(statements) == texts
@@ -37,7 +37,7 @@ def test_split(sql: str, texts: list[str] | int) -> None:
 
 
 @given(st.binary(max_size=80))
-def test_any_bytes(sql: bytes) -> None:
+def test_random_bytes_do_not_raise(sql: bytes) -> None:
     for statement in split_statements(sql):
         assert statement.text in sql.decode("latin-1")
         classify_control(statement)
@@ -45,7 +45,7 @@ def test_any_bytes(sql: bytes) -> None:
 
 
 @given(st.text(st.sampled_from("abE$1'\"; /*-\n()\\"), max_size=30))
-def test_tricky_text(sql: str) -> None:
+def test_random_quotes_and_comments_do_not_raise(sql: str) -> None:
     for statement in split_statements(sql.encode()):
         find_effects(statement)
 
@@ -72,7 +72,7 @@ def test_tricky_text(sql: str) -> None:
         ('"begin"', TransactionControl.OTHER),
     ],
 )
-def test_control(sql: str, control: TransactionControl) -> None:
+def test_classifies_transaction_control(sql: str, control: TransactionControl) -> None:
     (statement,) = split_statements(sql.encode())
     assert classify_control(statement) is control
 
@@ -133,6 +133,6 @@ def test_control(sql: str, control: TransactionControl) -> None:
         ("select set_config from t", []),
     ],
 )
-def test_effects(sql: str, effects: list[SessionEffect]) -> None:
+def test_finds_session_effects(sql: str, effects: list[SessionEffect]) -> None:
     (statement,) = split_statements(sql.encode())
     assert find_effects(statement, (b"v1", b"v'2")) == effects

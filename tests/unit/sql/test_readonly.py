@@ -1,4 +1,4 @@
-"""What a standby may answer. Most of it is told by what must not pass."""
+"""Classification of statements that a standby may execute."""
 
 from __future__ import annotations
 
@@ -100,30 +100,32 @@ select bpchar('a'), varbit('1')
 """.strip().splitlines()
 
 
-@pytest.mark.parametrize("sql", [*READS, "-- a word before\nselect 1"])
-def test_reads(sql: str) -> None:
+@pytest.mark.parametrize("sql", [*READS, "-- leading comment\nselect 1"])
+def test_plain_reads_are_read_only(sql: str) -> None:
     assert is_read_only(sql.encode())
 
 
 @pytest.mark.parametrize("sql", [*WRITES, "", ";", "select '" + "x" * 20_000 + "'"])
-def test_all_else(sql: str) -> None:
+def test_other_statements_are_not_read_only(sql: str) -> None:
     assert not is_read_only(sql.encode())
 
 
-def test_a_string_with_escapes_goes_on_in_the_next_line() -> None:
+def test_escape_string_continues_on_next_line() -> None:
     assert is_read_only(b"select e'a'\n'it\\'s', lower('x')")
     assert not is_read_only(b"select e'a'\n'\\'', own(1), 'x'")
 
 
-_OWN = "by cube rollup sets recursive materialized filter over within rows range groups like ilike is join similar zone"
+KEYWORDS = (
+    "by cube rollup sets recursive materialized filter over within rows range groups like ilike is join similar zone"
+)
 
 
-@pytest.mark.parametrize("word", _OWN.split())
-def test_a_function_that_has_the_name_of_a_word_of_the_grammar(word: str) -> None:
+@pytest.mark.parametrize("word", KEYWORDS.split())
+def test_function_named_like_keyword_is_not_read_only(word: str) -> None:
     assert not is_read_only(f"select {word}(1)".encode())
     assert not is_read_only(f"select 1, {word} (1)".encode())
 
 
 @pytest.mark.parametrize("sql", ["select 1 -- a\r + pg_is_in_recovery()::int", "select 1 --\r; delete from t"])
-def test_a_comment_ends_where_postgres_ends_it(sql: str) -> None:
+def test_line_comment_ends_at_carriage_return(sql: str) -> None:
     assert not is_read_only(sql.encode())

@@ -1,4 +1,4 @@
-"""Long texts are read in another way than short ones, and mean the same."""
+"""Fast scanner for long SQL texts, which must agree with the lexer."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ PADDING = "," * LONG_SQL_BYTES
 ROW = "(12345, 'some text about the temp and the database', 3.14, null, 'execute'), "
 
 
-def test_a_long_text_has_the_statements_that_a_short_one_has(monkeypatch: pytest.MonkeyPatch) -> None:
-    chance = random.Random(7)
-    texts = [" ".join(chance.choices(PIECES, k=chance.randint(1, 12))).encode("latin-1") for _ in range(3000)]
+def test_scanner_splits_like_lexer(monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = random.Random(7)
+    texts = [" ".join(rng.choices(PIECES, k=rng.randint(1, 12))).encode("latin-1") for _ in range(3000)]
     expected = [[statement.text.encode("latin-1") for statement in split_statements(text)] for text in texts]
     monkeypatch.setattr(script, "LONG_SQL_BYTES", -1)
     for text, statements in zip(texts, expected, strict=True):
-        if b";" in text.rstrip(b"; \n"):  # else it is left as it is
+        if b";" in text.rstrip(b"; \n"):  # a single statement is returned unchanged
             assert split_statement_texts(text) == statements
 
 
-def test_words_count_in_code_only() -> None:
+def test_extract_code_omits_strings_and_comments() -> None:
     long = f"insert into t values ('set_config', e'\\'temp') -- advisory\n, ($$execute$$){PADDING}".encode()
     assert b"execute" in extract_code(long)
     assert not any(word in extract_code(long) for word in (b"set_config", b"temp", b"advisory"))
 
 
-def test_what_stands_in_a_long_script_counts() -> None:
+def test_session_effects_in_long_script_are_tracked() -> None:
     state = SessionState()
     sql = f"set work_mem = '9MB'; insert into t values {PADDING}; create temp table x (a int)".encode()
     for index, tag in enumerate((b"SET", b"INSERT 0 1", b"CREATE TABLE")):
@@ -57,17 +57,17 @@ def test_what_stands_in_a_long_script_counts() -> None:
     ]
 
 
-def test_a_long_text_is_read_in_no_time() -> None:
-    """Everybody waits for it. (It took a second for each of the first, and a minute for the second.)"""
+def test_long_text_is_scanned_quickly() -> None:
+    """Scanning blocks the event loop, so it must not be quadratic in the number of statements."""
     rows = f"insert into t values {ROW * 15_000}(1)".encode()
     many = f"insert into t values {ROW}(1);".encode() * 10_000
     began_s = time.process_time()
-    state, ledger = SessionState(), ResponseQueue()
+    state, queue = SessionState(), ResponseQueue()
     state.on_command_complete(rows, 0, b"INSERT 0 1")
     state.on_error(rows)
     for index in range(10_000):
         state.on_command_complete(many, index, b"INSERT 0 1")
-    ledger.on_sent(m.QUERY, PendingResponse(ResponseState.QUERY, many))
-    assert classify_connection_loss(ledger).is_outcome_unknown
+    queue.on_sent(m.QUERY, PendingResponse(ResponseState.QUERY, many))
+    assert classify_connection_loss(queue).is_outcome_unknown
     assert not state.pins
     assert time.process_time() - began_s < 10

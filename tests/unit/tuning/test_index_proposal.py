@@ -1,4 +1,4 @@
-"""Which index is proposed for a plan, and what is read of its filters."""
+"""Index proposals from query plans."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ ORDERS = TableStats(
         ColumnStats("state", "character varying", is_sortable=True, distinct_values=5, width_bytes=7),
         ColumnStats("shop", "integer", is_sortable=True, distinct_values=40, width_bytes=4),
         ColumnStats("at", "timestamp with time zone", is_sortable=True, distinct_values=900_000, width_bytes=8),
-        ColumnStats("done_at", "timestamp with time zone", is_sortable=True, distinct_values=900_000, null_fraction=0.001),
+        ColumnStats("done_at", "timestamp with time zone", is_sortable=True, distinct_values=900_000,
+                    null_fraction=0.001),
         ColumnStats("notes", "text", is_sortable=True, distinct_values=900_000, width_bytes=700),
         ColumnStats("place", "point", is_sortable=False, distinct_values=900_000, width_bytes=16),
     ),
@@ -34,22 +35,22 @@ ORDERS = TableStats(
 EQUAL, RANGE = PredicateKind.EQUAL, PredicateKind.RANGE
 
 
-def scan(text: str, rows: float = 20, place: str = "Outer", *, workers: bool = False) -> dict[str, Any]:
-    """A node of a plan as PostgreSQL 17 writes it."""
+def scan(text: str, rows: float = 20, relationship: str = "Outer", *, workers: bool = False) -> dict[str, Any]:
+    """Build a Seq Scan node in the EXPLAIN format of PostgreSQL 17."""
     return {
         "Node Type": "Seq Scan", "Parallel Aware": workers, "Relation Name": "orders", "Schema": "public", "Alias": "o",
         "Startup Cost": 0.0, "Total Cost": 24_707.0, "Plan Rows": rows, "Plan Width": 40, "Filter": text,
-        "Parent Relationship": place,
+        "Parent Relationship": relationship,
     }  # fmt: skip
 
 
 def proposed(text: str, rows: float = 20, table: TableStats = ORDERS) -> tuple[str, ...] | None:
-    found = propose_index("shop", scan(text, rows), [table])
-    return found.columns if found is not None else None
+    result = propose_index("shop", scan(text, rows), [table])
+    return result.columns if result is not None else None
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "result"),
     [
         ("(o.id = 42)", ScanFilter((ColumnPredicate("id", EQUAL),))),
         ("(o.id = $1)", ScanFilter((ColumnPredicate("id", EQUAL),))),
@@ -79,22 +80,22 @@ def proposed(text: str, rows: float = 20, table: TableStats = ORDERS) -> tuple[s
         ("(NOT o.is_open)", ScanFilter(unindexable_count=1)),
     ],
 )
-def test_a_filter_is_read_term_by_term(text: str, found: ScanFilter) -> None:
-    assert parse_filter(text, "o-1" if "o-1" in text else "o") == found
+def test_filter_is_parsed_into_predicates(text: str, result: ScanFilter) -> None:
+    assert parse_filter(text, "o-1" if "o-1" in text else "o") == result
 
 
-def test_the_column_with_the_most_values_comes_first_and_the_key_ends_when_few_rows_are_left() -> None:
+def test_key_starts_with_most_selective_column_and_ends_when_selective_enough() -> None:
     assert proposed("((o.shop = 3) AND (o.customer = 7))") == ("customer", "shop")
     assert proposed("((o.shop = 3) AND (o.id = $1))", rows=1, table=replace(ORDERS, indexes=())) == ("id",)
 
 
-def test_a_range_is_the_last_column() -> None:
+def test_range_column_comes_last() -> None:
     assert proposed("((o.at > $2) AND (o.customer = $1))") == ("customer", "at")
     assert proposed("(o.at > '2026-12-01'::timestamptz)", rows=500) == ("at",)
     assert proposed("(o.at > '2026-01-01'::timestamptz)", rows=700_000) is None
 
 
-def test_rows_that_are_still_to_be_done_are_found_by_their_null() -> None:
+def test_selective_is_null_predicate_is_indexed() -> None:
     assert proposed("(o.done_at IS NULL)", rows=1000) == ("done_at",)
 
 
@@ -108,11 +109,11 @@ def test_rows_that_are_still_to_be_done_are_found_by_their_null() -> None:
         "(o.unknown = 1)",
     ],
 )
-def test_no_index_is_proposed_that_leaves_many_rows_or_cannot_serve(text: str) -> None:
+def test_no_proposal_for_unselective_or_unindexable_filter(text: str) -> None:
     assert proposed(text, rows=200_000 if "state" in text else 10) is None
 
 
-def test_a_small_table_a_partition_and_one_that_was_never_analysed_are_left_alone() -> None:
+def test_no_proposal_for_small_unsupported_or_unanalyzed_table() -> None:
     text = "(o.customer = 7)"
     assert proposed(text) == ("customer",)
     assert proposed(text, table=replace(ORDERS, size_bytes=1_000_000)) is None
@@ -122,58 +123,58 @@ def test_a_small_table_a_partition_and_one_that_was_never_analysed_are_left_alon
     assert propose_index("shop", scan(text), []) is None
 
 
-def test_an_index_that_is_there_is_not_proposed_again_unless_it_is_of_no_use() -> None:
+def test_existing_index_suppresses_proposal_unless_unusable() -> None:
     text = "((o.shop = 3) AND (o.customer = 7))"
 
-    def there(**more: Any) -> TableStats:
+    def with_index(**more: Any) -> TableStats:
         return replace(ORDERS, indexes=(TableIndex("mine", ("shop", "customer", "at"), **more),))
 
-    assert proposed(text, table=there()) is None
-    assert proposed(text, table=there(is_valid=False)) == ("customer", "shop")
-    assert proposed(text, table=there(is_full_btree=False)) == ("customer", "shop")
+    assert proposed(text, table=with_index()) is None
+    assert proposed(text, table=with_index(is_valid=False)) == ("customer", "shop")
+    assert proposed(text, table=with_index(is_full_btree=False)) == ("customer", "shop")
 
 
-def test_the_gain_is_that_of_the_whole_statement() -> None:
+def test_gain_is_relative_to_total_plan_cost() -> None:
     inner = scan("(o.customer = 7)")
     join = {"Node Type": "Hash Join", "Total Cost": 30_000.0, "Plan Rows": 5, "Plans": [inner]}
-    found = propose_index("shop", join, [ORDERS])
-    assert found is not None
-    assert found.cost_before == 30_000
-    assert 5_293 < found.cost_after < 5_500
+    result = propose_index("shop", join, [ORDERS])
+    assert result is not None
+    assert result.cost_before == 30_000
+    assert 5_293 < result.cost_after < 5_500
     assert propose_index("shop", {**join, "Total Cost": 1_000_000.0}, [ORDERS]) is None
 
 
-def test_a_table_that_is_read_again_for_each_row_counts_as_often() -> None:
+def test_inner_scan_of_nested_loop_counts_once_per_outer_row() -> None:
     outer = {"Node Type": "Index Scan", "Parent Relationship": "Outer", "Plan Rows": 50, "Total Cost": 8.0}
-    inner = scan("(o.customer = 7)", place="Inner")
+    inner = scan("(o.customer = 7)", relationship="Inner")
     loop = {"Node Type": "Nested Loop", "Total Cost": 1_235_360.0, "Plan Rows": 5, "Plans": [outer, inner]}
-    assert [found.loops for found in find_seq_scans(loop)] == [50]
+    assert [result.loops for result in find_seq_scans(loop)] == [50]
     once = {"Node Type": "Materialize", "Parent Relationship": "Inner", "Plans": [inner]}
-    assert [found.loops for found in find_seq_scans({**loop, "Plans": [outer, once]})] == [1]
+    assert [result.loops for result in find_seq_scans({**loop, "Plans": [outer, once]})] == [1]
 
 
-def test_what_each_of_several_workers_finds_is_added_up() -> None:
+def test_parallel_scan_rows_are_summed_over_workers() -> None:
     part = scan("(o.customer = 7)", rows=10, workers=True)
     gather = {"Node Type": "Gather", "Workers Planned": 2, "Total Cost": 15_000.0, "Plans": [part]}
-    assert [round(found.rows) for found in find_seq_scans(gather)] == [24]
+    assert [round(result.rows) for result in find_seq_scans(gather)] == [24]
 
 
-def test_an_index_has_the_same_name_each_time_and_no_longer_one_than_postgresql_takes() -> None:
-    wanted = IndexProposal("shop", "public", "Größe", ("customer no", "at"), 100, 1, 0)
-    assert build_index_name(wanted) == "holdfast_Größe_customer no_at"
-    long = replace(wanted, columns=("ä" * 30, "b"))
+def test_index_name_is_deterministic_and_fits_identifier_limit() -> None:
+    proposal = IndexProposal("shop", "public", "Größe", ("customer no", "at"), 100, 1, 0)
+    assert build_index_name(proposal) == "holdfast_Größe_customer no_at"
+    long = replace(proposal, columns=("ä" * 30, "b"))
     assert len(build_index_name(long).encode()) in (62, 63)
     assert build_index_name(long) != build_index_name(replace(long, columns=("ä" * 30, "c")))
 
 
-def report(data: DiskSpace, log: DiskSpace) -> NodeReport:
+def report(data: DiskSpace, wal: DiskSpace) -> NodeReport:
     return NodeReport(
         "n", None, None, 0, ServerStatus.STANDBY, "", "", "", None, None, (), None, True, None, (), 0, True, None, None,
-        "", health=NodeHealth(data_space=data, wal_space=log),
+        "", health=NodeHealth(data_space=data, wal_space=wal),
     )  # fmt: skip
 
 
-def test_a_build_that_would_leave_a_disk_low_is_refused_also_a_standbys() -> None:
+def test_build_is_rejected_if_any_node_lacks_free_space() -> None:
     megabyte, limits = 1024**2, Thresholds(disk_low_bytes=1024**2)
 
     def missing(primary_mb: int, standby_mb: int, standby_disk: str = "b") -> str | None:
@@ -188,27 +189,27 @@ def test_a_build_that_would_leave_a_disk_low_is_refused_also_a_standbys() -> Non
     assert "n1 has 500 MB" in str(missing(500, 500, standby_disk="a"))
 
 
-def test_a_plan_is_looked_at_when_its_statement_comes_again_and_then_not_for_an_hour() -> None:
-    offenders, hour_ms = StoppedStatementTracker(), 3_600_000
-    assert offenders.record_stop("a", 0) is None
-    assert offenders.record_stop("b", 1) is None
-    assert offenders.record_stop("a", 2) == 2
-    assert offenders.record_stop("a", 3) is None
-    assert offenders.record_stop("a", 2 + hour_ms) == 4
-    assert offenders.record_stop("b", 2 + 25 * hour_ms) is None
+def test_plan_is_analyzed_on_second_stop_and_at_most_hourly() -> None:
+    tracker, hour_ms = StoppedStatementTracker(), 3_600_000
+    assert tracker.record_stop("a", 0) is None
+    assert tracker.record_stop("b", 1) is None
+    assert tracker.record_stop("a", 2) == 2
+    assert tracker.record_stop("a", 3) is None
+    assert tracker.record_stop("a", 2 + hour_ms) == 4
+    assert tracker.record_stop("b", 2 + 25 * hour_ms) is None
 
 
-def test_only_the_last_offenders_are_remembered() -> None:
-    offenders = StoppedStatementTracker()
+def test_tracker_evicts_oldest_statements() -> None:
+    tracker = StoppedStatementTracker()
     for number in range(STATEMENTS_MAX + 1):
-        offenders.record_stop(str(number), 0)
-    assert offenders.record_stop("0", 1) is None
-    assert offenders.record_stop(str(STATEMENTS_MAX), 1) == 2
+        tracker.record_stop(str(number), 0)
+    assert tracker.record_stop("0", 1) is None
+    assert tracker.record_stop(str(STATEMENTS_MAX), 1) == 2
 
 
-def test_a_proposal_is_read_as_it_was_written() -> None:
-    found = propose_index("shop", scan("(o.customer = 7)"), [ORDERS])
-    assert found is not None
-    assert found.cost_ratio > 100
-    assert found.display_name == "public.orders (customer)"
-    assert IndexProposal.from_detail(found.to_detail()) == found
+def test_proposal_round_trips_through_event_detail() -> None:
+    result = propose_index("shop", scan("(o.customer = 7)"), [ORDERS])
+    assert result is not None
+    assert result.cost_ratio > 100
+    assert result.display_name == "public.orders (customer)"
+    assert IndexProposal.from_detail(result.to_detail()) == result

@@ -1,4 +1,4 @@
-"""Which statements are guarded, and what a client gets of a commit whose answer was lost."""
+"""Selection of statements for commit tracking, and responses for commits that were resolved."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ COMMIT, READY = m.message(m.COMMAND_COMPLETE, b"COMMIT\0"), m.ready_for_query(m.
 
 
 @pytest.mark.parametrize(
-    ("text", "sort"),
+    ("text", "kind"),
     [
         *(
             (text, StatementKind.COMMIT)
@@ -60,49 +60,51 @@ COMMIT, READY = m.message(m.COMMAND_COMPLETE, b"COMMIT\0"), m.ready_for_query(m.
         ("insert into t values ('" + "x" * TEXT_BYTES_MAX + "')", StatementKind.OTHER),
     ],
 )
-def test_what_a_text_is_to_the_guard(text: str, sort: StatementKind) -> None:
-    assert classify_statement(text.encode()) is sort
-    if sort in (StatementKind.COMMIT, StatementKind.WRITE):
+def test_classifies_statement_for_commit_tracking(text: str, kind: StatementKind) -> None:
+    assert classify_statement(text.encode()) is kind
+    if kind in (StatementKind.COMMIT, StatementKind.WRITE):
         assert may_need_commit_token(text.encode())
 
 
-def test_the_quick_look_rules_out_what_is_common() -> None:
+def test_prefilter_excludes_common_statements() -> None:
     for text in (b"select 1", b"begin", b"rollback", b"SELECT abalance FROM accounts", b"set x = 1", b""):
         assert not may_need_commit_token(text)
 
 
-def test_parameters_of_a_simple_query() -> None:
+def test_has_parameters_ignores_string_literals() -> None:
     assert has_parameters(b"insert into t values ($1)")
     assert not has_parameters(b"insert into t values ('$1', $$2$$)")
 
 
-def owing(*owed: PendingResponse) -> list[PendingResponse]:
-    return list(owed)
+def pending_list(*response: PendingResponse) -> list[PendingResponse]:
+    return list(response)
 
 
-def test_a_commit_is_answered_as_ever() -> None:
-    assert build_committed_response(owing(PendingResponse(ResponseState.QUERY, b"commit")), b"") == COMMIT + READY
+def test_resolved_commit_gets_normal_response() -> None:
+    assert (
+        build_committed_response(pending_list(PendingResponse(ResponseState.QUERY, b"commit")), b"") == COMMIT + READY
+    )
     done = PendingResponse(ResponseState.QUERY, b"commit")
     done.completed_count = 1
-    assert build_committed_response(owing(done), b"") == READY
+    assert build_committed_response(pending_list(done), b"") == READY
     described = PendingResponse(ResponseState.DESCRIBE, body=b"P")
-    batch = owing(
+    batch = pending_list(
         PendingResponse(ResponseState.PARSE, b"commit"),
         PendingResponse(ResponseState.BIND),
         described,
         PendingResponse(ResponseState.EXECUTE, b"commit"),
     )
-    begun = m.message(m.PARSE_COMPLETE) + m.message(m.BIND_COMPLETE) + m.message(m.NO_DATA) + COMMIT
-    assert build_committed_response([*batch, PendingResponse(ResponseState.SYNC)], b"") == begun + READY
-    assert build_committed_response(batch, b"") == begun  # its Sync is still to come
+    prefix = m.message(m.PARSE_COMPLETE) + m.message(m.BIND_COMPLETE) + m.message(m.NO_DATA) + COMMIT
+    assert build_committed_response([*batch, PendingResponse(ResponseState.SYNC)], b"") == prefix + READY
+    assert build_committed_response(batch, b"") == prefix  # the client has not sent Sync yet
 
 
-def test_rows_and_counts_that_were_not_heard_are_not_made_up() -> None:
+def test_no_response_is_built_if_rows_or_counts_are_missing() -> None:
     tag = m.message(m.COMMAND_COMPLETE, b"INSERT 0 3\0")
-    assert build_committed_response(owing(PendingResponse(ResponseState.SYNC)), tag) == tag + READY
+    assert build_committed_response(pending_list(PendingResponse(ResponseState.SYNC)), tag) == tag + READY
     assert (
         build_committed_response(
-            owing(
+            pending_list(
                 PendingResponse(ResponseState.EXECUTE, b"insert into t values (1)"), PendingResponse(ResponseState.SYNC)
             ),
             b"",
@@ -111,7 +113,9 @@ def test_rows_and_counts_that_were_not_heard_are_not_made_up() -> None:
     )
     assert (
         build_committed_response(
-            owing(PendingResponse(ResponseState.QUERY, b"select 1"), PendingResponse(ResponseState.QUERY, b"commit")),
+            pending_list(
+                PendingResponse(ResponseState.QUERY, b"select 1"), PendingResponse(ResponseState.QUERY, b"commit")
+            ),
             b"",
         )
         is None
@@ -119,53 +123,55 @@ def test_rows_and_counts_that_were_not_heard_are_not_made_up() -> None:
     statement = PendingResponse(ResponseState.DESCRIBE, body=b"S")
     assert (
         build_committed_response(
-            owing(statement, PendingResponse(ResponseState.EXECUTE, b"commit"), PendingResponse(ResponseState.SYNC)),
+            pending_list(
+                statement, PendingResponse(ResponseState.EXECUTE, b"commit"), PendingResponse(ResponseState.SYNC)
+            ),
             b"",
         )
         is None
     )
 
 
-def test_what_the_proxy_asked_itself_is_not_answered() -> None:
-    told = build_token_messages('["t-1"]')
-    assert [message[:1] for message, _ in told] == [b"C", b"P", b"B", b"E"]
-    assert all(owed is not None and owed.is_hidden for _, owed in told)
-    hidden = [owed for _, owed in told if owed is not None]
+def test_token_messages_are_hidden_from_client() -> None:
+    messages = build_token_messages('["t-1"]')
+    assert [message[:1] for message, _ in messages] == [b"C", b"P", b"B", b"E"]
+    assert all(response is not None and response.is_hidden for _, response in messages)
+    hidden = [response for _, response in messages if response is not None]
     assert build_committed_response([*hidden, PendingResponse(ResponseState.QUERY, b"commit")], b"") == COMMIT + READY
 
 
-def test_a_plain_statement_shows_only_its_rows_and_its_tag() -> None:
-    told = build_extended_query(b"insert into t values (1)")
-    assert [message[:1] for message, _ in told] == [b"C", b"C", b"P", b"B", b"D", b"E"]
-    shown = [owed for _, owed in told if owed is not None and not owed.is_hidden]
-    assert [owed.state for owed in shown] == [ResponseState.DESCRIBE, ResponseState.EXECUTE]
-    assert shown[1].is_withheld
+def test_converted_simple_query_shows_only_rows_and_tag() -> None:
+    messages = build_extended_query(b"insert into t values (1)")
+    assert [message[:1] for message, _ in messages] == [b"C", b"C", b"P", b"B", b"D", b"E"]
+    visible = [response for _, response in messages if response is not None and not response.is_hidden]
+    assert [response.state for response in visible] == [ResponseState.DESCRIBE, ResponseState.EXECUTE]
+    assert visible[1].is_withheld
 
 
-def lost(status: int, *pending: tuple[int, PendingResponse]) -> CommitToken | None:
-    ledger = ResponseQueue(status)
-    for kind, owed in pending:
-        ledger.on_sent(kind, owed)
-    return classify_connection_loss(ledger).token
+def token_after_loss(status: int, *pending: tuple[int, PendingResponse]) -> CommitToken | None:
+    queue = ResponseQueue(status)
+    for kind, response in pending:
+        queue.on_sent(kind, response)
+    return classify_connection_loss(queue).token
 
 
-def with_token(owed: PendingResponse) -> PendingResponse:
-    owed.token = TOKEN
-    return owed
+def with_token(response: PendingResponse) -> PendingResponse:
+    response.token = TOKEN
+    return response
 
 
-def test_a_loss_has_the_token_of_its_only_doubt() -> None:
+def test_connection_loss_has_token_only_for_single_in_doubt_commit() -> None:
     commit = (m.QUERY, with_token(PendingResponse(ResponseState.QUERY, b"commit")))
     later = (m.QUERY, PendingResponse(ResponseState.QUERY, b"insert into t values (1)"))
-    assert lost(m.IN_TRANSACTION, commit) == TOKEN
-    assert lost(m.IN_TRANSACTION, commit, later) is None
-    assert lost(m.IN_TRANSACTION, (m.QUERY, PendingResponse(ResponseState.QUERY, b"commit"))) is None
-    assert lost(m.IN_FAILED_TRANSACTION, commit) is None  # it was to be rolled back
+    assert token_after_loss(m.IN_TRANSACTION, commit) == TOKEN
+    assert token_after_loss(m.IN_TRANSACTION, commit, later) is None
+    assert token_after_loss(m.IN_TRANSACTION, (m.QUERY, PendingResponse(ResponseState.QUERY, b"commit"))) is None
+    assert token_after_loss(m.IN_FAILED_TRANSACTION, commit) is None  # COMMIT would have rolled back
     execute, sync = (
         PendingResponse(ResponseState.EXECUTE, b"insert into t values (1)"),
         with_token(PendingResponse(ResponseState.SYNC)),
     )
-    assert lost(m.IDLE, (m.EXECUTE, execute), (m.SYNC, sync)) == TOKEN
+    assert token_after_loss(m.IDLE, (m.EXECUTE, execute), (m.SYNC, sync)) == TOKEN
     assert (
         find_commit_token(
             [with_token(PendingResponse(ResponseState.SYNC)), with_token(PendingResponse(ResponseState.SYNC))]

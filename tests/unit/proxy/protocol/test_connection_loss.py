@@ -1,4 +1,4 @@
-"""What is known when a server is lost, for every way in which it can be lost."""
+"""Transaction outcome and client responses after the loss of a server connection."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ ERROR_AND_IDLE = BatchResponse(True, IDLE)
 ERROR_AND_FAILED = BatchResponse(True, E)
 
 
-def ledger_of(status: int, *sent: str) -> ResponseQueue:
-    """``Q:text`` and ``X:text`` (an Execute) are sent; other letters are messages; ``<`` receives the letters."""
-    ledger = ResponseQueue(status)
-    for word in sent:
-        kind, _, sql = word.partition(":")
+def make_queue(status: int, *sent: str) -> ResponseQueue:
+    """Build a queue from steps: `Q:sql` sends Query, `X:sql` Execute, other letters those types; `<` receives."""
+    queue = ResponseQueue(status)
+    for step in sent:
+        kind, _, sql = step.partition(":")
         if kind == "Q":
-            ledger.on_sent(m.QUERY, PendingResponse(ResponseState.QUERY, sql.encode()))
+            queue.on_sent(m.QUERY, PendingResponse(ResponseState.QUERY, sql.encode()))
         elif kind == "X":
-            ledger.on_sent(m.EXECUTE, PendingResponse(ResponseState.EXECUTE, sql.encode()))
+            queue.on_sent(m.EXECUTE, PendingResponse(ResponseState.EXECUTE, sql.encode()))
         elif kind.startswith("<"):
             for letter in kind[1:]:
-                if ledger.on_received(ord(letter)) is ResponseStep.READY:
-                    ledger.on_ready(status)
+                if queue.on_received(ord(letter)) is ResponseStep.READY:
+                    queue.on_ready(status)
         else:
             for letter in kind:
-                ledger.on_sent(ord(letter))
-    return ledger
+                queue.on_sent(ord(letter))
+    return queue
 
 
 @pytest.mark.parametrize(
-    ("status", "sent", "unknown", "answers", "after"),
+    ("status", "sent", "unknown", "responses", "after"),
     [
         (IDLE, [], False, (), IDLE),
         (T, [], False, (), E),
@@ -97,13 +97,15 @@ def ledger_of(status: int, *sent: str) -> ResponseQueue:
         (T, ["Q:copy t from stdin", "<G", "dd"], False, (ERROR_AND_FAILED,), E),
     ],
 )
-def test_verdicts(status: int, sent: list[str], unknown: bool, answers: tuple[BatchResponse, ...], after: int) -> None:
-    loss = classify_connection_loss(ledger_of(status, *sent))
-    assert (loss.is_outcome_unknown, loss.responses, loss.status) == (unknown, answers, after)
-    assert loss.awaits_sync == (bool(answers) and answers[-1].status is None)
+def test_classifies_connection_loss(
+    status: int, sent: list[str], unknown: bool, responses: tuple[BatchResponse, ...], after: int
+) -> None:
+    loss = classify_connection_loss(make_queue(status, *sent))
+    assert (loss.is_outcome_unknown, loss.responses, loss.status) == (unknown, responses, after)
+    assert loss.awaits_sync == (bool(responses) and responses[-1].status is None)
 
 
-def test_an_unconfirmed_commit_is_unknown() -> None:
-    loss = classify_connection_loss(ledger_of(T, "Q:insert into t"), commit_unconfirmed=True)
+def test_unconfirmed_commit_has_unknown_outcome() -> None:
+    loss = classify_connection_loss(make_queue(T, "Q:insert into t"), commit_unconfirmed=True)
     assert loss.sqlstate == "08007"
-    assert classify_connection_loss(ledger_of(T, "Q:insert into t")).sqlstate == "57P01"
+    assert classify_connection_loss(make_queue(T, "Q:insert into t")).sqlstate == "57P01"

@@ -1,4 +1,4 @@
-"""Which batches are common ones."""
+"""Eligibility of batches for the fast path."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ DESCRIBE = m.message(m.DESCRIBE, b"P\0")
 EXECUTE = m.message(m.EXECUTE, b"\0\0\0\0\0")
 
 
-def test_a_batch_that_binds_nothing_is_none() -> None:
-    """What portal it is about is known to the full way only."""
-    flight = FastBatch()
-    assert flight.try_begin(PARSE + BIND + DESCRIBE + EXECUTE + m.SYNC_MESSAGE, {})
-    flight.reset()
+def test_batch_that_uses_portal_without_bind_is_not_eligible() -> None:
+    """Only the general path tracks portals across batches."""
+    batch = FastBatch()
+    assert batch.try_begin(PARSE + BIND + DESCRIBE + EXECUTE + m.SYNC_MESSAGE, {})
+    batch.reset()
     for data in (DESCRIBE, EXECUTE, PARSE + DESCRIBE):
-        assert not flight.try_begin(data + m.SYNC_MESSAGE, {b"": b"select 1"})
-    assert flight.try_begin(PARSE + m.SYNC_MESSAGE, {})
-    assert (flight.portal, flight.bind_start, flight.bind_end) == (b"", 0, 0)
+        assert not batch.try_begin(data + m.SYNC_MESSAGE, {b"": b"select 1"})
+    assert batch.try_begin(PARSE + m.SYNC_MESSAGE, {})
+    assert (batch.portal, batch.bind_start, batch.bind_end) == (b"", 0, 0)
 
 
 @pytest.mark.parametrize(
     "text",
     [b"select attempts, template from t", b"select executed_at from t", b"update contempt set a = 1", b"select temps"],
 )
-def test_words_that_only_have_such_a_word_in_them_are_plain(text: bytes) -> None:
+def test_keyword_inside_identifier_is_plain(text: bytes) -> None:
     assert is_plain(text)
 
 
@@ -36,5 +36,5 @@ _TEMPORARY = [b"create TEMP table t", b"select 1 into pg_temp_3.t", b"DROP table
 
 
 @pytest.mark.parametrize("text", _TEMPORARY)
-def test_what_is_about_temporary_things_is_not(text: bytes) -> None:
+def test_statement_on_temporary_object_is_not_plain(text: bytes) -> None:
     assert not is_plain(text)

@@ -1,4 +1,4 @@
-"""Whose a notification is, as a client sees it."""
+"""Translation of the process ID in NotificationResponse."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import SessionState
 from holdfast.proxy.protocol.state_base import BackendState
 
-CLIENTS, SERVERS, OTHERS = 17, 4711, 4712
+CLIENT_PID, BACKEND_PID, OTHER_PID = 17, 4711, 4712
 
 
-def replies() -> ResponseTracker:
-    made = ResponseTracker(RequestTracker(), SessionState(), None)
-    made.process_id = CLIENTS
-    held = BackendState()
-    held.process_id = SERVERS
-    made.attach(m.IDLE, ServerParameters(), held)
-    return made
+def make_tracker() -> ResponseTracker:
+    tracker = ResponseTracker(RequestTracker(), SessionState(), None)
+    tracker.process_id = CLIENT_PID
+    backend = BackendState()
+    backend.process_id = BACKEND_PID
+    tracker.attach(m.IDLE, ServerParameters(), backend)
+    return tracker
 
 
 def notification(process_id: int) -> bytes:
@@ -29,17 +29,17 @@ def notification(process_id: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("sender", "told"),
+    ("sender", "expected"),
     [
-        pytest.param(SERVERS, CLIENTS, id="its own"),
-        pytest.param(OTHERS, OTHERS, id="another's"),
+        pytest.param(BACKEND_PID, CLIENT_PID, id="own-backend"),
+        pytest.param(OTHER_PID, OTHER_PID, id="other-backend"),
     ],
 )
-def test_the_sender_is_one_that_the_client_knows(sender: int, told: int) -> None:
+def test_own_backend_pid_is_replaced_by_client_pid(sender: int, expected: int) -> None:
     notice = m.message(m.NOTICE, b"\0")
-    assert replies().feed(notice + notification(sender) + notice) == notice + notification(told) + notice
+    assert make_tracker().feed(notice + notification(sender) + notice) == notice + notification(expected) + notice
 
 
-def test_one_without_a_sender_is_a_violation() -> None:
+def test_truncated_notification_is_protocol_violation() -> None:
     with pytest.raises(ProtocolViolationError):
-        replies().feed(m.message(m.NOTIFICATION, b"\0"))
+        make_tracker().feed(m.message(m.NOTIFICATION, b"\0"))

@@ -1,4 +1,4 @@
-"""What a client says to the proxy in SQL."""
+"""SET and SHOW commands for the `holdfast.*` parameters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from holdfast.proxy.protocol.session_state import SessionState
 
 
 @pytest.mark.parametrize("sql", ["show holdfast.lsn", "SHOW Holdfast.LSN;", "/* a */ show  holdfast.lsn"])
-def test_the_position_is_asked_of_the_server(sql: str) -> None:
+def test_show_lsn_is_rewritten_to_query(sql: str) -> None:
     assert rewrite_sql(sql.encode()) == LSN_SQL
 
 
@@ -39,12 +39,12 @@ def test_the_position_is_asked_of_the_server(sql: str) -> None:
         "select 1",
     ],
 )
-def test_what_is_right_goes_to_the_server_as_it_is(sql: str) -> None:
+def test_valid_statement_is_not_rewritten(sql: str) -> None:
     assert rewrite_sql(sql.encode()) is None
 
 
 @pytest.mark.parametrize(
-    ("sql", "says"),
+    ("sql", "message"),
     [
         ("set holdfast.route = 'fast'", 'invalid value for parameter "holdfast.route": "fast"'),
         ("set holdfast.wait_for = '0/3000148'", 'invalid value for parameter "holdfast.wait_for": "0/3000148"'),
@@ -53,31 +53,31 @@ def test_what_is_right_goes_to_the_server_as_it_is(sql: str) -> None:
         ("set holdfast.route = 'it''s $holdfast$'", 'parameter "holdfast.route": "it\'\'s holdfast"'),
     ],
 )
-def test_what_is_wrong_is_refused_by_the_server(sql: str, says: str) -> None:
-    instead = rewrite_sql(sql.encode())
-    assert instead is not None
-    assert says.encode() in instead
-    assert instead.count(b"$holdfast$") == 2
+def test_invalid_set_is_rewritten_to_raise_error(sql: str, message: str) -> None:
+    rewritten = rewrite_sql(sql.encode())
+    assert rewritten is not None
+    assert message.encode() in rewritten
+    assert rewritten.count(b"$holdfast$") == 2
 
 
-def test_both_protocols_are_heard_and_the_rest_of_a_message_stays() -> None:
+def test_query_and_parse_are_rewritten_in_place() -> None:
     parse = m.message(m.PARSE, b"name\0show holdfast.lsn\0\0\1\0\0\0\x17")
     plain = m.query("select 1")
     buffer, frames = rewrite_messages(
         *FrameDecoder().feed(plain + m.query("SHOW holdfast.lsn") + parse + m.SYNC_MESSAGE)
     )
     parts = [buffer[start:end] for _, start, end in frames]
-    made = m.message(m.PARSE, b"name\0" + LSN_SQL + b"\0\0\1\0\0\0\x17")
-    assert parts == [plain, m.query(LSN_SQL), made, m.SYNC_MESSAGE]
+    expected = m.message(m.PARSE, b"name\0" + LSN_SQL + b"\0\0\1\0\0\0\x17")
+    assert parts == [plain, m.query(LSN_SQL), expected, m.SYNC_MESSAGE]
 
 
-def test_the_sessions_settings_are_in_force_as_far_as_they_were_committed() -> None:
+def test_proxy_settings_take_effect_at_commit() -> None:
     state = SessionState()
     state.on_command_complete(b"set holdfast.route = auto", 0, b"SET")
     assert get_proxy_setting(state.proxy_settings, ROUTE) == ""
     state.on_ready(m.IDLE, failed=False)
     assert get_proxy_setting(state.proxy_settings, ROUTE) == "auto"
-    assert state.settings == {}  # no other server needs to be told
+    assert state.settings == {}  # proxy settings are not replayed on other servers
     state.on_command_complete(b"set holdfast.wait_for = '7:0/10'", 0, b"SET")
     state.on_ready(m.IDLE, failed=True)
     assert get_proxy_setting(state.proxy_settings, WAIT_FOR) == ""
@@ -92,7 +92,7 @@ def test_the_sessions_settings_are_in_force_as_far_as_they_were_committed() -> N
     assert state.proxy_settings == {}
 
 
-def test_tokens() -> None:
+def test_parse_lsn_token_requires_epoch_and_lsn() -> None:
     assert parse_lsn_token(" 7:0/3000148 ") == (7, Lsn.parse("0/3000148"))
     assert [parse_lsn_token(text) for text in ("", "7", "0/1", "-1:0/1", "7:", "x:0/1")] == [None] * 6
 
@@ -109,5 +109,5 @@ def test_tokens() -> None:
         ({"holdfast.route": "auto"}, "auto"),
     ],
 )
-def test_a_start_up_message_may_say_it(parameters: dict[str, str], route: str) -> None:
+def test_route_is_read_from_startup_message(parameters: dict[str, str], route: str) -> None:
     assert get_startup_route(parameters) == route

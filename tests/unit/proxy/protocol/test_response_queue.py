@@ -1,4 +1,4 @@
-"""What a server owes: every pair of the table, and whole conversations."""
+"""State machine that tracks the responses expected from a backend."""
 
 from __future__ import annotations
 
@@ -22,33 +22,32 @@ from holdfast.proxy.protocol.response_queue import (
 CLIENT = dict(zip("QPBDECHSFdcfX", map(ord, "QPBDECHSFdcfX"), strict=True))
 
 
-def talk(ledger: ResponseQueue, script: str) -> None:
-    """``>QPB`` sends, ``<12Z`` receives (``Z`` idle, ``T`` after a Z-less script is a row description)."""
-    for word in script.split():
-        side, kinds = word[0], word[1:]
+def run_script(queue: ResponseQueue, script: str) -> None:
+    """Run a script of message types: `>QPB` sends, `<12Z` receives, and `Z` has the idle status."""
+    for step in script.split():
+        side, kinds = step[0], step[1:]
         for kind in kinds:
             if side == ">":
-                ledger.on_sent(ord(kind))
+                queue.on_sent(ord(kind))
             elif kind == "Z":
-                assert ledger.on_received(ord("Z")) is ResponseStep.READY
-                ledger.on_ready(m.IDLE)
+                assert queue.on_received(ord("Z")) is ResponseStep.READY
+                queue.on_ready(m.IDLE)
             else:
-                ledger.on_received(ord(kind))
+                queue.on_received(ord(kind))
 
 
-@pytest.mark.parametrize("reply", list(ResponseState))
-def test_every_pair(reply: ResponseState) -> None:
-    """Each type of message, under each state, is what the table says, an aside, or a violation."""
+@pytest.mark.parametrize("state", list(ResponseState))
+def test_every_state_and_message_type_follows_transition_table(state: ResponseState) -> None:
     for kind in range(256):
-        ledger = ResponseQueue()
-        ledger._queue = deque([PendingResponse(reply)])
+        queue = ResponseQueue()
+        queue._queue = deque([PendingResponse(state)])
         if kind in ASYNC_MESSAGES:
-            assert ledger.on_received(kind) is ResponseStep.ASYNC
-        elif kind in TRANSITIONS[reply]:
-            assert ledger.on_received(kind) is TRANSITIONS[reply][kind][0]
+            assert queue.on_received(kind) is ResponseStep.ASYNC
+        elif kind in TRANSITIONS[state]:
+            assert queue.on_received(kind) is TRANSITIONS[state][kind][0]
         else:
             with pytest.raises(ProtocolViolationError):
-                ledger.on_received(kind)
+                queue.on_received(kind)
 
 
 @pytest.mark.parametrize(
@@ -74,10 +73,10 @@ def test_every_pair(reply: ResponseState) -> None:
         ">Q <G >df <EZ",
         ">Qddc <GCZ",
         ">Qdcdc <GCGCZ",
-        ">QddcQ <EZTDCZ",  # the copy never began: what was sent for it is ignored
+        ">QddcQ <EZTDCZ",  # COPY never started, so its data is ignored
         ">Q <HddcCZ",
         ">Q <HdEZ",
-        ">PBES <12G >ddcS <CZ",  # the first Sync is swallowed by the copy
+        ">PBES <12G >ddcS <CZ",  # the server ignores the first Sync during COPY
         ">PBESddcS <12GCZ",
         ">PBESddcS <E <Z <Z",
         ">PBES <12G >dd <E >dcS <Z",
@@ -86,12 +85,12 @@ def test_every_pair(reply: ResponseState) -> None:
         ">Q <NSACNZ",
     ],
 )
-def test_conversations(script: str) -> None:
-    ledger = ResponseQueue()
-    talk(ledger, script)
-    assert ledger.is_idle
-    talk(ledger, ">Q <CZ")
-    assert ledger.is_idle
+def test_valid_exchange_leaves_queue_idle(script: str) -> None:
+    queue = ResponseQueue()
+    run_script(queue, script)
+    assert queue.is_idle
+    run_script(queue, ">Q <CZ")
+    assert queue.is_idle
 
 
 @pytest.mark.parametrize(
@@ -113,34 +112,34 @@ def test_conversations(script: str) -> None:
         ">Q <\x01",
     ],
 )
-def test_violations(script: str) -> None:
+def test_invalid_exchange_is_protocol_violation(script: str) -> None:
     with pytest.raises(ProtocolViolationError):
-        talk(ResponseQueue(), script)
+        run_script(ResponseQueue(), script)
 
 
-def test_unknown_status() -> None:
-    ledger = ResponseQueue()
-    ledger.on_sent(m.QUERY)
+def test_unknown_transaction_status_is_protocol_violation() -> None:
+    queue = ResponseQueue()
+    queue.on_sent(m.QUERY)
     with pytest.raises(ProtocolViolationError, match="status"):
-        ledger.on_ready(ord("?"))
+        queue.on_ready(ord("?"))
 
 
-def test_a_batch_is_open_until_its_sync() -> None:
-    ledger = ResponseQueue()
-    talk(ledger, ">PBEH <12C")
-    assert not ledger.is_between_statements
-    talk(ledger, ">S")
-    assert not ledger.is_idle
-    talk(ledger, "<Z")
-    assert ledger.is_idle
+def test_batch_is_open_until_sync() -> None:
+    queue = ResponseQueue()
+    run_script(queue, ">PBEH <12C")
+    assert not queue.is_between_statements
+    run_script(queue, ">S")
+    assert not queue.is_idle
+    run_script(queue, "<Z")
+    assert queue.is_idle
 
 
-def test_an_error_without_a_question_is_unsolicited() -> None:
+def test_error_without_request_is_unsolicited() -> None:
     assert ResponseQueue().on_received(m.ERROR) is ResponseStep.UNSOLICITED
 
 
 class ServerModel:
-    """Reads messages as PostgreSQL does and answers them; ``choices`` decides what fails and what copies."""
+    """Model of a PostgreSQL backend. `choices` decides which messages fail or start a COPY."""
 
     def __init__(self, choices: st.DataObject) -> None:
         self.choices = choices
@@ -153,7 +152,7 @@ class ServerModel:
         return self.choices.draw(st.integers(0, 5)) == 0
 
     def step(self) -> list[int]:
-        """Read one message; returns the types it answers with."""
+        """Process one message and return the types of the responses."""
         kind = self.inbox.popleft()
         if self.copying is not None:
             return self._copy(kind)
@@ -192,52 +191,52 @@ BATCHES = ["Q", "QddHc", "Qdf", "PBDES", "PBEddcS", "PBESddcS", "PBEBES", "PS", 
 
 
 @given(st.lists(st.sampled_from(BATCHES), max_size=5), st.data())
-def test_no_count_is_lost(batches: list[str], data: st.DataObject) -> None:
-    """Batches one after the other, any of them ahead of the server's answers inside of a batch."""
-    ledger, server = ResponseQueue(), ServerModel(data)
+def test_queue_stays_in_step_with_server_model(batches: list[str], data: st.DataObject) -> None:
+    """Batches run in sequence. Within a batch, the client may be ahead of the server."""
+    queue, server = ResponseQueue(), ServerModel(data)
     for batch in batches:
         sent = deque(batch)
-        server.may_copy = batch != "PBEBES"  # the rest would be sent into the copy, which is a client's error
+        server.may_copy = batch != "PBEBES"  # pipelining into a COPY would be a client error
         while sent or server.inbox:
             if sent and (not server.inbox or data.draw(st.booleans())):
                 kind = ord(sent.popleft())
-                ledger.on_sent(kind)
+                queue.on_sent(kind)
                 server.inbox.append(kind)
             else:
                 for kind in server.step():
-                    if ledger.on_received(kind) is ResponseStep.READY:
-                        ledger.on_ready(m.IDLE)
-        if server.copying is not None:  # the batch lacked the end of a copy that began
+                    if queue.on_received(kind) is ResponseStep.READY:
+                        queue.on_ready(m.IDLE)
+        if server.copying is not None:  # the batch started a COPY without ending it
             finish = "c" if server.copying == m.QUERY else "cS"
             for kind in finish.encode():
-                ledger.on_sent(kind)
+                queue.on_sent(kind)
                 server.inbox.append(kind)
             while server.inbox:
                 for kind in server.step():
-                    if ledger.on_received(kind) is ResponseStep.READY:
-                        ledger.on_ready(m.IDLE)
-        assert ledger.is_idle, batch
+                    if queue.on_received(kind) is ResponseStep.READY:
+                        queue.on_ready(m.IDLE)
+        assert queue.is_idle, batch
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 255)), max_size=30))
-def test_garbage(events: list[tuple[bool, int]]) -> None:
-    ledger = ResponseQueue()
+def test_random_messages_raise_only_protocol_violation(events: list[tuple[bool, int]]) -> None:
+    queue = ResponseQueue()
     for sent, kind in events:
         try:
             if sent:
-                ledger.on_sent(kind)
-            elif ledger.on_received(kind) is ResponseStep.READY:
-                ledger.on_ready(m.IDLE)
+                queue.on_sent(kind)
+            elif queue.on_received(kind) is ResponseStep.READY:
+                queue.on_ready(m.IDLE)
         except ProtocolViolationError:
             return
 
 
-def test_a_query_ends_what_was_sent_before_it() -> None:
-    """No Sync has to follow, unless the server had skipped the Query, too."""
-    ledger = ResponseQueue()
-    talk(ledger, ">PHQ <1CZ")
-    assert ledger.is_idle
-    talk(ledger, ">PQ <E")
-    assert not ledger.is_between_statements
-    talk(ledger, ">Q >S <Z")
-    assert ledger.is_idle
+def test_simple_query_closes_open_batch() -> None:
+    """No Sync is needed, unless the server skipped the Query after an error."""
+    queue = ResponseQueue()
+    run_script(queue, ">PHQ <1CZ")
+    assert queue.is_idle
+    run_script(queue, ">PQ <E")
+    assert not queue.is_between_statements
+    run_script(queue, ">Q >S <Z")
+    assert queue.is_idle

@@ -8,7 +8,7 @@ from holdfast.sql.effects import PinReason
 
 
 def run(state: SessionState, *statements: str, status: int = m.IDLE, failed: bool = False) -> None:
-    """Each statement completes in a Query of its own; the last ends with ``status``."""
+    """Complete each statement as a separate Query, then report `status`."""
     for sql in statements:
         state.on_command_complete(sql.encode(), 0, sql.split()[0].upper().encode())
     state.on_ready(status, failed)
@@ -27,7 +27,7 @@ def test_settings_survive_only_a_commit() -> None:
     assert list(state.settings) == ["a", "b"]
 
 
-def test_commit_of_a_failed_transaction_keeps_nothing() -> None:
+def test_commit_of_failed_transaction_discards_settings() -> None:
     state = SessionState()
     run(state, "set a = 1", status=m.IN_FAILED_TRANSACTION, failed=True)
     state.on_command_complete(b"commit", 0, b"ROLLBACK")
@@ -35,7 +35,7 @@ def test_commit_of_a_failed_transaction_keeps_nothing() -> None:
     assert state.settings == {}
 
 
-def test_savepoints() -> None:
+def test_rollback_to_savepoint_discards_later_settings() -> None:
     state = SessionState()
     run(state, "set a = 1", "savepoint s", "set b = 1", "savepoint t", "set c = 1", status=m.IN_TRANSACTION)
     run(state, "rollback to s", status=m.IN_TRANSACTION)
@@ -43,7 +43,7 @@ def test_savepoints() -> None:
     assert list(state.settings) == ["a", "d"]
 
 
-def test_the_last_word_on_a_setting_counts_and_comes_last() -> None:
+def test_last_assignment_wins_and_is_replayed_last() -> None:
     state = SessionState()
     run(state, "set a = 1")
     run(state, "set role x")
@@ -55,7 +55,7 @@ def test_the_last_word_on_a_setting_counts_and_comes_last() -> None:
     assert state.settings == {}
 
 
-def test_statement_by_its_place() -> None:
+def test_completed_statement_is_selected_by_index() -> None:
     state = SessionState()
     sql = b"select 1; set a = 1; ; set b = 1"
     state.on_command_complete(sql, 1, b"SET")
@@ -63,7 +63,7 @@ def test_statement_by_its_place() -> None:
     assert list(state.settings) == ["a"]
 
 
-def test_pins_and_discard() -> None:
+def test_pins_follow_rollback_and_discard() -> None:
     state = SessionState()
     run(state, "listen x", "create temp table t ()", status=m.IN_TRANSACTION)
     run(state, "rollback")
@@ -87,7 +87,7 @@ def test_cursors_pin_until_the_last_one_is_closed() -> None:
     assert state.pins == set()
 
 
-def test_prepared_statements() -> None:
+def test_prepared_statements_are_tracked_and_replayed() -> None:
     state = SessionState()
     state.add_prepared(b"a", m.message(m.PARSE, b"a\0select 1\0\0\0"))
     state.add_prepared(b"b", m.message(m.PARSE, b"b\0select 2\0\0\0"))
@@ -103,13 +103,13 @@ def test_prepared_statements() -> None:
 
 
 @pytest.mark.parametrize("status", [m.IN_TRANSACTION, m.IN_FAILED_TRANSACTION])
-def test_a_failed_transaction_is_replayed_as_one(status: int) -> None:
-    begin, spoil = SessionState().build_replay(status)
+def test_interrupted_transaction_is_replayed_as_failed(status: int) -> None:
+    begin, abort = SessionState().build_replay(status)
     assert begin.message == m.query("begin")
-    assert spoil.may_fail
+    assert abort.may_fail
 
 
-def test_bytes_survive() -> None:
+def test_non_ascii_setting_is_replayed_unchanged() -> None:
     state = SessionState()
     sql = "set application_name = 'Zoë ☂'".encode()
     state.on_command_complete(sql, 0, b"SET")
@@ -117,8 +117,7 @@ def test_bytes_survive() -> None:
     assert state.build_replay(m.IDLE)[0].message == m.query(sql)
 
 
-def test_savepoints_of_one_name() -> None:
-    """RELEASE takes the inner one away, so that ROLLBACK TO means the outer one."""
+def test_release_removes_innermost_savepoint_of_same_name() -> None:
     state = SessionState()
     run(state, "savepoint s", "set a = 1", "savepoint s", "set b = 1", status=m.IN_TRANSACTION)
     run(state, "release savepoint s", "rollback to s", "set c = 1", "commit")
@@ -137,7 +136,7 @@ def test_savepoints_of_one_name() -> None:
         ("prepare p as select pg_advisory_xact_lock(1)", set()),
     ],
 )
-def test_what_a_prepared_statement_does_counts_when_it_is_executed(prepared: str, pins: set[PinReason]) -> None:
+def test_prepared_statement_pins_on_execute(prepared: str, pins: set[PinReason]) -> None:
     state = SessionState()
     run(state, prepared)
     assert state.pins == set()
@@ -147,14 +146,14 @@ def test_what_a_prepared_statement_does_counts_when_it_is_executed(prepared: str
     assert state.pins == pins
 
 
-def test_a_statement_of_the_protocol_executed_by_sql() -> None:
+def test_sql_execute_of_protocol_level_statement_pins() -> None:
     state = SessionState()
     state.add_prepared(b"p", m.message(m.PARSE, b"p\0select pg_advisory_lock(1)\0\0\0"))
     state.on_command_complete(b"/* again */ EXECUTE p", 0, b"SELECT 1")
     assert state.pins == {PinReason.ADVISORY_LOCK}
 
 
-def test_a_prepared_statement_that_failed_may_have_taken_its_lock_before() -> None:
+def test_failed_execute_still_pins_for_advisory_lock() -> None:
     state = SessionState()
     run(state, "prepare p as select pg_advisory_lock(1), 1 / 0")
     state.on_error(b"execute p")
@@ -182,26 +181,26 @@ def test_a_prepared_statement_that_failed_may_have_taken_its_lock_before() -> No
         ("explain create temp table ledger as select 5", set()),
     ],
 )
-def test_what_is_temporary_or_done_in_a_block(sql: str, pins: set[PinReason]) -> None:
+def test_temporary_objects_and_do_blocks_pin(sql: str, pins: set[PinReason]) -> None:
     state = SessionState()
     run(state, sql)
     assert state.pins == pins
 
 
-def test_a_comment_that_ends_at_a_carriage_return_hides_no_statement_from_what_is_replayed() -> None:
+def test_statement_after_comment_ending_in_carriage_return_is_not_replayed() -> None:
     state = SessionState()
     run(state, "set a.b = '1' -- x\r; insert into audit values (1)")
     assert list(state.settings.values()) == ["set a.b = '1' -- x\r"]
 
 
 @pytest.mark.parametrize("sql", ["explain analyze execute p", "create table t as execute p (1)", "EXECUTE p"])
-def test_execute_counts_wherever_it_stands(sql: str) -> None:
+def test_execute_inside_another_statement_pins(sql: str) -> None:
     state = SessionState()
     run(state, "prepare p as select pg_advisory_lock(1)", sql)
     assert state.pins == {PinReason.ADVISORY_LOCK}
 
 
-def test_a_column_of_that_name_executes_nothing() -> None:
+def test_column_named_execute_does_not_pin() -> None:
     state = SessionState()
     run(state, "prepare p as select pg_advisory_lock(1)", "select execute, executed_at from p")
     assert state.pins == set()

@@ -1,4 +1,4 @@
-"""Prepared statements on shared connections: every client is answered as on a connection of its own."""
+"""Prepared statements on pooled connections, which must behave as on a dedicated connection."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ EXECUTE = m.message(m.EXECUTE, b"\0\0\0\0\0")
 
 @dataclass
 class Backend:
-    """What PostgreSQL does with these messages; ``EXECUTE`` answers with the text that was bound."""
+    """Model of a PostgreSQL backend. Execute returns the text of the bound statement."""
 
     statements: dict[bytes, bytes] = field(default_factory=dict)
     bound: bytes = b""
     is_skipping: bool = False
     parsed: int = 0
 
-    def take(self, data: bytes) -> bytes:
+    def process(self, data: bytes) -> bytes:
         out = b""
         while data:
             size = 1 + int.from_bytes(data[1:5], "big")
@@ -133,32 +133,32 @@ class Backend:
 
 
 class Client:
-    """A client of a proxy that shares connections, and what it sees."""
+    """Proxy-side state of one client in transaction pooling mode."""
 
     def __init__(self) -> None:
         self.state = SessionState()
         self.requests = RequestTracker()
         self.names = PreparedStatementMap()
-        self.replies = ResponseTracker(self.requests, self.state, self.names)
+        self.responses = ResponseTracker(self.requests, self.state, self.names)
 
-    def attach(self, held: BackendState) -> None:
-        self.replies.attach(m.IDLE, ServerParameters(), held)
+    def attach(self, backend_state: BackendState) -> None:
+        self.responses.attach(m.IDLE, ServerParameters(), backend_state)
         self.names.on_attach()
         self.requests.clear_portals()
 
-    def send(self, messages: list[bytes], held: BackendState) -> bytes:
+    def send(self, messages: list[bytes], backend_state: BackendState) -> bytes:
         out = b""
         for message in messages:
-            owed = self.requests.track(message[0], message, 0, len(message))
-            out += self.names.translate(message[0], owed, message, held, self.replies.queue) or message
-            self.replies.queue.on_sent(message[0], owed)
+            pending = self.requests.track(message[0], message, 0, len(message))
+            out += self.names.translate(message[0], pending, message, backend_state, self.responses.queue) or message
+            self.responses.queue.on_sent(message[0], pending)
         return out
 
-    def hear(self, data: bytes) -> bytes:
-        heard = self.replies.feed(data)
-        if self.replies.became_idle:
+    def receive(self, data: bytes) -> bytes:
+        received = self.responses.feed(data)
+        if self.responses.became_idle:
             self.names.reconcile(self.state.prepared)
-        return heard
+        return received
 
 
 NAMES = (b"", b"a", b"b")
@@ -180,12 +180,12 @@ batch = st.one_of(
     ),
     st.sampled_from([b"DEALLOCATE a", b"deallocate b", b"DEALLOCATE all"]).map(lambda sql: [m.query(sql)]),
 )
-turns = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), batch), max_size=25)
+batches = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), batch), max_size=25)
 RUN_TWICE = [parse(b"d", b"deallocate b"), bind(b"d"), EXECUTE, close(b"d"), parse(b"a", b"select 1"), EXECUTE]
 
 
-def kinds(data: bytes) -> list[tuple[int, bytes]]:
-    """What a client makes of the answers: an error is an error, whatever its text."""
+def decode(data: bytes) -> list[tuple[int, bytes]]:
+    """Split responses into (type, body) pairs, ignoring the text of errors."""
     seen: list[tuple[int, bytes]] = []
     while data:
         size = 1 + int.from_bytes(data[1:5], "big")
@@ -195,185 +195,197 @@ def kinds(data: bytes) -> list[tuple[int, bytes]]:
 
 
 @settings(max_examples=400, deadline=None)
-@given(turns=turns, fragments=st.integers(1, 40))
-@example(turns=[(0, 0, [parse(b"b", b"select 1"), *RUN_TWICE, m.SYNC_MESSAGE])], fragments=1)
-def test_every_client_is_answered_as_on_a_connection_of_its_own(
-    turns: list[tuple[int, int, list[bytes]]], fragments: int
-) -> None:
-    clients, own = [Client() for _ in range(3)], [Backend() for _ in range(3)]
-    backends, held = [Backend(), Backend()], [BackendState(), BackendState()]
-    for who, where, messages in turns:
-        client = clients[who]
-        client.attach(held[where])
-        expected = own[who].take(b"".join(messages))
-        answers = backends[where].take(client.send(messages, held[where]))
-        heard = b"".join(client.hear(answers[at : at + fragments]) for at in range(0, len(answers), fragments))
-        assert kinds(heard) == kinds(expected)
-        assert client.replies.queue.is_idle
-        there = {name for name in backends[where].statements if name}
-        assert there.issuperset(held[where].prepared), "what is said to be there is there"
+@given(batches=batches, fragments=st.integers(1, 40))
+@example(batches=[(0, 0, [parse(b"b", b"select 1"), *RUN_TWICE, m.SYNC_MESSAGE])], fragments=1)
+def test_responses_match_dedicated_connection(batches: list[tuple[int, int, list[bytes]]], fragments: int) -> None:
+    clients, dedicated = [Client() for _ in range(3)], [Backend() for _ in range(3)]
+    backends, backend_state = [Backend(), Backend()], [BackendState(), BackendState()]
+    for client_index, backend_index, messages in batches:
+        client = clients[client_index]
+        client.attach(backend_state[backend_index])
+        expected = dedicated[client_index].process(b"".join(messages))
+        responses = backends[backend_index].process(client.send(messages, backend_state[backend_index]))
+        received = b"".join(
+            client.receive(responses[at : at + fragments]) for at in range(0, len(responses), fragments)
+        )
+        assert decode(received) == decode(expected)
+        assert client.responses.queue.is_idle
+        present = {name for name in backends[backend_index].statements if name}
+        assert present.issuperset(backend_state[backend_index].prepared), (
+            "a tracked statement is missing on the backend"
+        )
 
 
-def test_who_makes_a_statement_again_is_refused_and_keeps_the_first() -> None:
-    client, backend, held = Client(), Backend(), BackendState()
-    client.attach(held)
-    client.hear(backend.take(client.send([parse(b"a", b"select 1"), m.SYNC_MESSAGE], held)))
+def test_duplicate_parse_fails_and_keeps_first_statement() -> None:
+    client, backend, backend_state = Client(), Backend(), BackendState()
+    client.attach(backend_state)
+    client.receive(backend.process(client.send([parse(b"a", b"select 1"), m.SYNC_MESSAGE], backend_state)))
     for text in (b"select 1", b"select 2"):
-        client.attach(held)
-        (refused, _), *_ = kinds(client.hear(backend.take(client.send([parse(b"a", text), m.SYNC_MESSAGE], held))))
+        client.attach(backend_state)
+        (refused, _), *_ = decode(
+            client.receive(backend.process(client.send([parse(b"a", text), m.SYNC_MESSAGE], backend_state)))
+        )
         assert refused == m.ERROR
-    heard = client.hear(backend.take(client.send([bind(b"a"), EXECUTE, m.SYNC_MESSAGE], held)))
-    assert (m.DATA_ROW, b"\0\1\0\0\0\x08select 1") in kinds(heard)
+    received = client.receive(backend.process(client.send([bind(b"a"), EXECUTE, m.SYNC_MESSAGE], backend_state)))
+    assert (m.DATA_ROW, b"\0\1\0\0\0\x08select 1") in decode(received)
 
 
-def test_a_statement_that_was_lost_with_its_server_may_be_made_again() -> None:
-    client, backend, held = Client(), Backend(), BackendState()
+def test_parse_lost_with_its_server_can_be_repeated() -> None:
+    client, backend, backend_state = Client(), Backend(), BackendState()
     client.attach(BackendState())
     client.send([parse(b"a", b"select 1")], BackendState())
-    client.attach(held)
-    heard = client.hear(backend.take(client.send([parse(b"a", b"select 2"), m.SYNC_MESSAGE], held)))
-    assert kinds(heard)[0][0] == m.PARSE_COMPLETE
+    client.attach(backend_state)
+    received = client.receive(backend.process(client.send([parse(b"a", b"select 2"), m.SYNC_MESSAGE], backend_state)))
+    assert decode(received)[0][0] == m.PARSE_COMPLETE
 
 
-def test_what_deallocate_all_takes_away_is_not_found_behind_it_in_the_same_batch() -> None:
-    client, backend, held = Client(), Backend(), BackendState()
-    client.attach(held)
-    client.hear(backend.take(client.send([parse(b"a", b"select 1"), m.SYNC_MESSAGE], held)))
+def test_deallocate_all_affects_rest_of_batch() -> None:
+    client, backend, backend_state = Client(), Backend(), BackendState()
+    client.attach(backend_state)
+    client.receive(backend.process(client.send([parse(b"a", b"select 1"), m.SYNC_MESSAGE], backend_state)))
     drop = [parse(b"d", b"deallocate all"), bind(b"d"), EXECUTE]
-    elsewhere, fresh = Backend(), BackendState()
+    other_backend, fresh = Backend(), BackendState()
     client.attach(fresh)
-    heard = kinds(client.hear(elsewhere.take(client.send([*drop, bind(b"a"), m.SYNC_MESSAGE], fresh))))
-    assert [kind for kind, _ in heard][-2:] == [m.ERROR, m.READY_FOR_QUERY]
+    received = decode(client.receive(other_backend.process(client.send([*drop, bind(b"a"), m.SYNC_MESSAGE], fresh))))
+    assert [kind for kind, _ in received][-2:] == [m.ERROR, m.READY_FOR_QUERY]
 
 
-def test_a_parse_that_fails_takes_the_unnamed_statement_away() -> None:
-    client, own, backend, held = Client(), Backend(), Backend(), BackendState()
+def test_failed_parse_removes_unnamed_statement() -> None:
+    client, dedicated, backend, backend_state = Client(), Backend(), Backend(), BackendState()
     for messages in (
         [parse(b"", b"select 1"), parse(b"", BAD), m.SYNC_MESSAGE],
         [bind(b""), EXECUTE, m.SYNC_MESSAGE],
     ):
-        client.attach(held)
-        heard = client.hear(backend.take(client.send(messages, held)))
-        assert kinds(heard) == kinds(own.take(b"".join(messages)))
+        client.attach(backend_state)
+        received = client.receive(backend.process(client.send(messages, backend_state)))
+        assert decode(received) == decode(dedicated.process(b"".join(messages)))
 
 
-def test_a_statement_is_made_once_for_all_who_have_it() -> None:
-    first, second, backend, held = Client(), Client(), Backend(), BackendState()
+def test_identical_statement_is_prepared_once_for_all_clients() -> None:
+    first, second, backend, backend_state = Client(), Client(), Backend(), BackendState()
     for client in (first, second):
-        client.attach(held)
-        client.hear(backend.take(client.send([parse(b"mine", b"select 1"), m.SYNC_MESSAGE], held)))
-    made = backend.parsed
+        client.attach(backend_state)
+        client.receive(backend.process(client.send([parse(b"mine", b"select 1"), m.SYNC_MESSAGE], backend_state)))
+    parse_count = backend.parsed
     for client in (first, second, first, second):
-        client.attach(held)
-        client.hear(backend.take(client.send([bind(b"mine"), EXECUTE, m.SYNC_MESSAGE], held)))
-    assert backend.parsed == made
+        client.attach(backend_state)
+        client.receive(backend.process(client.send([bind(b"mine"), EXECUTE, m.SYNC_MESSAGE], backend_state)))
+    assert backend.parsed == parse_count
     assert len(backend.statements) == 1
 
 
-def test_statements_that_are_used_least_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_statements_beyond_limit_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_statements, "PREPARED_MAX", 3)
-    owner, other, backend, held = Client(), Client(), Backend(), BackendState()
+    owner, other, backend, backend_state = Client(), Client(), Backend(), BackendState()
     names = [b"s%d" % n for n in range(6)]
-    owner.attach(held)
-    owner.hear(backend.take(owner.send([*(parse(n, b"select " + n) for n in names), m.SYNC_MESSAGE], held)))
+    owner.attach(backend_state)
+    owner.receive(
+        backend.process(owner.send([*(parse(n, b"select " + n) for n in names), m.SYNC_MESSAGE], backend_state))
+    )
     other.attach(fresh := BackendState())
     server = Backend()
     owner.attach(fresh)
     for name in (*names, *names[:2]):
-        heard = owner.hear(server.take(owner.send([bind(name), EXECUTE, m.SYNC_MESSAGE], fresh)))
-        assert (m.DATA_ROW, b"\0\1\0\0\0\x09select " + name) in kinds(heard)
+        received = owner.receive(server.process(owner.send([bind(name), EXECUTE, m.SYNC_MESSAGE], fresh)))
+        assert (m.DATA_ROW, b"\0\1\0\0\0\x09select " + name) in decode(received)
         assert len(server.statements) <= 3
     assert set(fresh.prepared) == {n for n in server.statements if n}
 
 
-def test_one_that_was_used_since_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recently_used_statement_is_not_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_statements, "PREPARED_MAX", 2)
     monkeypatch.setattr(shared_statements, "LRU_THRESHOLD", 1)
-    client, backend, held = Client(), Backend(), BackendState()
-    client.attach(held)
+    client, backend, backend_state = Client(), Backend(), BackendState()
+    client.attach(backend_state)
 
     def use(*messages: bytes) -> None:
-        client.hear(backend.take(client.send([*messages, EXECUTE, m.SYNC_MESSAGE], held)))
+        client.receive(backend.process(client.send([*messages, EXECUTE, m.SYNC_MESSAGE], backend_state)))
 
     use(parse(b"first", b"select 1"), bind(b"first"))
-    (first,) = held.prepared
+    (first,) = backend_state.prepared
     use(parse(b"second", b"select 2"), bind(b"second"))
     use(bind(b"first"))
     use(parse(b"third", b"select 3"), bind(b"third"))
-    assert len(held.prepared) == 2
-    assert first in held.prepared
+    assert len(backend_state.prepared) == 2
+    assert first in backend_state.prepared
 
 
-def test_one_that_is_closed_to_make_room_is_made_again_in_the_same_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_statement_is_prepared_again_in_same_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_statements, "PREPARED_MAX", 3)
-    client, backend, held = Client(), Backend(), BackendState()
-    client.attach(held)
+    client, backend, backend_state = Client(), Backend(), BackendState()
+    client.attach(backend_state)
     names = [b"s%d" % n for n in range(3)]
-    client.hear(backend.take(client.send([*(parse(n, b"select " + n) for n in names), m.SYNC_MESSAGE], held)))
-    elsewhere, fresh = Backend(), BackendState()
+    client.receive(
+        backend.process(client.send([*(parse(n, b"select " + n) for n in names), m.SYNC_MESSAGE], backend_state))
+    )
+    other_backend, fresh = Backend(), BackendState()
     client.attach(fresh)
-    client.hear(elsewhere.take(client.send([parse(b"new", b"select new"), m.SYNC_MESSAGE], fresh)))
-    client.attach(held)
+    client.receive(other_backend.process(client.send([parse(b"new", b"select new"), m.SYNC_MESSAGE], fresh)))
+    client.attach(backend_state)
     batch = [bind(b"new"), EXECUTE, *(part for n in names for part in (bind(n), EXECUTE)), m.SYNC_MESSAGE]
-    heard = kinds(client.hear(backend.take(client.send(batch, held))))
-    assert [kind for kind, _ in heard].count(m.DATA_ROW) == 4
-    assert m.ERROR not in [kind for kind, _ in heard]
+    received = decode(client.receive(backend.process(client.send(batch, backend_state))))
+    assert [kind for kind, _ in received].count(m.DATA_ROW) == 4
+    assert m.ERROR not in [kind for kind, _ in received]
 
 
-def test_nobody_uses_or_closes_a_statement_by_its_shared_name() -> None:
-    owner, thief, backend, held = Client(), Client(), Backend(), BackendState()
-    owner.attach(held)
-    owner.hear(backend.take(owner.send([parse(b"mine", b"select 1"), m.SYNC_MESSAGE], held)))
-    (shared,) = held.prepared
-    thief.attach(held)
-    heard = thief.hear(backend.take(thief.send([close(shared), bind(shared), m.SYNC_MESSAGE], held)))
-    assert [kind for kind, _ in kinds(heard)] == [m.CLOSE_COMPLETE, m.ERROR, m.READY_FOR_QUERY]
+def test_client_cannot_bind_or_close_by_shared_name() -> None:
+    owner, other, backend, backend_state = Client(), Client(), Backend(), BackendState()
+    owner.attach(backend_state)
+    owner.receive(backend.process(owner.send([parse(b"mine", b"select 1"), m.SYNC_MESSAGE], backend_state)))
+    (shared,) = backend_state.prepared
+    other.attach(backend_state)
+    received = other.receive(backend.process(other.send([close(shared), bind(shared), m.SYNC_MESSAGE], backend_state)))
+    assert [kind for kind, _ in decode(received)] == [m.CLOSE_COMPLETE, m.ERROR, m.READY_FOR_QUERY]
     assert shared in backend.statements
 
 
-def test_nobody_meets_the_unnamed_statement_of_another() -> None:
-    owner, other, backend, held = Client(), Client(), Backend(), BackendState()
-    owner.attach(held)
-    owner.hear(backend.take(owner.send([parse(b"", b"select 1"), m.SYNC_MESSAGE], held)))
-    other.attach(held)
-    heard = other.hear(backend.take(other.send([bind(b""), EXECUTE, m.SYNC_MESSAGE], held)))
-    assert [kind for kind, _ in kinds(heard)] == [m.ERROR, m.READY_FOR_QUERY]
-    owner.attach(held)
-    heard = owner.hear(backend.take(owner.send([bind(b""), EXECUTE, m.SYNC_MESSAGE], held)))
-    assert (m.DATA_ROW, b"\0\1\0\0\0\x08select 1") in kinds(heard)
+def test_unnamed_statement_is_not_visible_to_other_client() -> None:
+    owner, other, backend, backend_state = Client(), Client(), Backend(), BackendState()
+    owner.attach(backend_state)
+    owner.receive(backend.process(owner.send([parse(b"", b"select 1"), m.SYNC_MESSAGE], backend_state)))
+    other.attach(backend_state)
+    received = other.receive(backend.process(other.send([bind(b""), EXECUTE, m.SYNC_MESSAGE], backend_state)))
+    assert [kind for kind, _ in decode(received)] == [m.ERROR, m.READY_FOR_QUERY]
+    owner.attach(backend_state)
+    received = owner.receive(backend.process(owner.send([bind(b""), EXECUTE, m.SYNC_MESSAGE], backend_state)))
+    assert (m.DATA_ROW, b"\0\1\0\0\0\x08select 1") in decode(received)
 
 
-def test_nobody_meets_the_unnamed_statement_of_another_in_place_of_one_that_was_not_made() -> None:
-    owner, other, backend, held = Client(), Client(), Backend(), BackendState()
-    owner.attach(held)
-    owner.hear(backend.take(owner.send([parse(b"", b"select 1"), m.SYNC_MESSAGE], held)))
-    other.attach(held)
+def test_skipped_parse_does_not_expose_unnamed_statement_of_other_client() -> None:
+    owner, other, backend, backend_state = Client(), Client(), Backend(), BackendState()
+    owner.attach(backend_state)
+    owner.receive(backend.process(owner.send([parse(b"", b"select 1"), m.SYNC_MESSAGE], backend_state)))
+    other.attach(backend_state)
     fails = [bind(b"nothing"), parse(b"", b"select 2"), m.SYNC_MESSAGE]
-    heard = kinds(other.hear(backend.take(other.send([*fails, bind(b""), EXECUTE, m.SYNC_MESSAGE], held))))
-    assert (m.DATA_ROW, b"\0\1\0\0\0\x08select 1") not in heard
+    received = decode(
+        other.receive(backend.process(other.send([*fails, bind(b""), EXECUTE, m.SYNC_MESSAGE], backend_state)))
+    )
+    assert (m.DATA_ROW, b"\0\1\0\0\0\x08select 1") not in received
 
 
-def test_who_makes_a_statement_makes_room_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parse_evicts_statements_beyond_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_statements, "PREPARED_MAX", 3)
-    backend, held = Backend(), BackendState()
+    backend, backend_state = Backend(), BackendState()
     for number in range(9):
         client = Client()
-        client.attach(held)
+        client.attach(backend_state)
         batch = [parse(b"s", b"select %d" % number), bind(b"s"), EXECUTE, m.SYNC_MESSAGE]
-        heard = kinds(client.hear(backend.take(client.send(batch, held))))
-        assert m.ERROR not in [kind for kind, _ in heard]
+        received = decode(client.receive(backend.process(client.send(batch, backend_state))))
+        assert m.ERROR not in [kind for kind, _ in received]
         assert len(backend.statements) <= 3
-        assert set(held.prepared) == {name for name in backend.statements if name}
+        assert set(backend_state.prepared) == {name for name in backend.statements if name}
 
 
-def test_long_statements_are_not_remembered_for_ever() -> None:
-    client, backend, held = Client(), Backend(), BackendState()
+def test_closed_long_statements_are_not_retained() -> None:
+    client, backend, backend_state = Client(), Backend(), BackendState()
     tracemalloc.start()
     try:
         for number in range(500):
-            client.attach(held)
+            client.attach(backend_state)
             text = b"select %d" % number + b"," * 50_000
-            client.hear(backend.take(client.send([parse(b"s", text), close(b"s"), m.SYNC_MESSAGE], held)))
+            client.receive(
+                backend.process(client.send([parse(b"s", text), close(b"s"), m.SYNC_MESSAGE], backend_state))
+            )
         assert tracemalloc.get_traced_memory()[0] < 10_000_000
     finally:
         tracemalloc.stop()
