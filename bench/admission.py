@@ -1,16 +1,16 @@
-"""What admission costs when nothing is wrong: one load through one proxy, while the policy changes by turns.
+"""Benchmark of the overhead of admission control when no limit is reached.
 
-    python bench/admission.py [--turns 100] [--clients 32] [--mode simple] [--output FILE]
+    python bench/admission.py [--rounds 100] [--clients 32] [--mode simple] [--output FILE]
 
-Makes a cluster of its own, and in front of it a proxy that pools transactions: compiled, and then not compiled. pgbench
-reads as fast as it can, and each of these has a quarter of a second, again and again, in an order that is drawn:
+Creates a temporary cluster and runs select-only pgbench through a proxy with transaction pooling, first compiled and
+then uncompiled. In each round, each of these policies applies for 250 ms, in random order:
 
-    off      admission=false: what the others are divided by
-    again    the same once more: what it differs by is the error of the measurement
-    default  the policy as it comes
-    bounds   a bound, and limits of time, that nobody meets
+    off      admission=false; the baseline
+    again    the baseline again, to show the measurement error
+    default  the default policy
+    limits   a concurrency limit and timeouts that are never reached
 
-It prints throughput and the proxy's CPU time for a transaction as ratios, each with its interval of 95 %.
+Reports throughput and proxy CPU time per transaction as ratios to the baseline, with 95 % confidence intervals.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from bisect import bisect
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from cells import HOLDFAST_BUILDS
 from load import SLICE_S
 from pgbench import Pgbench
 from poolers import Pooler, PoolerEnvironment, PoolerLauncher, copy_sources
+from results import HOLDFAST_BUILDS
 from rich.console import Console
 from rich.progress import track
 from rich.table import Table
@@ -43,16 +43,16 @@ BASELINE = "off"
 DEFAULT: dict[str, Any] = {"admission": None, "max_concurrent_statements": None, "classes": {"normal": None}}
 OFF = {**DEFAULT, "admission": False}
 LIMITS = {"statement_timeout_ms": 60_000, "idle_in_transaction_timeout_ms": 60_000}
-BOUNDS = {**DEFAULT, "max_concurrent_statements": 1000, "classes": {"normal": LIMITS}}
-VARIANTS = {BASELINE: OFF, "again": OFF, "default": DEFAULT, "bounds": BOUNDS}
+WITH_LIMITS = {**DEFAULT, "max_concurrent_statements": 1000, "classes": {"normal": LIMITS}}
+VARIANTS = {BASELINE: OFF, "again": OFF, "default": DEFAULT, "limits": WITH_LIMITS}
 SETTLE_S = 0.1
-"""For a policy to reach everybody."""
+"""Time for a policy change to reach all processes."""
 WARM_UP_S = 2.0
 POOL_SIZE = 16
 
 
 class TimeSlice(NamedTuple):
-    """From when to when one way had the load (Unix time), and what the proxy used meanwhile."""
+    """Interval (Unix time) during which one policy applied, and the proxy's CPU time in it."""
 
     begin_s: float
     end_s: float
@@ -62,7 +62,7 @@ class TimeSlice(NamedTuple):
 async def run_interleaved(
     pooler_env: PoolerEnvironment, proxy: Pooler, count: int, console: Console
 ) -> dict[str, list[TimeSlice]]:
-    """Give each way so many turns of a load that runs."""
+    """Apply each policy ``count`` times while pgbench is running."""
     slices: dict[str, list[TimeSlice]] = {variant: [] for variant in VARIANTS}
     await asyncio.sleep(WARM_UP_S)
     for _ in track(range(count), proxy.name, console=console, auto_refresh=False):
@@ -72,30 +72,30 @@ async def run_interleaved(
             begin_s, cpu_s = time.time(), proxy.main_thread_cpu_s()
             await asyncio.sleep(SLICE_S)
             slices[variant].append(TimeSlice(begin_s, time.time(), proxy.main_thread_cpu_s() - cpu_s))
-    await asyncio.sleep(WARM_UP_S)  # pgbench writes its log in blocks
+    await asyncio.sleep(WARM_UP_S)  # pgbench buffers its log
     return slices
 
 
 async def measure(
     pooler_env: PoolerEnvironment, proxy: Pooler, arguments: argparse.Namespace, console: Console
 ) -> dict[str, Any]:
-    """The figures of each way; raises SystemExit if pgbench fails."""
+    """Return the statistics of each policy. Raises SystemExit if pgbench fails."""
     pgbench, log = Pgbench(pooler_env.cluster), pooler_env.scratch / f"log-{proxy.name}"
     load = "-n", "-S", "-M", arguments.mode, "-c", str(arguments.clients), "-T", "86400", "-l", f"--log-prefix={log}"
     command = pgbench.command(proxy.port, *load)
     process = await asyncio.create_subprocess_exec(*command, env=pgbench.environment(), stdout=subprocess.DEVNULL)
     try:
-        slices = await run_interleaved(pooler_env, proxy, arguments.turns, console)
+        slices = await run_interleaved(pooler_env, proxy, arguments.rounds, console)
     finally:
         if process.returncode is not None:
-            raise SystemExit("pgbench failed: its message is above")
+            raise SystemExit("pgbench failed; see its output above")
         process.kill()
         await process.wait()
     return compute_stats(slices, log.with_suffix(f".{process.pid}"))
 
 
 def compute_stats(slices: dict[str, list[TimeSlice]], log: Path) -> dict[str, Any]:
-    """Each turn is held against that of the baseline in the same round."""
+    """Compare each time slice with the baseline's slice in the same round."""
     lines = log.read_text().split("\n")[:-1]
     ends_s = sorted(int(fields[4]) + int(fields[5]) / 1e6 for fields in map(str.split, lines))
     tps, cpu_us = {}, {}
@@ -118,14 +118,13 @@ def compute_stats(slices: dict[str, list[TimeSlice]], log: Path) -> dict[str, An
 
 
 def compute_ratio(values: list[float], baseline: list[float]) -> dict[str, float]:
-    """The geometric mean of the ratios, and by how much the true one may differ from it."""
+    """Return the geometric mean of the ratios and the half-width of its 95 % confidence interval."""
     logs = [math.log(value / base) for value, base in zip(values, baseline, strict=True)]
     error = 1.96 * statistics.stdev(logs) / math.sqrt(len(logs))
     return {"mean": round(math.exp(statistics.fmean(logs)), 3), "error": round(error, 3)}
 
 
 def print_results(results: dict[str, dict[str, Any]]) -> None:
-    """One line for each proxy and way."""
     table = Table("proxy", "admission", "tps", "ratio", "CPU µs", "ratio")
     for name, variants in results.items():
         for variant, stats in variants.items():
@@ -135,15 +134,14 @@ def print_results(results: dict[str, dict[str, Any]]) -> None:
 
 
 async def main() -> None:
-    """Parse, run, print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--turns", type=int, default=100, help="that each way has")
+    parser.add_argument("--rounds", type=int, default=100, help="time slices per policy [100]")
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--mode", choices=("simple", "extended", "prepared"), default="simple")
     parser.add_argument("--output", type=Path)
     arguments, console, results = parser.parse_args(), Console(stderr=True), {}
-    if arguments.turns < 2:
-        parser.error("--turns must be at least 2")
+    if arguments.rounds < 2:
+        parser.error("--rounds must be at least 2")
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as directory:
         console.print("  compiling")
         sources = {name: copy for name in HOLDFAST_BUILDS if (copy := copy_sources(name, Path(directory))) is not None}

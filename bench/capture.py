@@ -1,15 +1,16 @@
-"""What the capture of a failed primary costs its clients, and its agent in memory.
+"""Benchmark of the effect of a diagnostic capture on write latency and agent memory.
 
-    python bench/capture.py [--data-gib 0.0625] [--log-gib 0.0625] [--rounds 3] [--output FILE]
+    python bench/capture.py [--data-gib 0.0625] [--wal-gib 0.0625] [--rounds 3] [--output FILE]
 
-Makes a cluster of its own. In each round, once with captures off and once with them on: a primary with so much data is
-cut off from its standbys, writes so much log that nobody else has, and is killed with all its processes. A client that
-writes a row every few milliseconds through the proxy measures the write stall, and the longest wait after it, until the
-node is back; the memory is the largest resident set of any agent from before the kill until then. Which of the two
-comes first changes from round to round. At the end the agent is killed (SIGKILL) half-way through one more capture.
-For the figures of a large node: --data-gib 10 --log-gib 1; it takes five times the data's size on the disk of TMPDIR.
-Exit status 1 if captures add 50 ms or more to the median stall, if an agent takes 150 MB or more, if a capture is not
-whole, or if the one that was killed is neither resumed nor told to be interrupted.
+Creates a temporary cluster. Each round runs one failover without captures and one with, in alternating order: the
+primary's WAL senders are suspended, it writes divergent WAL, and all its processes are killed. A client that inserts a
+row every few milliseconds measures the write stall, and the longest later wait until the node has rejoined. Memory is
+the peak RSS of any agent in that time. Finally, the agent is killed with SIGKILL in the middle of one more capture.
+
+To model a large node, use --data-gib 10 --wal-gib 1. TMPDIR needs five times the data size.
+
+Exits with status 1 if captures add 50 ms or more to the median stall, an agent uses 150 MB or more, a capture is
+incomplete, or the interrupted capture is neither resumed nor reported as interrupted.
 """
 
 from __future__ import annotations
@@ -43,32 +44,32 @@ MAX_MEMORY_BYTES = 150_000_000
 TIMEOUT_S = 3600.0
 PAUSE_S = 0.005
 STALL_WINDOW_S = 1.0
-"""A write that began so soon after the kill, or before it, has waited for the failover."""
+"""Writes that begin before the kill, or within this time after it, count as stalled by the failover."""
 ONE_MIB_WAL_SQL = b"INSERT INTO changed SELECT repeat('x', 940) FROM generate_series(1, 1024)"
 
 
 @dataclass(frozen=True, slots=True)
 class CaptureRound:
-    """One failover. ``taken_bytes`` and ``captured_ms`` are 0 where captures are off."""
+    """Measurements of one failover. The capture's sizes and times are 0 if captures are disabled."""
 
     captures: bool
     stall_ms: float
-    """From the kill to the first write of the new primary."""
+    """Longest wait of a write that was stalled by the failover."""
     max_later_wait_ms: float
-    """The longest wait of a write after that, while the node is captured, accounted for and rewound."""
+    """Longest wait of a later write, during capture, lost transaction analysis and rewind."""
     rejoin_s: float
     agent_peak_bytes: int
     captured_bytes: int = 0
     divergent_bytes: int = 0
     capture_duration_ms: int = 0
     capture_delay_ms: int = 0
-    """From the kill until the capture begins: later than the stall ends, it has no part in it."""
+    """Time from the kill to the start of the capture. If it exceeds the stall, the capture did not contribute to it."""
     is_complete: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class InterruptedCaptureResult:
-    """What became of a capture whose agent was killed half-way."""
+    """Final state of a capture whose agent was killed while taking it."""
 
     files_before: int
     state: str
@@ -77,12 +78,11 @@ class InterruptedCaptureResult:
 
     @property
     def is_resumed_or_reported(self) -> bool:
-        """Whether it was resumed to its end, or says that it was not."""
         return (self.state == CaptureState.COMPLETE and self.attempts > 1) or self.state == CaptureState.INTERRUPTED
 
 
 class StallWriter:
-    """Writes rows without a pause to speak of, and remembers the waits around a kill."""
+    """Client that inserts rows continuously and records its longest waits around a kill."""
 
     def __init__(self, dsn: str) -> None:
         self._dsn = dsn
@@ -90,11 +90,10 @@ class StallWriter:
         self.stall_ms = self.max_later_wait_ms = 0.0
 
     def record_kill(self) -> None:
-        """The primary is killed now."""
         self._killed_s, self.stall_ms, self.max_later_wait_ms = time.monotonic(), 0.0, 0.0
 
     async def run(self) -> None:
-        """For ever; a broken connection is made again, and its time counts."""
+        """Write until canceled. Time spent reconnecting counts as waiting."""
         last_s = time.monotonic()
         while True:
             with suppress(psycopg.Error):
@@ -118,15 +117,14 @@ class StallWriter:
 
 
 async def require_cluster_state(cluster: LocalCluster) -> ClusterState:
-    """The register; ends the program if there is none."""
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None:
-        sys.exit("the cluster has no register")
+        sys.exit("the DCS has no cluster state")
     return cluster_state
 
 
 async def run_round(cluster: LocalCluster, wal_mib: int, *, captures: bool) -> CaptureRound:
-    """Kill the primary with log that nobody else has, and wait until it is back."""
+    """Kill the primary after it has written divergent WAL, and wait until it has rejoined."""
     await send_request(cluster, "/policy", {"capture_timeout_s": int(TIMEOUT_S) if captures else 0})
     agents = find_agents(cluster)
     for agent in agents.values():
@@ -137,7 +135,7 @@ async def run_round(cluster: LocalCluster, wal_mib: int, *, captures: bool) -> C
     killed_s, old_primary, epoch = await kill_diverged_primary(cluster, wal_mib, writer)
     killed_at_ms = round((time.time() - (time.monotonic() - killed_s)) * 1000)
     if not await cluster.wait_until_healthy(TIMEOUT_S):
-        sys.exit(f"{old_primary} did not come back")
+        sys.exit(f"{old_primary} did not rejoin")
     back_s = time.monotonic() - killed_s
     writer_task.cancel()
     await asyncio.gather(writer_task, return_exceptions=True)
@@ -165,12 +163,12 @@ async def run_round(cluster: LocalCluster, wal_mib: int, *, captures: bool) -> C
 async def kill_diverged_primary(
     cluster: LocalCluster, wal_mib: int, writer: StallWriter | None
 ) -> tuple[float, str, int]:
-    """Kill the primary with so much log that nobody else has; returns when, which, and the epoch that serves then."""
+    """Write divergent WAL and kill the primary. Return the kill time (monotonic), the node and the new epoch."""
     before = await require_cluster_state(cluster)
     old_primary = before.committed.leader.node
     postmaster = find_postmaster(cluster.layout.data_dir(old_primary))
     if postmaster is None:
-        sys.exit(f"{old_primary} does not run")
+        sys.exit(f"PostgreSQL is not running on {old_primary}")
     server, agent = psutil.Process(postmaster.pid), find_agents(cluster)[old_primary]
     async with await psycopg.AsyncConnection.connect(
         cluster.superuser_dsn(old_primary, "app"), autocommit=True
@@ -180,7 +178,7 @@ async def kill_diverged_primary(
             sender.suspend()
         for _ in range(wal_mib):
             await session.execute(ONE_MIB_WAL_SQL)
-        agent.suspend()  # else it leads again: its log is the longest
+        agent.suspend()  # otherwise this node would be elected again, because it has the most WAL
         if writer is not None:
             writer.record_kill()
         killed_s = time.monotonic()
@@ -194,14 +192,13 @@ async def kill_diverged_primary(
 
 
 def is_walsender(process: psutil.Process) -> bool:
-    """Whether it is one; what ends meanwhile is none."""
     with suppress(psutil.NoSuchProcess):
         return "walsender" in " ".join(process.cmdline())
     return False
 
 
 async def interrupt_capture(cluster: LocalCluster, wal_mib: int) -> InterruptedCaptureResult:
-    """Kill the agent when half of the divergent log is taken, and see what it says of the capture when it is back."""
+    """Kill the agent when half of the divergent WAL is captured; return the capture's state after the restart."""
     await send_request(cluster, "/policy", {"capture_timeout_s": int(TIMEOUT_S)})
     _, old_primary, epoch = await kill_diverged_primary(cluster, wal_mib, None)
     half_bytes = wal_mib * 2**20 / 2
@@ -213,57 +210,53 @@ async def interrupt_capture(cluster: LocalCluster, wal_mib: int) -> InterruptedC
     before = capture
     find_agents(cluster)[old_primary].kill()
     if before.is_finished:
-        sys.exit("the capture ended before its agent could be killed: use a larger --log-gib")
+        sys.exit("the capture ended before its agent could be killed: use a larger --wal-gib")
     if not await cluster.wait_until_healthy(TIMEOUT_S):
-        sys.exit(f"{old_primary} did not come back")
+        sys.exit(f"{old_primary} did not rejoin")
     after = await find_capture(cluster, old_primary, epoch)
     if after is None:
-        return InterruptedCaptureResult(len(before.files), "gone", 0, ())
+        return InterruptedCaptureResult(len(before.files), "missing", 0, ())
     return InterruptedCaptureResult(len(before.files), after.state, after.attempts, after.notes)
 
 
 async def find_capture(cluster: LocalCluster, node: str, epoch: int) -> CaptureManifest | None:
-    """What was taken of a node that an epoch replaced."""
+    """Return the capture taken of ``node`` after ``epoch`` replaced it as primary."""
     captures = await asyncio.to_thread(read_captures, captures_dir(cluster, node), node)
     return next((capture for capture in captures if capture.epoch == epoch), None)
 
 
 def captures_dir(cluster: LocalCluster, node: str) -> Path:
-    """Where the agent of a node keeps its captures."""
     return cluster.layout.node(node) / "state" / "captures"
 
 
 def find_agents(cluster: LocalCluster) -> dict[str, psutil.Process]:
-    """The agents, by node; ends the program if one does not run."""
     agents = {}
     for node in cluster.nodes:
         process = cluster.read_supervisor_state().processes[node].process
         if process is None:
-            sys.exit(f"the agent of {node} does not run")
+            sys.exit(f"the agent of {node} is not running")
         agents[node] = psutil.Process(process.pid)
     return agents
 
 
 def remove_artifacts(cluster: LocalCluster) -> None:
-    """Remove what a round left beside the data: the next one needs its place."""
+    """Remove a round's captures and divergent WAL to free disk space for the next round."""
     for node in cluster.nodes:
         for directory in (captures_dir(cluster, node), cluster.layout.node(node) / "state" / "evidence"):
             shutil.rmtree(directory, ignore_errors=True)
 
 
 async def reset_peak_rss(process: psutil.Process) -> None:
-    """Begin to measure the peak anew (proc(5), clear_refs)."""
+    """Reset the process's peak RSS (proc(5), clear_refs)."""
     await asyncio.to_thread(Path(f"/proc/{process.pid}/clear_refs").write_text, "5")
 
 
 def read_peak_rss_bytes(process: psutil.Process) -> int:
-    """The largest resident set since then."""
     lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:"))
 
 
 async def create_tables(cluster: LocalCluster, data_mib: int) -> None:
-    """Make the tables."""
     leader = (await require_cluster_state(cluster)).committed.leader.node
     async with await psycopg.AsyncConnection.connect(cluster.superuser_dsn(leader, "app"), autocommit=True) as session:
         await session.execute("CREATE TABLE written (n int)")
@@ -279,25 +272,25 @@ async def create_tables(cluster: LocalCluster, data_mib: int) -> None:
 
 
 def print_results(rounds: list[CaptureRound], killed: InterruptedCaptureResult, console: Console) -> float:
-    """Print the rounds; returns how much captures add to the median stall, in milliseconds."""
+    """Print the rounds, and return the milliseconds that captures add to the median stall."""
     table = Table(
-        "captures", "stall", "later", "back after", "agents' peak", "captured", "of it divergent", "begun after", "in"
+        "captures", "stall", "later wait", "rejoin", "peak RSS", "captured", "divergent", "start delay", "duration"
     )
     for r in rounds:
         table.add_row(
-            "on" if r.captures else "off", f"{r.stall_ms:.0f} ms", f"{r.max_later_wait_ms:.0f} ms", f"{r.rejoin_s:.1f} s",
-            f"{r.agent_peak_bytes / 1e6:.0f} MB",
+            "on" if r.captures else "off", f"{r.stall_ms:.0f} ms", f"{r.max_later_wait_ms:.0f} ms",
+            f"{r.rejoin_s:.1f} s", f"{r.agent_peak_bytes / 1e6:.0f} MB",
             f"{r.captured_bytes / 2**20:.0f} MiB", f"{r.divergent_bytes / 2**20:.0f} MiB",
             f"{r.capture_delay_ms} ms" if r.captures else "", f"{r.capture_duration_ms} ms",
         )  # fmt: skip
     console.print(table)
     on, off = (statistics.median(r.stall_ms for r in rounds if r.captures is on) for on in (True, False))
     late = sum(r.capture_delay_ms > r.stall_ms for r in rounds if r.captures)
-    console.print(f"{late} of {sum(r.captures for r in rounds)} captures began when the stall was over")
+    console.print(f"{late} of {sum(r.captures for r in rounds)} captures began after the stall had ended")
     later = [statistics.median(r.max_later_wait_ms for r in rounds if r.captures is on) for on in (True, False)]
     console.print(f"median write stall: {on:.0f} ms with captures, {off:.0f} ms without: ratio {on / off:.3f}")
-    console.print(f"captures add {on - off:.0f} ms to it")
-    console.print(f"median of the longest wait after it: {later[0]:.0f} ms with captures, {later[1]:.0f} ms without")
+    console.print(f"captures add {on - off:.0f} ms to the stall")
+    console.print(f"median longest later wait: {later[0]:.0f} ms with captures, {later[1]:.0f} ms without")
     notes = f"; {'; '.join(killed.notes)}" if killed.notes else ""
     console.print(
         f"agent killed after {killed.files_before} files: {killed.state} after {killed.attempts} attempts{notes}"
@@ -308,8 +301,7 @@ def print_results(rounds: list[CaptureRound], killed: InterruptedCaptureResult, 
 async def measure(
     cluster: LocalCluster, arguments: argparse.Namespace, console: Console
 ) -> tuple[list[CaptureRound], InterruptedCaptureResult]:
-    """All rounds, and the one in which the agent is killed."""
-    wal_mib = max(1, round(arguments.log_gib * 1024))
+    wal_mib = max(1, round(arguments.wal_gib * 1024))
     await send_request(cluster, "/policy", {"durability": "asynchronous", "max_failover_lag_bytes": 1 << 40})
     await cluster.wait_until_healthy(TIMEOUT_S)
     await create_tables(cluster, max(1, round(arguments.data_gib * 1024)))
@@ -321,17 +313,16 @@ async def measure(
             rounds.append(await run_round(cluster, wal_mib, captures=captures))
             console.print(f"  {rounds[-1]}")
             await asyncio.to_thread(remove_artifacts, cluster)
-    console.print("  the agent is killed half-way")
+    console.print("  killing the agent during a capture")
     return rounds, await interrupt_capture(cluster, wal_mib)
 
 
 async def main() -> None:
-    """Measure, print, judge."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--data-gib", type=float, default=0.0625, help="of tables [0.0625]; of a large node: 10")
-    parser.add_argument("--log-gib", type=float, default=0.0625, help="of divergent log [0.0625]; of a large node: 1")
-    parser.add_argument("--rounds", type=int, default=3, help="each with captures off and on [3]")
-    parser.add_argument("--output", type=Path, help="write every round there")
+    parser.add_argument("--data-gib", type=float, default=0.0625, help="size of the tables [0.0625]")
+    parser.add_argument("--wal-gib", type=float, default=0.0625, help="amount of divergent WAL [0.0625]")
+    parser.add_argument("--rounds", type=int, default=3, help="number of failover pairs [3]")
+    parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     arguments = parser.parse_args()
     console = Console(stderr=True)
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:

@@ -1,13 +1,12 @@
-"""Real clients behind the proxy: runs a client's own test suite on PostgreSQL itself, then through the proxy.
+"""Compatibility check that runs client libraries' own test suites directly and through the proxy.
 
-    python bench/clients.py psycopg [asyncpg …]     # or: all
-    python bench/clients.py psycopg -- tests/test_copy.py      # arguments of its runner
+    python bench/clients.py psycopg [asyncpg ...]            # or: all
+    python bench/clients.py psycopg -- tests/test_copy.py    # arguments for the suite's test runner
 
-Makes a cluster of its own and a proxy that shares its server connections (--pooling). Each suite runs twice in a fresh
-database, as a superuser: straight to the primary, and through the proxy. What fails both times is not the proxy's.
-What fails behind any pooler is named with the reason in bench/differences.toml. Whatever else fails is a flaw: it is
-printed, and the exit status is 1. Sources and packages are fetched once, into --cache.
-See docs/client/compatibility.md.
+Creates a temporary cluster and a proxy. Each suite runs twice as a superuser in a new database: against the primary,
+and through the proxy. Tests that fail both times are ignored. Failures that any pooler causes are listed with their
+reasons in bench/differences.toml. Any other failure is printed, and the exit status is 1. Sources and packages are
+downloaded once, into --cache. See docs/client/compatibility.md.
 """
 
 from __future__ import annotations
@@ -22,13 +21,12 @@ from pathlib import Path
 
 import peers
 import psycopg
-from cells import INTERPRETED
-from outcomes import SuiteComparison, SuiteResults, compare, load_known_differences
-from poolers import SOURCES, PoolerLauncher
-from poolers import PoolerEnvironment as PoolerPlace
+from poolers import SOURCES, PoolerEnvironment, PoolerLauncher
+from results import INTERPRETED
 from rich.console import Console
 from rich.table import Table
-from suite import ClientSuite, SuitePaths, SuiteTarget
+from suite_base import ClientSuite, SuitePaths, SuiteTarget
+from suite_results import SuiteComparison, SuiteResults, compare, load_known_differences
 from suites import SUITES
 
 from holdfast.sandbox.cluster import LocalCluster
@@ -41,14 +39,13 @@ TIMEOUT_S = 60.0
 
 
 def parse_args() -> argparse.Namespace:
-    """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("suites", nargs="+", metavar="CLIENT", help=f"all, or of {', '.join(SUITES)}")
+    parser.add_argument("suites", nargs="+", metavar="CLIENT", help=f"all, or any of: {', '.join(SUITES)}")
     parser.add_argument("--pooling", choices=("transaction", "session"), default="transaction")
-    parser.add_argument("--pool-size", type=int, default=60, help="server connections that its clients share [60]")
+    parser.add_argument("--pool-size", type=int, default=60, help="server connections per pool [60]")
     parser.add_argument("--cache", type=Path, default=peers.cache_directory() / "clients", help="[%(default)s]")
-    parser.add_argument("--words", type=int, default=600, help="characters to print of each failure [600]")
-    parser.add_argument("--output", type=Path, help="write what was found there")
+    parser.add_argument("--max-chars", type=int, default=600, help="output to print per failure [600]")
+    parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     argv = sys.argv[1:]
     separator = argv.index("--") if "--" in argv else len(argv)
     options = parser.parse_args(argv[:separator])
@@ -56,14 +53,13 @@ def parse_args() -> argparse.Namespace:
     options.suites = list(SUITES) if options.suites == ["all"] else options.suites
     for name in options.suites:
         if name not in SUITES:
-            parser.error(f"{name!r} is none of {', '.join(SUITES)}")
+            parser.error(f"{name!r} is not one of {', '.join(SUITES)}")
     if options.arguments and len(options.suites) > 1:
-        parser.error("arguments after -- are for one client's runner: name one client")
+        parser.error("arguments after -- require exactly one client")
     return options
 
 
 def recreate_database(cluster: LocalCluster, primary: str, name: str, suite: ClientSuite) -> None:
-    """One for one run."""
     with psycopg.connect(cluster.superuser_dsn(primary, "postgres"), autocommit=True) as connection:
         connection.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)".encode())
         connection.execute(f"CREATE DATABASE {name} OWNER {ROLE} TEMPLATE template0".encode())
@@ -74,8 +70,8 @@ def recreate_database(cluster: LocalCluster, primary: str, name: str, suite: Cli
 
 
 def create_role(cluster: LocalCluster, primary: str) -> str:
-    """A superuser who may log in on both ways; returns its password."""
-    password = secrets.token_hex(16)  # without capitals: a test of SQLAlchemy's takes them for gaps to be filled
+    """Create a superuser that can connect directly and through the proxy, and return its password."""
+    password = secrets.token_hex(16)  # lowercase only: an SQLAlchemy test treats capitals as placeholders
     with psycopg.connect(cluster.superuser_dsn(primary, "postgres"), autocommit=True) as connection:
         verifier = connection.pgconn.encrypt_password(password.encode(), ROLE.encode(), b"scram-sha-256").decode()
         connection.execute(f"CREATE ROLE {ROLE} SUPERUSER LOGIN PASSWORD '{verifier}'".encode())
@@ -85,24 +81,22 @@ def create_role(cluster: LocalCluster, primary: str) -> str:
 
 
 def print_results(name: str, suite: ClientSuite, comparison: SuiteComparison, max_chars: int, console: Console) -> None:
-    """What one suite found."""
     reasons, _ = load_known_differences(name)
     table = Table(title=f"{name} {suite.version}", show_header=False, title_justify="left")
     table.add_column(justify="right")
     table.add_column()
     table.add_row(str(comparison.passed), "passed through the proxy")
     table.add_row(str(comparison.skipped), "skipped by the suite itself")
-    table.add_row(str(len(comparison.failed_directly)), "failed on PostgreSQL itself as well")
+    table.add_row(str(len(comparison.failed_directly)), "also failed without the proxy")
     for reason, names in comparison.known_failures.items():
         table.add_row(str(len(names)), f"failed: {reasons[reason]}")
-    table.add_row(str(len(comparison.failed)), "failed, and should not")
+    table.add_row(str(len(comparison.failed)), "failed unexpectedly")
     console.print(table)
     for test, output in comparison.failed.items():
         console.print(f"\n--- {test}\n{output[-max_chars:].strip()}", markup=False, highlight=False)
 
 
 async def main() -> None:
-    """Make the cluster, run, compare."""
     options = parse_args()
     console = Console(stderr=True)
     options.cache.mkdir(parents=True, exist_ok=True)
@@ -114,10 +108,10 @@ async def main() -> None:
         ) as cluster:
             cluster_state = await cluster.read_cluster_state()
             if cluster_state is None or cluster_state.leader is None:
-                raise SystemExit("the cluster does not serve")
+                raise SystemExit("the cluster has no primary")
             primary = cluster_state.leader.node
             password = await asyncio.to_thread(create_role, cluster, primary)
-            pooler_env = PoolerPlace(cluster, 0, scratch, None, options.pool_size, options.pool_size, 1000)
+            pooler_env = PoolerEnvironment(cluster, 0, scratch, None, options.pool_size, options.pool_size, 1000)
             launcher = PoolerLauncher(pooler_env, {}, {INTERPRETED: SOURCES})
             try:
                 pooler = await asyncio.to_thread(launcher.start, INTERPRETED, options.pooling)
@@ -125,7 +119,7 @@ async def main() -> None:
                 paths = SuitePaths(options.cache.resolve(), scratch, Path(cluster.file.postgresql.path))
                 for name in options.suites:
                     suite = SUITES[name]
-                    console.print(f"  {name}: sources and packages")
+                    console.print(f"  {name}: fetching sources and packages")
                     await asyncio.to_thread(suite.prepare, paths)
                     outcomes: dict[str, SuiteResults] = {}
                     for route, port in ports.items():
@@ -140,7 +134,7 @@ async def main() -> None:
             finally:
                 await asyncio.to_thread(launcher.stop)
     for name, comparison in comparisons.items():
-        print_results(name, SUITES[name], comparison, options.words, Console())
+        print_results(name, SUITES[name], comparison, options.max_chars, Console())
     if options.output:
         counts = {
             name: {
@@ -148,7 +142,7 @@ async def main() -> None:
                 "passed": result.passed,
                 "skipped": result.skipped,
                 "failed_directly": result.failed_directly,
-                "by_nature": result.known_failures,
+                "known_failures": result.known_failures,
                 "failed": list(result.failed),
             }
             for name, result in comparisons.items()

@@ -1,12 +1,12 @@
-"""What guarded commits cost, and whether their clients are told the truth.
+"""Benchmark of the cost and correctness of commit tracking.
 
     python bench/commit_tracking.py [--rounds 5] [--seconds 5] [--clients 8] [--output FILE]
     python bench/commit_tracking.py --crashes 200 [--clients 8] [--output FILE]
 
-Makes a cluster of its own. The first form measures the throughput of writing transactions through the proxy, with
-``commit_tracking`` off and on in each round (in turn, which is first), in three ways of writing, and prints the medians
-and their ratio. The second kills the primary again and again under load, and compares what each client was told of
-its row with the rows that are there: `lies` and `unknown` must be 0. Exit status 1 if they are not.
+Creates a temporary cluster. The first form measures write throughput through the proxy with commit_tracking off and on,
+in alternating order, for three kinds of transaction: an explicit block ("block"), INSERT ... RETURNING ("row") and a
+single INSERT ("plain"). The second form repeatedly kills the primary under load and compares the outcome reported to
+each client with the final data. It exits with status 1 if any outcome is wrong or unknown.
 """
 
 from __future__ import annotations
@@ -35,41 +35,37 @@ HEALTHY_TIMEOUT_S = 300.0
 
 
 async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
-    """What the proxy says of its guard."""
     async with cluster.http().get(f"{cluster.proxy_url}/status") as response:
         results: dict[str, Any] = json.loads(await response.read())["commit_tracking"]
         return results
 
 
 async def set_commit_tracking(cluster: LocalCluster, on: bool) -> None:
-    """Set the policy, and wait until the proxy obeys it.
+    """Set the policy and wait until the proxy has applied it.
 
-    Nothing is quarantined: a statement that every client runs is in flight whenever a primary is killed, and would be
-    refused after the second.
+    Quarantine is disabled, because the clients' statement is in flight at every crash and would be rejected after the
+    second one.
     """
     await send_request(cluster, "/policy", {"commit_tracking": on, "capture_timeout_s": 0, "quarantine": "off"})
-    while (await read_tracking_status(cluster))["enabled"] is not on:  # noqa: ASYNC110 - the proxy is asked, it does not call
+    while (await read_tracking_status(cluster))["enabled"] is not on:  # noqa: ASYNC110  # the proxy can only be polled
         await asyncio.sleep(0.02)
 
 
-# -- throughput -------------------------------------------------------------------------------------------------------
-
-
 async def run_transaction(connection: psycopg.AsyncConnection, mode: str, number: int) -> None:
-    """One transaction that writes one row."""
+    """Run one transaction that inserts one row."""
     if mode == "row":
-        await connection.execute("INSERT INTO guarded (n) VALUES (%s) RETURNING n", (number,))
+        await connection.execute("INSERT INTO tracked (n) VALUES (%s) RETURNING n", (number,))
         return
     if mode == "plain":
-        await connection.execute("INSERT INTO guarded (n) VALUES (1)")
+        await connection.execute("INSERT INTO tracked (n) VALUES (1)")
         return
     await connection.execute("BEGIN")
-    await connection.execute("INSERT INTO guarded (n) VALUES (1)")
+    await connection.execute("INSERT INTO tracked (n) VALUES (1)")
     await connection.execute("COMMIT")
 
 
 async def measure_throughput(connections: list[psycopg.AsyncConnection], mode: str, seconds: float) -> float:
-    """Transactions per second."""
+    """Return transactions per second."""
     done, until = 0, time.monotonic() + seconds
 
     async def client(connection: psycopg.AsyncConnection) -> None:
@@ -84,13 +80,12 @@ async def measure_throughput(connections: list[psycopg.AsyncConnection], mode: s
 
 
 async def measure(cluster: LocalCluster, rounds: int, seconds: float, clients: int, console: Console) -> dict[str, Any]:
-    """Every way of writing, with and without, in every round."""
     connections = [
         await psycopg.AsyncConnection.connect(cluster.write_dsn, autocommit=True, prepare_threshold=None)
         for _ in range(clients)
     ]
     try:
-        await connections[0].execute("CREATE TABLE guarded (n int)")
+        await connections[0].execute("CREATE TABLE tracked (n int)")
         results: dict[str, dict[str, list[float]]] = {mode: {"off": [], "on": []} for mode in WRITE_MODES}
         for number in range(rounds):
             for mode in WRITE_MODES:
@@ -116,13 +111,10 @@ def _compare_tps(off: list[float], on: list[float]) -> dict[str, Any]:
     }
 
 
-# -- crashes ----------------------------------------------------------------------------------------------------------
-
-
 async def crash_primary(cluster: LocalCluster, checker: CommitOutcomeChecker) -> None:
-    """Kill the primary while every client writes, and wait until the cluster is whole again."""
+    """Kill the primary under load, and wait until the cluster is healthy again."""
     rows = len(checker.outcomes)
-    while len(checker.outcomes) < rows + 5 * checker.writers:  # noqa: ASYNC110 - until all are at work
+    while len(checker.outcomes) < rows + 5 * checker.writers:  # noqa: ASYNC110  # until the writers are making progress
         await asyncio.sleep(0.02)
     cluster_state = await cluster.read_cluster_state()
     assert cluster_state is not None
@@ -135,14 +127,14 @@ async def crash_primary(cluster: LocalCluster, checker: CommitOutcomeChecker) ->
         await asyncio.sleep(0.02)
     if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
         raise RuntimeError(
-            f"the cluster is not whole {HEALTHY_TIMEOUT_S:.0f} s after a crash: {cluster.format_log_hint()}"
+            f"the cluster is not healthy {HEALTHY_TIMEOUT_S:.0f} s after a crash: {cluster.format_log_hint()}"
         )
 
 
 async def run_crashes(
     cluster: LocalCluster, count: int, clients: int, limit_s: float, console: Console
 ) -> dict[str, Any]:
-    """How many clients were told what, and whether it was true."""
+    """Crash the primary ``count`` times, and check the reported outcomes against the data."""
     await set_commit_tracking(cluster, True)
     checker = CommitOutcomeChecker(cluster.write_dsn, clients)
     await checker.start()
@@ -157,23 +149,23 @@ async def run_crashes(
     check_result = await checker.check()
     tracking = await read_tracking_status(cluster)
     in_doubt = tracking["resolved_committed"] + tracking["resolved_aborted"] + check_result.unknown
-    told = sum(check_result.outcomes.values())
+    rows = sum(check_result.outcomes.values())
     return {
         "crashes": done,
-        "rows": told,
-        "told": {told.name.lower(): check_result.outcomes[told] for told in ReportedOutcome},
+        "rows": rows,
+        "reported": {outcome.name.lower(): check_result.outcomes[outcome] for outcome in ReportedOutcome},
         "mismatches": list(check_result.mismatches),
         "unknown": check_result.unknown,
         "resolved_committed": tracking["resolved_committed"],
         "resolved_aborted": tracking["resolved_aborted"],
-        "answered_percent": round(100 * (in_doubt - check_result.unknown) / in_doubt, 2) if in_doubt else None,
-        "guarded_commits": tracking["commits"],
+        "resolved_percent": round(100 * (in_doubt - check_result.unknown) / in_doubt, 2) if in_doubt else None,
+        "tracked_commits": tracking["commits"],
         "seconds": round(time.monotonic() - started, 1),
     }
 
 
 def _print_throughput(results: dict[str, Any], console: Console) -> None:
-    table = Table("way of writing", "off, tps", "on, tps", "on/off", "of each round")
+    table = Table("transaction", "off, tps", "on, tps", "on/off", "per round")
     for mode, figures in results.items():
         rounds = " ".join(f"{ratio:.2f}" for ratio in figures["ratios"])
         table.add_row(mode, str(figures["off_tps"]), str(figures["on_tps"]), str(figures["ratio"]), rounds)
@@ -186,8 +178,6 @@ def _print_crashes(results: dict[str, Any], console: Console) -> None:
 
 
 async def run(arguments: argparse.Namespace, console: Console) -> dict[str, Any]:
-    """Measure, and tell."""
-
     def progress(step: str) -> None:
         console.print(step, style="dim")
 
@@ -202,14 +192,13 @@ async def run(arguments: argparse.Namespace, console: Console) -> dict[str, Any]
 
 
 def main() -> int:
-    """Parse and run."""
-    parser = argparse.ArgumentParser(description="What guarded commits cost, and whether they tell the truth.")
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=5.0, help="for each way of writing, with and without")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each measurement")
     parser.add_argument("--clients", type=int, default=8)
-    parser.add_argument("--crashes", type=int, default=0, help="kill the primary so often instead")
-    parser.add_argument("--limit", type=float, default=86_400.0, help="seconds after which no other crash begins")
-    parser.add_argument("--output", type=Path, help="write the figures there, too")
+    parser.add_argument("--crashes", type=int, default=0, help="number of crashes; selects the second form")
+    parser.add_argument("--limit", type=float, default=86_400.0, help="stop crashing after this many seconds")
+    parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     arguments = parser.parse_args()
     console = Console(stderr=True)
     results = asyncio.run(run(arguments, console))

@@ -1,4 +1,4 @@
-"""The load of `proxy.py`: pgbench through all poolers by turns, and idle connections."""
+"""Workloads of `proxy.py`: time-sliced pgbench runs and idle connections."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import psycopg
-from cells import BenchCase, BenchSample, parse_pgbench_log, percentile
 from pgbench import Pgbench
 from poolers import Pooler, PoolerEnvironment
+from results import BenchCase, BenchSample, parse_pgbench_log, percentile
 
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
 
 SCRIPTS = {"select-only": ("-S",), "tpcb": ()}
-"""Names of pgbench's own scripts, and what chooses them."""
+"""Built-in pgbench scripts and the options that select them."""
 READ_ONLY_SCRIPTS = ("select-only",)
-"""Those of them that leave no lock behind when they are stopped."""
+"""Scripts that hold no row locks, so that pgbench can be suspended at any point."""
 SLICE_S = 0.25
-"""So long one pooler has the load, and then the next."""
+"""Time that one pooler is under load before the next one takes over."""
 _DRAIN_S = 0.02
 _POLL_INTERVAL_S = 0.05
 _START_TIMEOUT_S = 120.0
-_MAX_DURATION_S = 24 * 3600  # it is ended, not awaited
+_MAX_DURATION_S = 24 * 3600  # pgbench is terminated long before this
 _LOG_PREFIX = "latency"
-_STDERR_FILE = "words"
+_STDERR_FILE = "stderr"
 _WARM_CONNECTIONS = 50
 
 
 class PgbenchLoad:
-    """pgbench on one cluster."""
+    """Runner of pgbench workloads against one cluster."""
 
     def __init__(self, pooler_env: PoolerEnvironment, seconds: int) -> None:
         self._pooler_env = pooler_env
@@ -42,18 +42,19 @@ class PgbenchLoad:
         self._pgbench = Pgbench(pooler_env.cluster, pooler_env.scratch)
 
     def prepare(self, scale: int) -> None:
-        """Make pgbench's tables."""
+        """Create the pgbench tables."""
         self._pgbench.run(self._pooler_env.primary_port, "-i", "-q", "-s", str(scale))
 
     def environment(self, tls: bool) -> dict[str, str]:
-        """For libpq."""
+        """Return the libpq environment variables."""
         return {**self._pgbench.environment(), "PGSSLMODE": "require" if tls else "disable", "PGGSSENCMODE": "disable"}
 
     def run(self, round_number: int, case: BenchCase, poolers: Mapping[str, Pooler | None]) -> list[BenchSample]:
-        """One load through several poolers; None: straight to the primary. Raises SystemExit if pgbench fails.
+        """Run one case through each pooler (None connects directly to the primary).
 
-        Each has a pgbench of its own, and what is measured begins when that has logged in. If it only reads it is
-        stopped again and again, while others have their turns: what the machine does besides meets all of them.
+        Each pooler gets its own pgbench process, and measurement begins once its clients are connected. Read-only cases
+        alternate in time slices, so that background noise affects all poolers equally. Raises SystemExit if pgbench
+        fails.
         """
         running: list[_PgbenchProcess] = []
         is_interleaved = case.script in READ_ONLY_SCRIPTS
@@ -86,7 +87,7 @@ class PgbenchLoad:
 
 
 class _PgbenchProcess:
-    """pgbench through one pooler; it is stopped but for its turns."""
+    """A pgbench process that is suspended outside its time slices."""
 
     def __init__(self, name: str, pooler: Pooler | None, process: subprocess.Popen[bytes], directory: Path) -> None:
         self._name, self._pooler, self._process, self._directory = name, pooler, process, directory
@@ -94,42 +95,42 @@ class _PgbenchProcess:
         self._cpu_s = 0.0
 
     def wait_until_started(self) -> None:
-        """Until all clients have logged in and the first transactions are logged."""
+        """Wait until all clients are connected and the first transactions are logged, then suspend pgbench."""
         end_s = time.monotonic() + _START_TIMEOUT_S
         while not any(path.stat().st_size for path in self._directory.glob(f"{_LOG_PREFIX}.*")):
             if self._process.poll() is not None or time.monotonic() > end_s:
                 stderr = (self._directory / _STDERR_FILE).read_text(errors="replace")
-                raise SystemExit(f"pgbench through {self._name} failed: {stderr[-1000:] or 'it logged nothing'}")
+                raise SystemExit(
+                    f"pgbench through {self._name} failed: {stderr[-1000:] or 'no transaction was logged'}"
+                )
             time.sleep(_POLL_INTERVAL_S)
         self._process.send_signal(signal.SIGSTOP)
         time.sleep(_DRAIN_S)
 
     def run_slice(self, duration_s: float) -> None:
-        """Go on for so long."""
         cpu_s, begin_s = self._pooler_cpu_s(), time.time()
         self._process.send_signal(signal.SIGCONT)
         time.sleep(duration_s)
         self._process.send_signal(signal.SIGSTOP)
         self._slices.append((begin_s, time.time()))
-        time.sleep(_DRAIN_S)  # the pooler ends what was asked of it
+        time.sleep(_DRAIN_S)  # let the pooler finish the statements in flight
         self._cpu_s += self._pooler_cpu_s() - cpu_s
 
     def _pooler_cpu_s(self) -> float:
         return self._pooler.cpu_s() if self._pooler is not None else 0.0
 
     def stop(self) -> None:
-        """Idempotent."""
         if self._process.poll() is None:
             self._process.terminate()
             self._process.send_signal(signal.SIGCONT)
             self._process.wait()
 
     def sample(self, round_number: int, case: BenchCase) -> BenchSample:
-        """What was seen in all turns; raises SystemExit if that was nothing."""
+        """Return the measurements over all slices. Raises SystemExit if no latency was recorded."""
         lines = [line for path in self._directory.glob(f"{_LOG_PREFIX}.*") for line in path.read_text().splitlines()]
         count, latencies_ms = parse_pgbench_log(lines, self._slices)
         if not latencies_ms:
-            raise SystemExit(f"no transaction through {self._name} began and ended in one turn: raise --seconds")
+            raise SystemExit(f"no transaction through {self._name} completed within a time slice; increase --seconds")
         return BenchSample(
             case,
             self._name,
@@ -142,7 +143,7 @@ class _PgbenchProcess:
 
 
 def measure_idle_memory(load: PgbenchLoad, pooler: Pooler, count: int, tls: bool) -> float:
-    """Bytes that the pooler takes for each of ``count`` connections that have run one statement and are idle."""
+    """Return the pooler's memory in bytes per idle connection, after each has run one statement."""
     environment = load.environment(tls)
     with ExitStack() as open_connections:
 
@@ -168,11 +169,11 @@ def measure_idle_memory(load: PgbenchLoad, pooler: Pooler, count: int, tls: bool
 
 
 def make_certificate(directory: Path) -> tuple[Path, Path]:
-    """Files of a certificate for this machine and of its key; SystemExit if what makes them is not there."""
+    """Create a certificate for the loopback address; return the certificate and key files."""
     try:
         import trustme
     except ImportError as error:
-        raise SystemExit("TLS needs the package trustme (in the group dev); or measure with --tls off") from error
+        raise SystemExit("TLS requires trustme: install the dev dependency group, or use --tls off") from error
     certificate = trustme.CA().issue_cert(LOOPBACK)
     files = directory / "certificate.pem", directory / "key.pem"
     certificate.cert_chain_pems[0].write_to_path(str(files[0]))

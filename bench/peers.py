@@ -1,4 +1,4 @@
-"""Where PgBouncer and HAProxy come from: found on PATH, or fetched as packages into a directory of the bench's own."""
+"""Discovery and download of the PgBouncer and HAProxy executables."""
 
 from __future__ import annotations
 
@@ -17,34 +17,33 @@ PACKAGES = (
     "libopentracing-c-wrapper0",
     "libopentracing1",
 )
-"""Of Debian: the programs, and those libraries that a small installation lacks."""
+"""Debian packages of the programs, and of the libraries that a minimal installation lacks."""
 SYSTEM = Path("/")
 _BIN_DIRS = ("usr/local/sbin", "usr/sbin", "usr/bin", "sbin")
 
 
 @dataclass(frozen=True, slots=True)
 class PeerProgram:
-    """One that can be run, and with what in its environment."""
+    """An executable and the extra environment variables that it needs."""
 
     path: Path
     environment: dict[str, str] = field(default_factory=dict)
 
     def version(self) -> str:
-        """What it says of itself, first line."""
         result = subprocess.run([self.path, "-v" if self.path.name == "haproxy" else "--version"], capture_output=True,
                               text=True, env={**os.environ, **self.environment})  # fmt: skip
         return (result.stdout or result.stderr).splitlines()[0]
 
 
 def cache_directory() -> Path:
-    """Where `fetch` puts packages unless told otherwise."""
+    """Return the default download directory."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "holdfast-bench"
 
 
 def fetch(cache: Path) -> None:
-    """Download and unpack the packages, without installing them; nothing is done twice.
+    """Download and unpack the packages without installing them, unless they are cached.
 
-    Raises SystemExit if apt-get or dpkg is not there or fails.
+    Raises SystemExit if apt-get or dpkg is missing or fails.
     """
     root = cache / "root"
     if all(_find_under(root, name) is not None for name in PROGRAMS):
@@ -56,13 +55,13 @@ def fetch(cache: Path) -> None:
 
 
 def find(name: str, cache: Path) -> PeerProgram | None:
-    """A program of `PROGRAMS`: what was fetched, else what is on PATH."""
+    """Find one of `PROGRAMS`, preferring the downloaded copy to PATH."""
     root = cache / "root"
     fetched = _find_under(root, name)
     if fetched is not None:
         libraries = sorted({str(path.parent) for path in (root / "usr/lib").rglob("lib*.so.*")})
         return PeerProgram(fetched, {"LD_LIBRARY_PATH": os.pathsep.join(libraries)})
-    # What is in sbin may not be on an ordinary user's PATH.
+    # The sbin directories are often missing from an unprivileged user's PATH.
     executable = shutil.which(name) or shutil.which(
         name, path=os.pathsep.join(str(SYSTEM / bin_dir) for bin_dir in _BIN_DIRS)
     )
@@ -70,8 +69,7 @@ def find(name: str, cache: Path) -> PeerProgram | None:
 
 
 def format_missing_hint(name: str) -> str:
-    """What to do about a program that is not there."""
-    return f"without {name}: it is not on PATH; install the package {name}, or run with --fetch (Debian)"
+    return f"skipping {name}: not found on PATH; install the {name} package, or use --fetch (Debian only)"
 
 
 def _find_under(root: Path, name: str) -> Path | None:

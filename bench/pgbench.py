@@ -1,4 +1,4 @@
-"""pgbench on a cluster of one's own, for the benchmarks."""
+"""Invocation of pgbench against a benchmark cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast.sandbox.cluster import LocalCluster
 
 
 class Pgbench:
-    """Runs pgbench as role ``app``; its files go to ``scratch``."""
+    """Runner of pgbench as role ``app``, with ``scratch`` as the working directory."""
 
     def __init__(self, cluster: LocalCluster, scratch: Path | None = None) -> None:
         self._program = str(Path(cluster.file.postgresql.path) / "pgbench")
@@ -18,15 +18,14 @@ class Pgbench:
         self._scratch = scratch
 
     def command(self, port: int, *arguments: str) -> list[str]:
-        """What to run."""
         return [self._program, "-h", "127.0.0.1", "-p", str(port), "-U", "app", *arguments, "app"]
 
     def environment(self) -> dict[str, str]:
-        """The password goes by the environment of the child only."""
+        """Return the child's environment, which keeps the password off the command line."""
         return {**os.environ, "PGPASSWORD": self._cluster.layout.read_secret("app")}
 
     def run(self, port: int, *arguments: str) -> str:
-        """What it printed; raises SystemExit if it fails."""
+        """Run pgbench and return its standard output. Raises SystemExit if it fails."""
         result = subprocess.run(
             self.command(port, *arguments),
             capture_output=True,

@@ -1,16 +1,16 @@
-"""In which order bench/proxy.py measures what."""
+"""Order of the measurements in `proxy.py`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from cells import UNPOOLED, BenchCase
+from results import UNPOOLED, BenchCase
 
 
 @dataclass(frozen=True, slots=True)
 class BenchPlan:
-    """What is measured."""
+    """The cases and poolers to measure."""
 
     cases: list[BenchCase]
     poolers: list[str]
@@ -18,13 +18,12 @@ class BenchPlan:
     max_sessions: int
 
     def supports(self, case: BenchCase, pooler: str) -> bool:
-        """Whether this one takes that load."""
         is_without_pool = pooler in UNPOOLED
         needs_sessions = is_without_pool or case.pooling == "session"
         return not (is_without_pool and case.tls) and not (needs_sessions and case.clients > self.max_sessions)
 
     def runs(self) -> Iterator[tuple[int, BenchCase, list[str]]]:
-        """Round, load, and the poolers that have it by turns, in the order in which they begin."""
+        """Yield (round, case, poolers). The poolers are rotated so that each round begins with a different one."""
         for round_number in range(self.rounds):
             first = round_number % len(self.poolers)
             for case in self.cases:

@@ -1,4 +1,4 @@
-"""The processes that `proxy.py` measures: Holdfast's proxy, PgBouncer and HAProxy, each in front of one primary."""
+"""Configuration and control of the measured processes: Holdfast's proxy, PgBouncer, HAProxy and the relay."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 
 import psutil
-from cells import COMPILED, HAPROXY, INTERPRETED, PGBOUNCER, RELAY, RELAY_URING
 from peers import PeerProgram
+from results import COMPILED, HAPROXY, INTERPRETED, PGBOUNCER, RELAY, RELAY_URING
 
 from holdfast.config.toml_writer import to_toml
 from holdfast.sandbox import prerequisites
@@ -34,22 +34,22 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True, slots=True)
 class PoolerEnvironment:
-    """What all poolers are in front of, and how large they may grow."""
+    """The target cluster and the limits that all poolers share."""
 
     cluster: LocalCluster
     primary_port: int
     scratch: Path
     certificate: tuple[Path, Path] | None
-    """Files of the certificate and of its key."""
+    """Certificate file and key file."""
     pool_size: int
     max_sessions: int
     client_limit: int
     primary_socket: tuple[str, Path] | None = None
-    """The primary's node and the directory of its Unix socket, if those that can reach it there."""
+    """The primary's node name and socket directory, if poolers should connect through its Unix socket."""
 
 
 class Pooler:
-    """One that runs."""
+    """A running pooler process."""
 
     def __init__(
         self, name: str, pooling: str, ports: tuple[int, int], process: subprocess.Popen[bytes], log: Path
@@ -57,13 +57,13 @@ class Pooler:
         self.name = name
         self.pooling = pooling
         self.port, self.api_port = ports
-        """For clients, and of Holdfast's ``/status``."""
+        """Client port, and the port of Holdfast's HTTP API."""
         self._process = process
         self._ps_process = psutil.Process(process.pid)
         self._log = log
 
     def wait_until_listening(self) -> None:
-        """Until it accepts connections; SystemExit with its last words if it does not."""
+        """Wait until the port accepts connections. Raises SystemExit with the log tail on timeout or exit."""
         end_s = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < end_s and self._process.poll() is None:
             with socket.socket() as probe:
@@ -71,25 +71,24 @@ class Pooler:
                     return
             time.sleep(0.05)
         log_tail = self._log.read_text(errors="replace")[-1500:]
-        raise SystemExit(f"{self.name} does not listen; its last words:\n{log_tail}")
+        raise SystemExit(f"{self.name} did not start listening; end of its log:\n{log_tail}")
 
     def cpu_s(self) -> float:
-        """utime and stime of the process and its children, so far."""
+        """Return the user and system CPU time of the process and its children."""
         return sum(_cpu_s(process.pid) for process in self._process_tree())
 
     def main_thread_cpu_s(self) -> float:
-        """The same of its first thread alone, and not in ticks of 10 ms (the kernel's sched-stats.rst)."""
+        """Return the main thread's CPU time, at a finer resolution than clock ticks (Linux sched-stats.rst)."""
         return int(Path(f"/proc/{self._process.pid}/schedstat").read_text().split()[0]) / 1e9
 
     def memory_bytes(self) -> int:
-        """What is theirs alone."""
+        """Return the unique set size (USS) of the process and its children."""
         return sum(int(process.memory_full_info().uss) for process in self._process_tree())
 
     def _process_tree(self) -> list[psutil.Process]:
         return [self._ps_process, *self._ps_process.children(recursive=True)]
 
     def stop(self) -> None:
-        """Idempotent."""
         if self._process.poll() is None:
             self._process.terminate()
             try:
@@ -100,41 +99,41 @@ class Pooler:
 
 
 def _cpu_s(pid: int) -> float:
-    """Fields 14 and 15 of ``/proc/PID/stat`` (proc(5)); the name before them may have spaces and brackets in it."""
+    """Sum fields 14 and 15 of ``/proc/PID/stat`` (proc(5)). The command name may contain spaces and parentheses."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS
 
 
 def copy_sources(name: str, scratch: Path) -> Path | None:
-    """A copy of Holdfast's sources, compiled if ``name`` says so; None, and said why, if that cannot be."""
+    """Copy Holdfast's sources, and compile them if ``name`` is `COMPILED`. On failure, print why and return None."""
     copy = scratch / f"src-{name}"
     shutil.copytree(SOURCES, copy, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     if name == COMPILED:
         result = subprocess.run([sys.executable, str(COMPILE), "--root", str(copy)], capture_output=True, text=True)
         if result.returncode != 0:
-            print(f"without {COMPILED}: {result.stderr.strip()}", file=sys.stderr)
+            print(f"skipping {COMPILED}: {result.stderr.strip()}", file=sys.stderr)
             return None
     return copy
 
 
 def compile_relay(scratch: Path) -> PeerProgram | None:
-    """`relay.c` as a program, with io_uring if the headers are there; None, and said why, without a C compiler."""
+    """Compile `relay.c`, with io_uring if liburing is installed. On failure, print why and return None."""
     program = scratch / "relay"
     command = ["cc", "-O2", "-o", str(program), str(_RELAY)]
     for libraries in (["-luring"], []):
         try:
             result = subprocess.run([*command, *libraries], capture_output=True, text=True)
         except OSError as error:
-            print(f"without {RELAY}: {error}; install a C compiler", file=sys.stderr)
+            print(f"skipping {RELAY}: {error}; install a C compiler", file=sys.stderr)
             return None
         if result.returncode == 0:
             return PeerProgram(program)
-    print(f"without {RELAY}: {result.stderr.strip()}", file=sys.stderr)
+    print(f"skipping {RELAY}: {result.stderr.strip()}", file=sys.stderr)
     return None
 
 
 class PoolerLauncher:
-    """Starts them; `stop` ends all."""
+    """Factory for pooler processes; `stop` terminates all that it started."""
 
     def __init__(
         self, pooler_env: PoolerEnvironment, programs: dict[str, PeerProgram], sources: dict[str, Path]
@@ -146,7 +145,7 @@ class PoolerLauncher:
         self._running: list[Pooler] = []
 
     def start(self, name: str, pooling: str) -> Pooler:
-        """One that accepts connections."""
+        """Start a pooler and wait until it accepts connections."""
         port, api_port = ports = next(self._ports), next(self._ports)
         directory = self._pooler_env.scratch / f"{name}-{port}"
         directory.mkdir()
@@ -166,7 +165,7 @@ class PoolerLauncher:
                 os.chown(path, *owner)
         log = directory / "log"
         with log.open("wb") as output:
-            # A session of its own: the kernel shares out CPU time by session (sched_autogroup).
+            # Use a new session, because the kernel divides CPU time by session (sched_autogroup).
             process = subprocess.Popen(command, env=environ, stdout=output, stderr=output, start_new_session=True)
         pooler = Pooler(name, pooling, ports, process, log)
         self._running.append(pooler)
@@ -174,7 +173,6 @@ class PoolerLauncher:
         return pooler
 
     def stop(self) -> None:
-        """All that were started."""
         for pooler in self._running:
             pooler.stop()
 
@@ -198,7 +196,7 @@ class PoolerLauncher:
             changes |= {"tls_cert_file": pooler_env.certificate[0], "tls_key_file": pooler_env.certificate[1]}
         settings = settings.model_copy(update={"proxy": settings.proxy.model_copy(update=changes)})
         config = directory / "proxy.toml"
-        config.write_text(to_toml(settings, "A proxy that is measured"))
+        config.write_text(to_toml(settings, "Benchmark proxy"))
         return [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(config)]
 
     def _configure_pgbouncer(self, directory: Path, pooling: str, port: int) -> list[str]:
@@ -215,10 +213,11 @@ class PoolerLauncher:
             f"[databases]\n{APP_DATABASE} = host={host} port={pooler_env.primary_port} dbname={APP_DATABASE}\n\n"
             f"[pgbouncer]\nlisten_addr = {LOOPBACK}\nlisten_port = {port}\nunix_socket_dir =\n"
             f"auth_type = scram-sha-256\nauth_file = {users}\n"
-            f"pool_mode = {pooling}\ndefault_pool_size = {self._pool_size(pooling)}\nmax_client_conn = {pooler_env.client_limit}\n"
+            f"pool_mode = {pooling}\ndefault_pool_size = {self._pool_size(pooling)}\n"
+            f"max_client_conn = {pooler_env.client_limit}\n"
             f"log_connections = 0\nlog_disconnections = 0\nserver_tls_sslmode = disable\n{tls}"
         )
-        user = prerequisites.find_server_user()  # it refuses to run as root
+        user = prerequisites.find_server_user()  # PgBouncer refuses to run as root
         return [str(self._programs[PGBOUNCER].path), *(("-u", user) if user is not None else ()), str(config)]
 
     def _configure_haproxy(self, directory: Path, pooling: str, port: int) -> list[str]:

@@ -1,18 +1,16 @@
-"""What a transaction costs in the proxy, beside PgBouncer and HAProxy: pgbench through each, in interleaved rounds.
+"""Benchmark of the proxy against PgBouncer and HAProxy, with pgbench.
 
     python bench/proxy.py [--fetch] [--rounds 5] [--seconds 5] [--clients 8,32,128,1000] [--output FILE]
 
-Makes a cluster of its own, and in front of its primary starts Holdfast's proxy (its sources compiled, and not
-compiled), PgBouncer, and HAProxy as what a relay costs that pools nothing. In each round every load (script, protocol
-mode, clients, TLS) goes through all of them: one that only reads by turns of a quarter of a second, one that writes
-through one after the other, since who is stopped in a transaction keeps its locks. It prints
-throughput, latency and the pooler's own CPU time for a transaction, and what an idle connection takes of its memory;
-each as a ratio to PgBouncer in the same round: median, lowest and highest. See docs/internals/benchmarks.md.
+Creates a temporary cluster and starts the compiled proxy, the uncompiled proxy ("plain"), PgBouncer and HAProxy in
+front of its primary. Each round runs every case (script, protocol mode, clients, TLS) through all of them. Read-only
+cases alternate every 250 ms. Writing cases run sequentially, because a suspended client would keep its locks. Reports
+throughput, latency, CPU time per transaction and memory per idle connection, with ratios to PgBouncer in the same round
+(median and range). See docs/internals/benchmarks.md.
 
-Prepared statements are measured with session pooling, since PgBouncer before 1.21 has them with no other; all else
-with transaction pooling unless --pooling says otherwise. Loads with session pooling, and HAProxy, which pools nothing,
-are left out where clients are more than --sessions-max; HAProxy also with TLS. `relay` and `relay-uring` are the floor:
-a program in C that only passes bytes on, with epoll and with io_uring.
+By default, prepared statements use session pooling, which PgBouncer before 1.21 requires, and the other modes use
+transaction pooling. Session pooling and HAProxy are skipped above --sessions-max clients, and HAProxy also with TLS.
+`relay` and `relay-uring` give a lower bound: a C program that only copies bytes, with epoll or io_uring.
 """
 
 from __future__ import annotations
@@ -28,7 +26,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import peers
-from cells import (
+from load import SCRIPTS, PgbenchLoad, make_certificate, measure_idle_memory
+from plan import BenchPlan
+from poolers import PoolerEnvironment, PoolerLauncher, compile_relay, copy_sources
+from results import (
     BASELINE,
     COMPILED,
     DIRECT,
@@ -45,11 +46,8 @@ from cells import (
     MedianRange,
     MemorySample,
     build_rows,
+    to_json,
 )
-from cells import to_json as figures_of
-from load import SCRIPTS, PgbenchLoad, make_certificate, measure_idle_memory
-from plan import BenchPlan
-from poolers import PoolerEnvironment, PoolerLauncher, compile_relay, copy_sources
 from rich.console import Console
 from rich.table import Table
 
@@ -61,11 +59,10 @@ POOLERS = (*DEFAULT_POOLERS, RELAY, RELAY_URING, DIRECT)
 POOLING = ("transaction", "session")
 ON_OFF = ("off", "on")
 SPARE_CONNECTIONS = 60
-"""For the cluster itself, and for the pools of shared connections."""
+"""Server connections reserved for the cluster itself and for the transaction pools."""
 
 
 def build_cases(arguments: argparse.Namespace) -> list[BenchCase]:
-    """The loads that were asked for, in the order of asking."""
     cases = []
     for script in arguments.scripts:
         for mode in arguments.modes:
@@ -77,8 +74,7 @@ def build_cases(arguments: argparse.Namespace) -> list[BenchCase]:
 
 
 def print_results(lines: list[BenchRow], memory: list[MemorySample], console: Console) -> None:
-    """One line for each load and pooler."""
-    table = Table("load", "through", "tps", "ratio", "p50 ms", "p99 ms", "ratio", "CPU µs", "ratio")
+    table = Table("case", "pooler", "tps", "ratio", "p50 ms", "p99 ms", "ratio", "CPU µs", "ratio")
     last: BenchCase | None = None
     for line in lines:
         case = line.case
@@ -98,16 +94,15 @@ def print_results(lines: list[BenchRow], memory: list[MemorySample], console: Co
     console.print(table)
     for entry in memory:
         tls = " with TLS" if entry.tls else ""
-        console.print(f"{entry.pooler}: {entry.bytes_per_connection / 1024:.1f} KiB for an idle connection{tls}")
+        console.print(f"{entry.pooler}: {entry.bytes_per_connection / 1024:.1f} KiB per idle connection{tls}")
 
 
 def format_ratio(ratio: MedianRange | None) -> str:
-    """``median (lowest–highest)``."""
     return "–" if ratio is None else f"{ratio.median:.2f} ({ratio.low:.2f}–{ratio.high:.2f})"
 
 
 def find_poolers(arguments: argparse.Namespace, scratch: Path) -> tuple[dict[str, peers.PeerProgram], dict[str, Path]]:
-    """The programs and the sources of those that can be measured; says what is missing."""
+    """Return the available programs and Holdfast source trees, and report those that are missing."""
     if arguments.fetch:
         peers.fetch(arguments.cache)
     programs, sources = {}, {}
@@ -125,30 +120,34 @@ def find_poolers(arguments: argparse.Namespace, scratch: Path) -> tuple[dict[str
         elif name in HOLDFAST_BUILDS and (copy := copy_sources(name, scratch)) is not None:
             sources[name] = copy
     if BASELINE not in programs:
-        print(f"without {BASELINE} there are no ratios", file=sys.stderr)
+        print(f"{BASELINE} is not measured, so no ratios are reported", file=sys.stderr)
     return programs, sources
 
 
 def parse_args() -> argparse.Namespace:
-    """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--scripts", type=_choice_list(tuple(SCRIPTS)), default=list(SCRIPTS), help=f"of {', '.join(SCRIPTS)}")
-    add("--modes", type=_choice_list(MODES), default=list(MODES), help=f"of {', '.join(MODES)}")
-    add("--clients", type=_parse_int_list, default=[8, 32, 128, 1000])
-    add("--tls", type=_choice_list(ON_OFF), default=list(ON_OFF), help="between clients and proxy: off, on or off,on")
-    add("--poolers", type=_choice_list(POOLERS), default=list(DEFAULT_POOLERS), help=f"of {', '.join(POOLERS)}")
-    add("--pooling", choices=POOLING, help="in all modes (default: session for prepared, else transaction)")
+    add("--scripts", type=_choice_list(tuple(SCRIPTS)), default=list(SCRIPTS), help=f"list of: {', '.join(SCRIPTS)}")
+    add("--modes", type=_choice_list(MODES), default=list(MODES), help=f"list of: {', '.join(MODES)}")
+    add("--clients", type=_parse_int_list, default=[8, 32, 128, 1000], help="list of client counts")
+    add(
+        "--tls",
+        type=_choice_list(ON_OFF),
+        default=list(ON_OFF),
+        help="TLS between clients and proxy: off, on or off,on",
+    )
+    add("--poolers", type=_choice_list(POOLERS), default=list(DEFAULT_POOLERS), help=f"list of: {', '.join(POOLERS)}")
+    add("--pooling", choices=POOLING, help="pool mode for all cases (default: session for prepared, else transaction)")
     add("--pool-size", type=int, default=16, help="server connections with transaction pooling")
-    add("--sockets", action="store_true", help="the poolers (but HAProxy) reach the server by its Unix socket")
+    add("--sockets", action="store_true", help="connect to the server by Unix socket (Holdfast and PgBouncer)")
     add("--sessions-max", type=int, default=128, help="server connections with session pooling")
-    add("--scale", type=int, default=10, help="of pgbench's tables")
+    add("--scale", type=int, default=10, help="pgbench scale factor")
     add("--rounds", type=int, default=5)
-    add("--seconds", type=int, default=5, help="that each pooler has of every load, in each round")
-    add("--idle", type=int, default=1000, help="idle connections that the memory is measured with; 0: it is not")
+    add("--seconds", type=int, default=5, help="duration of each case per pooler and round")
+    add("--idle", type=int, default=1000, help="idle connections for the memory measurement; 0 skips it")
     add("--fetch", action="store_true", help="download Debian's packages of PgBouncer and HAProxy, without installing")
-    add("--cache", type=Path, default=peers.cache_directory(), help="where --fetch puts them")
-    add("--output", type=Path)
+    add("--cache", type=Path, default=peers.cache_directory(), help="download directory for --fetch")
+    add("--output", type=Path, help="write the results to this file as JSON")
     arguments = parser.parse_args()
     if arguments.seconds < 1 or arguments.rounds < 1:
         parser.error("--seconds and --rounds must be at least 1")
@@ -160,7 +159,7 @@ def _choice_list(known: tuple[str, ...]) -> Callable[[str], list[str]]:
         names = text.split(",")
         for name in names:
             if name not in known:
-                raise argparse.ArgumentTypeError(f"{name!r} is none of {', '.join(known)}")
+                raise argparse.ArgumentTypeError(f"{name!r} is not one of {', '.join(known)}")
         return names
 
     return split
@@ -173,7 +172,6 @@ def _parse_int_list(text: str) -> list[int]:
 def measure(
     plan: BenchPlan, load: PgbenchLoad, launcher: PoolerLauncher, idle: int, console: Console
 ) -> tuple[list[BenchSample], list[MemorySample]]:
-    """All of it."""
     pooling = list(dict.fromkeys(case.pooling for case in plan.cases))
     running = {(name, kind): launcher.start(name, kind) for name in plan.poolers if name != DIRECT for kind in pooling}
     memory = []
@@ -196,14 +194,13 @@ def measure(
 
 
 async def main() -> None:
-    """Parse, run, print."""
     arguments = parse_args()
     console = Console(stderr=True)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard if hard != resource.RLIM_INFINITY else max(soft, 65536), hard))
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as directory:
         scratch = Path(directory)
-        os.chmod(scratch, 0o711)  # PgBouncer runs as another user if we are root
+        os.chmod(scratch, 0o711)  # under root, PgBouncer runs as another user
         programs, sources = find_poolers(arguments, scratch)
         names = [name for name in arguments.poolers if name in programs or name in sources or name == DIRECT]
         plan = BenchPlan(build_cases(arguments), names, arguments.rounds, arguments.sessions_max)
@@ -215,7 +212,7 @@ async def main() -> None:
         ) as cluster:
             cluster_state = await cluster.read_cluster_state()
             if cluster_state is None or cluster_state.leader is None:
-                raise SystemExit("the cluster does not serve")
+                raise SystemExit("the cluster has no primary")
             leader = cluster_state.leader.node
             primary_port = (await cluster.node_records())[leader].postgres_port
             primary_socket = (leader, cluster.layout.socket_dir(cluster.file, leader)) if arguments.sockets else None
@@ -231,7 +228,7 @@ async def main() -> None:
                 launcher.stop()
     print_results(build_rows(samples), memory, Console(width=160))
     if arguments.output:
-        arguments.output.write_text(json.dumps(figures_of(samples, memory), indent=2) + "\n")
+        arguments.output.write_text(json.dumps(to_json(samples, memory), indent=2) + "\n")
 
 
 if __name__ == "__main__":

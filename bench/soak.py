@@ -1,18 +1,18 @@
-"""Hours of load on hosts of their own, with faults at random or with none: false failovers, losses, leaks.
+"""Soak test in network namespaces that looks for false failovers, lost writes and resource leaks.
 
-    .venv/bin/python bench/soak.py --minutes 60                       # faults at random, seed 1
-    .venv/bin/python bench/soak.py --minutes 60 --no-faults           # no fault: both cores busy, jitter, pauses
-    .venv/bin/python bench/soak.py --minutes 5 --only host-loss --only agent-crash --output soak.json
-    .venv/bin/python bench/soak.py --minutes 60 --statements 24000000 # so many besides, each with a number of its own
+    python bench/soak.py --minutes 60                        # random faults, seed 1
+    python bench/soak.py --minutes 60 --no-faults            # CPU load, network jitter and pauses only
+    python bench/soak.py --minutes 5 --only host-loss --only agent-crash --output soak.json
+    python bench/soak.py --minutes 60 --statements 24000000  # also check for misrouted responses
 
-With ``--statements`` clients share server connections (transaction pooling), every answer is compared to the byte
-(`nonces.py`), and the proxies may not grow by more than 5 % after the first quarter.
+With --statements, the proxies use transaction pooling, response_check.py verifies every response, and proxy memory must
+not grow by more than 5 % after the first quarter of the run.
 
-With ``--no-faults`` every failover is a false one: a cluster that nobody harms must not change its leader, however slow
-its machine and its network are. Cables are delayed by up to ``--jitter-ms`` / 2 in each direction, so that the delay
-between two hosts wanders between 0 and ``--jitter-ms``; every few seconds all processes of one host stand still for
-``--pause-ms``; and ``--burners`` processes that only count take every core. Exit status 0 only if nothing was lost,
-stale, doubled or acknowledged twice, nobody failed over without a reason, and nothing grew without bound.
+With --no-faults, every failover counts as false: a slow machine or network alone must not change the primary. The delay
+between two hosts varies from 0 to --jitter-ms, all processes of one host are paused for --pause-ms every few seconds,
+and --burners busy loops load the CPUs.
+
+Exits with status 0 only if there was no lost or duplicated write, stale read, split brain, false failover or leak.
 """
 
 from __future__ import annotations
@@ -43,27 +43,27 @@ from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.scenario import Drill, DrillContext
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
 
-NONCES = Path(__file__).with_name("nonces.py")
+RESPONSE_CHECK = Path(__file__).with_name("response_check.py")
 EXCLUDED_DRILLS = frozenset(
     {"dcs-restored", "disk-full", "disk-full-everywhere", "storage-stall", "asynchronous-crash"}
 )
-"""Need a cluster that was made for them, or leave one that needs a person."""
+"""Drills that need a specially configured cluster, or operator action afterwards."""
 SOAK_DRILLS = sorted({*CATALOGUE} - EXCLUDED_DRILLS - {drill.name for drill in OVERLOAD_DRILLS})
 SAMPLE_INTERVAL_S = 10.0
 EPOCH_POLL_INTERVAL_S = 0.5
 MAX_MEMORY_GROWTH = 1.5
-"""A process whose memory is this many times what it was after the first quarter, grew without bound."""
+"""Largest permitted ratio of a process's final memory to its peak in the first quarter of the run."""
 MIN_GROWTH_KB = 65_536
 MAX_FD_GROWTH = 64
 RATE_MARGIN = 1.06
-"""Of the statements a second that are needed: while no primary serves nobody is answered."""
+"""Factor on the statement rate that compensates for periods without a primary."""
 MAX_PROXY_MEMORY_GROWTH = 1.05
-"""With ``--statements``: of a proxy that has had its share of all kinds of clients since the beginning."""
+"""Stricter limit for proxies with ``--statements``, which exercises every query mode from the start."""
 
 
 @dataclass
 class ProcessUsage:
-    """Memory and file descriptors of one process: after the start, at most, at last."""
+    """Memory and file descriptors of one process. ``settled`` is the peak in the first quarter of the run."""
 
     first_kb: int = 0
     max_kb: int = 0
@@ -78,7 +78,7 @@ class ProcessUsage:
 
 @dataclass
 class SoakResults:
-    """What the soak has found so far."""
+    """Findings accumulated during the run."""
 
     rounds: list[dict[str, Any]] = field(default_factory=list)
     failovers: int = 0
@@ -87,28 +87,27 @@ class SoakResults:
     processes: dict[str, ProcessUsage] = field(default_factory=dict)
     pauses: int = 0
     nonce_stats: dict[str, Any] = field(default_factory=dict)
-    """What the clients of `nonces.py` met."""
+    """Latest statistics from `response_check.py`."""
 
 
 def parse_args() -> argparse.Namespace:
-    """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=60.0, help="how long [60]")
-    parser.add_argument("--seed", type=int, default=1, help="of faults, pauses and load [1]")
-    parser.add_argument("--rate", type=float, default=100.0, help="writes a second [100]")
-    parser.add_argument("--statements", type=int, default=0, help="of clients that know their answers, in all [0]")
-    parser.add_argument("--output", type=Path, help="write what was found there")
-    parser.add_argument("--only", action="append", choices=SOAK_DRILLS, help="only these drills")
-    parser.add_argument("--no-faults", action="store_true", help="a bad machine and a bad network, but no fault")
+    parser.add_argument("--minutes", type=float, default=60.0, help="duration [60]")
+    parser.add_argument("--seed", type=int, default=1, help="seed for faults, pauses and load [1]")
+    parser.add_argument("--rate", type=float, default=100.0, help="writes per second [100]")
+    parser.add_argument("--statements", type=int, default=0, help="total statements for response_check.py [0]")
+    parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
+    parser.add_argument("--only", action="append", choices=SOAK_DRILLS, help="run only these drills")
+    parser.add_argument("--no-faults", action="store_true", help="slow the hosts and network; inject no fault")
     parser.add_argument("--jitter-ms", type=float, default=200.0, help="with --no-faults: delay between hosts [200]")
-    parser.add_argument("--pause-ms", type=float, default=500.0, help="with --no-faults: a host stands still [500]")
-    parser.add_argument("--pause-every-s", type=float, default=10.0, help="with --no-faults: between pauses [10]")
-    parser.add_argument("--burners", type=int, default=os.cpu_count() or 1, help="with --no-faults [one a core]")
+    parser.add_argument("--pause-ms", type=float, default=500.0, help="with --no-faults: length of a pause [500]")
+    parser.add_argument("--pause-every-s", type=float, default=10.0, help="with --no-faults: pause interval [10]")
+    parser.add_argument("--burners", type=int, default=os.cpu_count() or 1, help="with --no-faults: busy loops [CPUs]")
     return parser.parse_args()
 
 
 class Soak:
-    """One soak, from start to verdict."""
+    """Driver of the load, the faults and the resource sampling."""
 
     def __init__(self, cluster: NamespaceCluster, options: argparse.Namespace) -> None:
         self._cluster = cluster
@@ -130,13 +129,13 @@ class Soak:
         )
 
     async def run(self) -> HistoryCheckResult:
-        """Load, faults or none, and at the end every row."""
+        """Run the load and the faults or pauses, then verify the written rows."""
         if not await self._cluster.wait_until_healthy(120):
-            raise HoldfastError("the cluster was not whole within 120 s of its start")
+            raise HoldfastError("the cluster was not healthy within 120 s of its start")
         self._epoch = (await self._read_epoch()) or 0
         await self.workload.setup()
         await self.workload.start()
-        print_status(f"the cluster is whole, the load runs; epoch {self._epoch}")
+        print_status(f"the cluster is healthy and the load has started; epoch {self._epoch}")
         self._cluster.enable_jitter()
         began_ms = self.workload.now_ms()
         busy = contextlib.ExitStack()
@@ -151,7 +150,7 @@ class Soak:
             await asyncio.gather(*monitor_tasks, return_exceptions=True)
             busy.close()
         if not await self._cluster.wait_until_healthy(120):
-            self.results.problems.append("the cluster was not whole within 120 s of the end")
+            self.results.problems.append("the cluster was not healthy within 120 s of the end")
         await self.workload.stop()
         return await self._evaluate(began_ms)
 
@@ -179,17 +178,22 @@ class Soak:
 
     @contextlib.asynccontextmanager
     async def _run_nonce_clients(self) -> AsyncIterator[None]:
-        """Clients that know their answers, from here to the end of the block."""
+        """Run `response_check.py` for the duration of the block."""
         if not self._options.statements:
             yield
             return
         rate = RATE_MARGIN * self._options.statements / (self._options.minutes * 60)
         address_args = [
-            f"--at={self._cluster.file.address(name)}:{self._cluster.file.ports.write}"
+            f"--proxy={self._cluster.file.address(name)}:{self._cluster.file.ports.write}"
             for name in self._cluster.file.proxies
         ]
         process = await asyncio.create_subprocess_exec(
-            sys.executable, str(NONCES), *address_args, f"--rate={rate}", stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            sys.executable,
+            str(RESPONSE_CHECK),
+            *address_args,
+            f"--rate={rate}",
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
         )
         assert process.stdin is not None
         process.stdin.write(self._cluster.layout.read_secret("app").encode() + b"\n")
@@ -204,20 +208,18 @@ class Soak:
             self._print_nonce_stats()
 
     def _print_nonce_stats(self) -> None:
-        """Before anything else can go wrong: an hour's evidence."""
+        """Print the statistics at once, so that a later failure does not lose them."""
         if nonce_stats := self.results.nonce_stats:
             error_summary = ", ".join(f"{count} × {kind}" for kind, count in nonce_stats["errors"].items()) or "none"
             print_status(
-                f"{nonce_stats['statements']:,} statements got the answer that was theirs, {len(nonce_stats['strangers'])} "
-                f"another; errors: {error_summary}; the longest wait {nonce_stats['longest_ms']:,.0f} ms"
+                f"{nonce_stats['statements']:,} statements answered, {len(nonce_stats['mismatches'])} misrouted; "
+                f"errors: {error_summary}; longest wait {nonce_stats['longest_ms']:,.0f} ms"
             )
 
     async def _read_nonce_stats(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdout is not None
         async for line in process.stdout:
             self.results.nonce_stats = json.loads(line)
-
-    # -- no faults ------------------------------------------------------------------------------------------------
 
     async def _pause_hosts(self) -> None:
         printed_at = 0.0
@@ -226,8 +228,9 @@ class Soak:
                 printed_at = now
                 c = self.workload.counters()
                 print_status(
-                    f"{(self._deadline - now) / 60:.0f} min left: {c.acknowledged} writes, {c.errors + c.unknown} errors, "
-                    f"{self.results.pauses} pauses, {len(self.results.false_failovers)} false failovers"
+                    f"{(self._deadline - now) / 60:.0f} min left: {c.acknowledged} writes, "
+                    f"{c.errors + c.unknown} errors, {self.results.pauses} pauses, "
+                    f"{len(self.results.false_failovers)} false failovers"
                 )
             await asyncio.sleep(self._rng.uniform(0.5, 1.5) * self._options.pause_every_s)
             if self._options.pause_ms <= 0:
@@ -240,13 +243,11 @@ class Soak:
                 frozen.thaw()
             self.results.pauses += 1
 
-    # -- faults ---------------------------------------------------------------------------------------------------
-
     async def _inject_faults(self) -> None:
         names = self._options.only or SOAK_DRILLS
         while time.monotonic() < self._deadline:
             if not await self._cluster.wait_until_healthy(180):
-                self.results.problems.append("the cluster was not whole within 180 s of a fault")
+                self.results.problems.append("the cluster was not healthy within 180 s of a fault")
                 return
             await asyncio.sleep(self._rng.uniform(2, 10))
             await self._run_drill(CATALOGUE[self._rng.choice(names)])
@@ -254,7 +255,7 @@ class Soak:
     async def _run_drill(self, drill: Drill) -> None:
         cluster_state = await self._cluster.read_cluster_state()
         if cluster_state is None:
-            raise HoldfastError("the store holds no register")
+            raise HoldfastError("the DCS has no cluster state")
         leader = cluster_state.committed.leader.node
         others = [node for node in self._cluster.nodes if node != leader]
         self._rng.shuffle(others)
@@ -281,13 +282,13 @@ class Soak:
             for step in drill.repair:
                 await asyncio.sleep(step.delay_s)
                 await step.action.perform(context)
-        except HoldfastError as error:  # one drill that cannot be run ends no soak
+        except HoldfastError as error:  # a drill that cannot run does not end the soak test
             outcome = f"not run: {error}"
         finally:
             while context.cleanups:
                 await context.cleanups.pop()()
         if not await self._cluster.wait_until_healthy(180):
-            self.results.problems.append(f"{drill.name}: the cluster was not whole within 180 s")
+            self.results.problems.append(f"{drill.name}: the cluster was not healthy within 180 s")
         lasted_s = (self.workload.now_ms() - began_ms) / 1000
         self._epoch = await self._read_epoch() or self._epoch
         self._may_fail_over = False
@@ -295,8 +296,6 @@ class Soak:
         left_min = max(0.0, self._deadline - time.monotonic()) / 60
         nonce_stats = f"; {self.results.nonce_stats['statements']:,} statements" if self.results.nonce_stats else ""
         print_status(f"{drill.name:34} {outcome} ({lasted_s:.0f} s; {left_min:.0f} min left{nonce_stats})")
-
-    # -- leaks ----------------------------------------------------------------------------------------------------
 
     async def _sample(self) -> None:
         while True:
@@ -313,7 +312,7 @@ class Soak:
         cluster = self._cluster
         processes = {f"postmaster {node}": cluster.postmaster(node) for node in cluster.nodes}
         processes |= {f"agent {node}": cluster.agent(node) for node in cluster.nodes}
-        processes |= {f"store {node}": cluster.dcs_member(node) for node in cluster.nodes}
+        processes |= {f"etcd {node}": cluster.dcs_member(node) for node in cluster.nodes}
         processes |= {f"proxy {name}": cluster.proxy(name) for name in cluster.file.proxies}
         processes |= {f"supervisor {name}": cluster.supervisor(name) for name in cluster.hosts}
         for name, process in processes.items():
@@ -321,10 +320,8 @@ class Soak:
                 if process is not None:
                     status = Path(f"/proc/{process.pid}/status").read_text()
                     memory = next(line for line in status.splitlines() if line.startswith("VmRSS"))
-                    # A process that came anew after a fault begins with less, and is counted with the one before it.
+                    # A restarted process continues the record of its predecessor.
                     yield name, int(memory.split()[1]), len(os.listdir(f"/proc/{process.pid}/fd"))
-
-    # -- the end --------------------------------------------------------------------------------------------------
 
     async def _evaluate(self, began_ms: float) -> HistoryCheckResult:
         check_result = await check_workload(self._cluster, self.workload, began_ms)
@@ -334,7 +331,7 @@ class Soak:
             "duplicated",
             "altered",
             "false_errors",
-            "strangers",
+            "unexpected_rows",
             "stale_reads",
             "split_brain_writes",
         ):
@@ -355,10 +352,10 @@ class Soak:
     def _check_nonce_stats(self) -> list[str]:
         nonce_stats = self.results.nonce_stats
         if not nonce_stats:
-            return ["the clients that know their answers never told of them"]
-        problems = [f"somebody else's answer: {mismatch}" for mismatch in nonce_stats["strangers"]]
-        if nonce_stats["is_streaming_stuck"]:
-            problems.append(f"{nonce_stats['is_streaming_stuck']} times a client had no answer for a minute")
+            return ["response_check.py reported no statistics"]
+        problems = [f"misrouted response: {mismatch}" for mismatch in nonce_stats["mismatches"]]
+        if nonce_stats["stuck"]:
+            problems.append(f"a client received no response for a minute ({nonce_stats['stuck']} times)")
         if nonce_stats["statements"] < self._options.statements:
             problems.append(
                 f"only {nonce_stats['statements']:,} of {self._options.statements:,} statements were answered"
@@ -367,14 +364,13 @@ class Soak:
 
 
 def print_status(message: str) -> None:
-    """One line, with the time of day."""
     sys.stdout.write(f"{time.strftime('%H:%M:%S')}  {message}\n")
     sys.stdout.flush()
 
 
 @contextmanager
 def busy_cores(count: int) -> Iterator[None]:
-    """Processes that take whatever the cores give them."""
+    """Run ``count`` busy loops for the duration of the block."""
     burners = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(count)]
     try:
         yield
@@ -385,7 +381,6 @@ def busy_cores(count: int) -> Iterator[None]:
 
 
 def print_summary(results: SoakResults, check_result: HistoryCheckResult, *, passed: bool) -> None:
-    """The end, in a few lines."""
     print_status(
         f"{'PASSED' if passed else 'FAILED'}: {check_result.acknowledged} writes acknowledged, "
         f"{len(check_result.lost)} lost, {len(check_result.stale_reads)} stale reads, {len(results.rounds)} faults, "
@@ -396,7 +391,6 @@ def print_summary(results: SoakResults, check_result: HistoryCheckResult, *, pas
 
 
 async def run_soak(options: argparse.Namespace) -> int:
-    """Returns the exit status."""
     jitter_ms = options.jitter_ms / 2 if options.no_faults else 0.0
     began = time.strftime("%Y-%m-%dT%H:%M:%S")
     pooling: PoolMode = "transaction" if options.statements else "session"
@@ -413,7 +407,7 @@ async def run_soak(options: argparse.Namespace) -> int:
         "minutes": options.minutes,
         "seed": options.seed,
         "faults": not options.no_faults,
-        "predicates": {
+        "conditions": {
             "jitter_ms": options.jitter_ms,
             "pause_ms": options.pause_ms,
             "pauses": results.pauses,
@@ -434,7 +428,7 @@ async def run_soak(options: argparse.Namespace) -> int:
             "duplicated": len(check_result.duplicated),
             "lost_async": len(check_result.lost_async),
         },
-        "requested": results.nonce_stats or None,
+        "response_check": results.nonce_stats or None,
         "stale_reads": len(check_result.stale_reads),
         "primary_reads": len(run.workload.history.primary_reads),
         "longest_stall_ms": round(check_result.rto_ms, 1),
@@ -452,7 +446,6 @@ async def run_soak(options: argparse.Namespace) -> int:
 
 
 def main() -> int:
-    """Returns the exit status."""
     options = parse_args()
     namespaces.enter_namespace([sys.executable, *sys.argv])
     from holdfast.system.logging_setup import configure_quiet_logs

@@ -1,4 +1,4 @@
-"""The test suites of clients, by name: `SUITES`."""
+"""The client test suites that `clients.py` can run."""
 
 from __future__ import annotations
 
@@ -9,24 +9,22 @@ import subprocess
 import sys
 from pathlib import Path
 
-from outcomes import CaseOutcome, CaseResult, SuiteResults, parse_go_test, parse_junit
-from suite import GITHUB_URL, ClientSuite, SuitePaths, SuiteTarget, run
+from suite_base import GITHUB_URL, ClientSuite, SuitePaths, SuiteTarget, run
+from suite_results import CaseOutcome, CaseResult, SuiteResults, parse_go_test, parse_junit
 
 
 class PythonSuite(ClientSuite):
-    """One that runs with pytest, in an environment of its own."""
+    """A suite that runs with pytest in its own virtual environment."""
 
     packages: tuple[str, ...] = ()
     tests: str = "tests"
     copy_tests = True
-    """The tests alone are run, beside the installed package rather than beside its sources."""
+    """True to copy the tests out of the source tree, so that they import the installed package."""
 
     def python(self, paths: SuitePaths) -> Path:
-        """The interpreter of its environment."""
         return paths.cache / f"{self.name}-{self.version}-env" / "bin" / "python"
 
     def prepare(self, paths: SuitePaths) -> None:
-        """Sources and packages."""
         self.fetch_source(paths)
         python = self.python(paths)
         ready = python.parent.parent / "ready"
@@ -37,7 +35,6 @@ class PythonSuite(ClientSuite):
             ready.touch()
 
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
-        """With pytest."""
         directory = self.fetch_source(paths)
         if self.copy_tests:
             directory = paths.scratch / self.name
@@ -49,36 +46,34 @@ class PythonSuite(ClientSuite):
         return parse_junit([report], paths.scratch / f"{server.database}.log")
 
     def options(self, server: SuiteTarget) -> list[str]:
-        """Of pytest."""
+        """Return additional pytest options."""
         return []
 
     def default_tests(self) -> list[str]:
-        """Which tests, unless said."""
         return [self.tests]
 
     def environment(self, server: SuiteTarget) -> dict[str, str]:
-        """Variables."""
         return server.environment
 
 
 class Psycopg(PythonSuite):
-    """psycopg 3."""
+    """The tests of psycopg 3 and its pool."""
 
     name, version = "psycopg", "3.3.4"
     repository, tag = "psycopg/psycopg", "3.3.4"
     packages = ("psycopg[binary]==3.3.4", "psycopg-pool", "anyio", "dnspython", "pytest", "pytest-timeout")
 
     def options(self, server: SuiteTarget) -> list[str]:
-        """Its tests of typing need no server."""
+        """Exclude the typing tests, which need no server."""
         return ["--test-dsn", server.dsn, "-m", "not mypy and not flakey"]
 
     def environment(self, server: SuiteTarget) -> dict[str, str]:
-        """It has its own way to say where."""
+        """Return no variables, because ``--test-dsn`` names the server."""
         return {}
 
 
 class Asyncpg(PythonSuite):
-    """asyncpg."""
+    """The tests of asyncpg."""
 
     name, version = "asyncpg", "0.31.0"
     repository, tag = "MagicStack/asyncpg", "v0.31.0"
@@ -86,7 +81,7 @@ class Asyncpg(PythonSuite):
 
 
 class Sqlalchemy(PythonSuite):
-    """SQLAlchemy's tests of its dialect, and those that any dialect has to pass."""
+    """SQLAlchemy's PostgreSQL dialect tests and its generic dialect compliance tests."""
 
     version = "2.0.52"
     repository, tag = "sqlalchemy/sqlalchemy", "rel_2_0_52"
@@ -117,17 +112,16 @@ class Sqlalchemy(PythonSuite):
         self._driver = driver
 
     def options(self, server: SuiteTarget) -> list[str]:
-        """The driver is part of the address."""
         address = f"{server.user}:{server.password}@{server.host}:{server.port}/{server.database}"
         return ["--maxfail=100000", "--dburi", f"postgresql+{self._driver}://{address}"]
 
     def default_tests(self) -> list[str]:
-        """What talks to a server, without 8,000 comparisons of ranges."""
+        """Select the tests that use a server, except for 8,000 range comparisons."""
         return ["-k", "not Range", *(f"test/{path}" for path in self.files)]
 
 
 class Django(PythonSuite):
-    """Django's tests of its PostgreSQL backend, and of the models that use it most."""
+    """Django's PostgreSQL backend tests and its most database-dependent model tests."""
 
     name, version = "django", "5.2.20"
     packages = ("Django==5.2.20", "psycopg[binary]==3.3.4", "psycopg-pool", "unittest-xml-reporting")
@@ -138,7 +132,7 @@ class Django(PythonSuite):
     )
 
     def fetch_source(self, paths: SuitePaths) -> Path:
-        """The tests are in what PyPI has of its sources."""
+        """Download the source distribution from PyPI, which includes the tests."""
         directory = paths.cache / f"{self.name}-{self.version}"
         if not directory.exists():
             pip_args = ["--no-deps", "--no-binary", ":all:", f"Django=={self.version}"]
@@ -147,7 +141,7 @@ class Django(PythonSuite):
         return directory
 
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
-        """With its own runner, which makes databases of its own."""
+        """Use Django's own runner, which creates its own databases."""
         reports = paths.scratch / f"{server.database}-reports"
         reports.mkdir()
         settings = paths.scratch / f"settings_{server.database}.py"
@@ -176,13 +170,13 @@ class Django(PythonSuite):
 
 
 class GoSuite(ClientSuite):
-    """One of Go; with GO111MODULE=off its dependencies must be in GOPATH."""
+    """A Go suite. With GO111MODULE=off, its dependencies must be in GOPATH."""
 
     module: str
     default_tests = "./..."
 
     def fetch_source(self, paths: SuitePaths) -> Path:
-        """Where Go looks for it, too."""
+        """Clone the sources into GOPATH."""
         directory = paths.cache / "go" / "src" / self.module
         if not directory.exists():
             directory.parent.mkdir(parents=True, exist_ok=True)
@@ -197,11 +191,9 @@ class GoSuite(ClientSuite):
         run(["go", "test", "-run=^$", self.default_tests], self.fetch_source(paths), self.go_environment(paths))
 
     def go_environment(self, paths: SuitePaths) -> dict[str, str]:
-        """Variables for Go."""
         return {"GOPATH": os.pathsep.join(filter(None, (str(paths.cache / "go"), os.environ.get("GOPATH"))))}
 
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
-        """With go test."""
         output = paths.scratch / f"{server.database}.json"
         command = ["go", "test", "-json", "-count=1", "-p=1", "-timeout=30m", *(arguments or [self.default_tests])]
         log = paths.scratch / f"{server.database}.log"
@@ -210,25 +202,24 @@ class GoSuite(ClientSuite):
         return parse_go_test(output, log)
 
     def environment(self, server: SuiteTarget) -> dict[str, str]:
-        """Variables for the tests."""
         return server.environment
 
 
 class Pgx(GoSuite):
-    """pgx."""
+    """The tests of the Go driver pgx."""
 
     name, version = "pgx", "5.5.5"
     repository, tag, module = "jackc/pgx", "v5.5.5", "github.com/jackc/pgx/v5"
     setup = ("CREATE EXTENSION hstore", "CREATE EXTENSION ltree", "CREATE DOMAIN uint64 AS numeric(20,0)")
 
     def environment(self, server: SuiteTarget) -> dict[str, str]:
-        """It has its own way to say where, and tests for poolers."""
+        """Return pgx's own connection variables, including the one that enables its pooler tests."""
         names = ("DATABASE", "TCP_CONN_STRING", "SCRAM_PASSWORD_CONN_STRING", "PGBOUNCER_CONN_STRING")
         return {f"PGX_TEST_{name}": server.dsn for name in names}
 
 
 class Pq(GoSuite):
-    """lib/pq."""
+    """The tests of the Go driver lib/pq."""
 
     name, version = "pq", "1.10.9"
     repository, tag, module = "lib/pq", "v1.10.9", "github.com/lib/pq"
@@ -236,7 +227,7 @@ class Pq(GoSuite):
 
 
 class Pgjdbc(ClientSuite):
-    """pgjdbc, without Gradle: compiled by javac, with libraries that Debian has."""
+    """The JDBC driver's tests, compiled with javac against Debian's libraries instead of with Gradle."""
 
     name, version = "pgjdbc", "42.7.3"
     repository, tag = "pgjdbc/pgjdbc", "REL42.7.3"
@@ -250,12 +241,13 @@ class Pgjdbc(ClientSuite):
     packages = "default-jdk-headless junit5 libscram-java libchecker-framework-java libosgi-core-java "
     packages += "libosgi-compendium-java libjna-java libhamcrest-java"
     excluded_imports = ("systemstubs", "classloader.leak", "com.sun.jna", "waffle.windows", "org.osgi")
-    """Sources that import these are not compiled: Windows, OSGi, and two libraries that Debian lacks."""
+    """Imports whose users are not compiled: Windows, OSGi, and two libraries that Debian lacks."""
     hanging_test = "@Test\n  void lockReleaseOnCancelFailure("
-    """A test of `CopyTest` that ends its own server process by number and writes until that fails: for ever."""
+    """A `CopyTest` case that terminates its backend by PID and writes until that fails; it never ends behind a proxy.
+    """
 
     def prepare(self, paths: SuitePaths) -> None:
-        """Compile driver and tests."""
+        """Compile the driver and its tests."""
         if shutil.which("javac") is None or not (self.jars / "junit-jupiter-api.jar").exists():
             raise SystemExit(f"{self.name} needs Debian's packages {self.packages}")
         source = self.fetch_source(paths)
@@ -288,8 +280,8 @@ class Pgjdbc(ClientSuite):
             faulty = {Path(path) for path in re.findall(r"^(.+\.java):\d+: error", result.stderr, re.MULTILINE)}
             if name == "main" or not faulty & {*selected}:
                 raise SystemExit(f"javac failed:\n{result.stderr[-2000:]}")
-            # Tests that need another version of a library, and those that need them.
-            print(f"left out: {', '.join(sorted(path.stem for path in faulty))}")
+            # Drop the tests that need another library version, and then those that depend on them.
+            print(f"skipping: {', '.join(sorted(path.stem for path in faulty))}")
             selected = [path for path in selected if path not in faulty]
 
     def _class_path(self, source: Path) -> str:
@@ -299,7 +291,6 @@ class Pgjdbc(ClientSuite):
         return os.pathsep.join([*map(str, build_paths), *jars])
 
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
-        """With JUnit's console."""
         source = self.fetch_source(paths)
         reports, log = paths.scratch / f"{server.database}-reports", paths.scratch / f"{server.database}.log"
         values = {
@@ -322,17 +313,16 @@ class Pgjdbc(ClientSuite):
 
 
 class PgbenchSuite(ClientSuite):
-    """pgbench in all modes: every script and mode is a test, which passes if no transaction failed."""
+    """A suite with one test per pgbench script and protocol mode, which passes if no transaction fails."""
 
-    name, version = "pgbench", "of the cluster"
+    name, version = "pgbench", "(bundled)"
     modes = ("simple", "extended", "prepared")
     scripts = ("select-only", "simple-update", "tpcb-like")
 
     def prepare(self, paths: SuitePaths) -> None:
-        """It came with PostgreSQL."""
+        """Do nothing: pgbench is installed with PostgreSQL."""
 
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
-        """``arguments`` are pgbench's."""
         self._pgbench(paths, server, ["--initialize", "--quiet", "--scale=2"])
         pipeline = paths.scratch / "pipeline.sql"
         pipeline.write_text(
@@ -365,4 +355,4 @@ SUITES: dict[str, ClientSuite] = {
         *(Pgx(), Pq(), Pgjdbc()),
     )
 }
-"""In the order in which ``all`` runs them."""
+"""Suites by name, in the order in which ``all`` runs them."""

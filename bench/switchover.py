@@ -1,12 +1,10 @@
-"""What a switchover costs its clients, and how much of that PostgreSQL itself would take.
+"""Benchmark of the write stall during a switchover, compared with a manual switchover of plain PostgreSQL.
 
     python bench/switchover.py [--rounds 10] [--output FILE]
 
-Makes a cluster of its own with writers through the proxy and idle sessions, and hands the primary's part over again
-and again. For each round: how long no write was acknowledged, and the parts of that time from the journal. The *floor*
-is measured beside it, in each round: a bare primary with one standby, without load, is stopped with
-``pg_ctl stop -m fast`` and the standby promoted with ``pg_ctl promote -w``, one after the other, by somebody who looks
-at nothing.
+Creates a temporary cluster with writers and idle sessions on the proxy, and switches over repeatedly. Reports how long
+no write was acknowledged, divided into phases according to the event log. Each round also measures a baseline: `pg_ctl
+stop -m fast` on an idle primary followed by `pg_ctl promote -w` on its standby, with no safety checks.
 """
 
 from __future__ import annotations
@@ -40,21 +38,20 @@ from holdfast.system.account import resolve_os_user
 
 PHASE_END_EVENTS = {
     "drain and stop": "postgres.stopped",
-    "open the epoch": "epoch.opened",
-    "recruit and choose": "candidate.chosen",
+    "open epoch": "epoch.opened",
+    "election": "candidate.chosen",
     "promote": "primary.promoted",
     "barrier": "epoch.serving",
 }
-"""Parts of a switchover in order, each with the journal entry that ends it."""
+"""Phases of a switchover in order, each with the event that ends it."""
 LAST_PHASE = "first write"
 START_EVENT = "switchover.started"
 
 SwitchoverRound = dict[str, Any]
-"""What was found in one round."""
 
 
 class SwitchoverLoad:
-    """Paced writers and idle sessions; when each write was acknowledged."""
+    """Rate-limited writers and idle sessions. Records the time of each acknowledged write."""
 
     def __init__(self, cluster: LocalCluster, writers: int, idle: int, rate: float) -> None:
         self._dsn = cluster.write_dsn
@@ -65,7 +62,6 @@ class SwitchoverLoad:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Under load."""
         async with contextlib.AsyncExitStack() as stack:
             sessions = [await self._open_session(stack) for _ in range(self._writers + self._idle)]
             await sessions[0].execute("CREATE TABLE IF NOT EXISTS written (at timestamptz DEFAULT now())")
@@ -92,7 +88,7 @@ class SwitchoverLoad:
 
 
 def compute_phases(events: Sequence[Event], acknowledged_ms: Sequence[float], epoch: int) -> dict[str, float]:
-    """The parts of the switchover to ``epoch``, in milliseconds; a part that the journal does not tell is 0."""
+    """Return the milliseconds spent in each phase of the switchover to ``epoch``; 0 if its event is missing."""
     started = max(e.at_ms for e in events if e.kind == START_EVENT)
     reached, phases = started, {}
     for phase, kind in PHASE_END_EVENTS.items():
@@ -104,13 +100,13 @@ def compute_phases(events: Sequence[Event], acknowledged_ms: Sequence[float], ep
 
 
 def longest_gap_ms(acknowledged_ms: Sequence[float], since_ms: float) -> float:
-    """The longest time without an acknowledged write."""
+    """Return the longest interval between acknowledged writes."""
     seen = sorted(ms for ms in acknowledged_ms if ms >= since_ms)
     return max((b - a for a, b in pairwise(seen)), default=0.0)
 
 
 class BareSwitchover:
-    """A bare primary and its standby, again and again from the same copy."""
+    """The baseline: a primary and a standby that are managed with pg_ctl only."""
 
     def __init__(self, programs: Path, scratch: Path) -> None:
         self._programs, self._scratch = programs, scratch
@@ -120,7 +116,7 @@ class BareSwitchover:
             os.chown(scratch, self._user.uid, self._user.gid)
 
     def measure_ms(self) -> float:
-        """One round: both made, then stopped and promoted."""
+        """Create both servers, then time the shutdown and the promotion."""
         for directory in (self._primary, self._standby):
             shutil.rmtree(directory, ignore_errors=True)
         spare = iter_free_ports(os.getpid())
@@ -163,11 +159,10 @@ class BareSwitchover:
 async def measure(
     cluster: LocalCluster, load: SwitchoverLoad, baseline: BareSwitchover, rounds: int, console: Console
 ) -> list[dict[str, Any]]:
-    """One entry for each round."""
     results: list[dict[str, Any]] = []
     for number in range(1, rounds + 1):
         if not await cluster.wait_until_healthy(60):
-            raise SystemExit("the cluster was not whole within 60 s")
+            raise SystemExit("the cluster was not healthy within 60 s")
         baseline_ms = await asyncio.to_thread(baseline.measure_ms)
         async with load.running():
             await asyncio.sleep(2)
@@ -176,20 +171,19 @@ async def measure(
             await asyncio.sleep(1)
         cluster_state = await cluster.read_cluster_state()
         if cluster_state is None:
-            raise SystemExit("the store holds no register")
+            raise SystemExit("the DCS has no cluster state")
         phases = compute_phases(await cluster.events(), load.acknowledged_ms, cluster_state.epoch)
         stall_ms = longest_gap_ms(load.acknowledged_ms, since_ms)
         results.append(
-            {"stall_ms": stall_ms, "floor_ms": baseline_ms, "ratio": stall_ms / baseline_ms, "parts_ms": phases}
+            {"stall_ms": stall_ms, "baseline_ms": baseline_ms, "ratio": stall_ms / baseline_ms, "phases_ms": phases}
         )
-        console.print(f"  round {number} of {rounds}: {stall_ms:.0f} ms, floor {baseline_ms:.0f} ms")
+        console.print(f"  round {number} of {rounds}: {stall_ms:.0f} ms, baseline {baseline_ms:.0f} ms")
     return results
 
 
 def print_results(results: Sequence[SwitchoverRound], errors: Sequence[str], console: Console) -> None:
-    """The table."""
     table = Table(title=f"{len(results)} switchovers", caption="milliseconds")
-    for heading in ("", "median", "least", "most"):
+    for heading in ("", "median", "min", "max"):
         table.add_column(heading, justify="left" if not heading else "right")
 
     def row(name: str, values: Sequence[float], digits: int = 0) -> None:
@@ -198,21 +192,20 @@ def print_results(results: Sequence[SwitchoverRound], errors: Sequence[str], con
 
     row("no write acknowledged", [r["stall_ms"] for r in results])
     for phase in (*PHASE_END_EVENTS, LAST_PHASE):
-        row(f"  {phase}", [r["parts_ms"][phase] for r in results])
-    row("floor: bare stop and promotion", [r["floor_ms"] for r in results])
-    row("ratio to the floor", [r["ratio"] for r in results], 2)
+        row(f"  {phase}", [r["phases_ms"][phase] for r in results])
+    row("baseline: pg_ctl stop and promote", [r["baseline_ms"] for r in results])
+    row("ratio to the baseline", [r["ratio"] for r in results], 2)
     console.print(table)
-    console.print(f"errors of clients: {len(errors)}" + (f" ({errors[0]})" if errors else ""))
+    console.print(f"client errors: {len(errors)}" + (f" ({errors[0]})" if errors else ""))
 
 
 async def main() -> None:
-    """Make the cluster, measure, show."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=10, help="[10]")
     parser.add_argument("--writers", type=int, default=8, help="[8]")
     parser.add_argument("--idle", type=int, default=100, help="idle sessions [100]")
-    parser.add_argument("--rate", type=float, default=400.0, help="writes a second, all writers together [400]")
-    parser.add_argument("--output", type=Path, help="write what was found there")
+    parser.add_argument("--rate", type=float, default=400.0, help="total writes per second [400]")
+    parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     options = parser.parse_args()
     console = Console(stderr=True)
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as scratch:

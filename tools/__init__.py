@@ -1,1 +1,1 @@
-"""What those who work on Holdfast run; nothing here is installed."""
+"""Development tools and the launcher. Not part of the installed package."""

@@ -1,13 +1,12 @@
-"""Compile the proxy's hot modules with Cython, beside their sources; they are used wherever they lie.
+"""Compile the proxy's performance-critical modules with Cython, placing each extension module beside its source.
 
     python tools/compile.py [--root DIR] [--counted|--uncounted] [--remove]
 
-Needs a C compiler, the headers of Python and Cython (all in the group `dev` but the first two). The sources stay what
-they are: without the compiled modules the same proxy runs, and costs more CPU time. ``holdfast version`` says which.
+Requires a C compiler, the Python headers, and Cython from the `dev` dependency group. The proxy behaves the same
+uncompiled but uses more CPU time. `holdfast version` shows which variant is in use.
 
-With ``--counted`` it takes all modules that bytes from outside pass through, and they count which branches run: for
-tools/fuzz.py, which is guided by that. Elsewhere they do what they do without, only slower. ``--uncounted`` takes
-the same modules without the counters, for its ``--unguided``.
+--counted compiles all modules that process network input, with branch counters that guide tools/fuzz.py. --uncounted
+compiles the same modules without counters, for `tools/fuzz.py --unguided`.
 """
 
 from __future__ import annotations
@@ -44,38 +43,38 @@ MODULES = (
     "holdfast/proxy/pool/handle",
 )
 INSTRUMENTED_PACKAGES = ("admission", "pgwire", "sql", "proxy")
-"""Rooms whose modules are compiled to be counted."""
+"""Packages that are compiled for fuzzing."""
 INLINE_MODULES = ("holdfast/proxy/net/syscalls", "holdfast/pgwire/headers")
-"""These have their bodies in C in their .pxd files, and are no modules of their own."""
-_SUFFIX = str(sysconfig.get_config_var("EXT_SUFFIX"))  # asked for once: the first answer is not safe among threads
+"""Modules that are implemented as inline C in their .pxd files and have no extension module."""
+_SUFFIX = str(sysconfig.get_config_var("EXT_SUFFIX"))  # read once, because the first call is not thread-safe
 COVERAGE_FLAGS = ("-O1", "-fsanitize-coverage=trace-pc", "-include", str(Path(__file__).with_name("counters.h")))
-"""For GCC 12 or newer."""
+"""Compiler flags for branch counters; they require GCC 12 or later."""
 DIRECTIVES = {
     "language_level": "3",
-    "annotation_typing": "False",  # types are in the .pxd files; annotations are for people and mypy
+    "annotation_typing": "False",  # C types come from the .pxd files, not from annotations
     "boundscheck": "False",
     "embedsignature": "False",
 }
 
 
 class CompileError(Exception):
-    """Something that is needed is not there, or failed; says what."""
+    """A missing or failing build tool."""
 
 
 def compiler_command() -> list[str]:
-    """The command of the C compiler that Python was made for, with its options."""
+    """Return the C compiler command that Python was built with, including options."""
     names = ("CC", "CFLAGS", "CCSHARED")
     flags = [flag for name in names for flag in shlex.split(sysconfig.get_config_var(name) or "")]
     return [*flags, "-O2", "-fno-plt", "-g0", "-shared", f"-I{sysconfig.get_path('include')}"]
 
 
 def compiled_name(module: str) -> str:
-    """Where the interpreter looks for a compiled module, from the root of the sources."""
+    """Return the path of a module's extension file, relative to the source root."""
     return module + _SUFFIX
 
 
 def list_instrumented_modules(root: Path) -> list[str]:
-    """Those of `MODULES`, and all others in the rooms of `INSTRUMENTED_PACKAGES`."""
+    """Return `MODULES` and all other modules of `INSTRUMENTED_PACKAGES`."""
     paths = [
         path for package in INSTRUMENTED_PACKAGES for path in sorted((root / "holdfast" / package).rglob("[!_]*.py"))
     ]
@@ -84,9 +83,9 @@ def list_instrumented_modules(root: Path) -> list[str]:
 
 
 def compile_modules(root: Path, modules: Sequence[str] = MODULES, options: Sequence[str] = ()) -> list[Path]:
-    """Compile all of them below ``root``, or none: they rely on each other. Raises CannotCompile.
+    """Compile all ``modules`` under ``root`` or none, because they depend on each other's C structures.
 
-    ``options`` are the C compiler's, after those of `compiler_command`.
+    ``options`` are appended to the C compiler command. Raises CompileError on failure.
     """
     try:
         with tempfile.TemporaryDirectory() as scratch, ThreadPoolExecutor(os.cpu_count()) as workers:
@@ -103,13 +102,13 @@ def _compile(root: Path, scratch: Path, compiler_flags: Sequence[str], module: s
     _run(
         [*compiler_command(), *compiler_flags, str(code), "-o", str(target.absolute())],
         root,
-        "a C compiler and the headers of Python",
+        "a C compiler and the Python headers",
     )
     return target
 
 
 def remove_modules(root: Path) -> None:
-    """Leave the sources alone there."""
+    """Delete the extension modules under ``root``."""
     for module in list_instrumented_modules(root):
         (root / compiled_name(module)).unlink(missing_ok=True)
 
@@ -118,19 +117,18 @@ def _run(command: list[str], root: Path, requirement: str) -> None:
     try:
         result = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
     except OSError as error:
-        raise CompileError(f"{requirement} needed: {error}") from error
+        raise CompileError(f"could not run {command[0]} (requires {requirement}): {error}") from error
     if result.returncode != 0:
-        raise CompileError(f"{requirement} needed, and this failed: {shlex.join(command)}\n{result.stderr.strip()}")
+        raise CompileError(f"command failed (requires {requirement}): {shlex.join(command)}\n{result.stderr.strip()}")
 
 
 def main() -> None:
-    """Parse, compile, say what was made."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--root", type=Path, default=Path(__file__).resolve().parents[1] / "src")
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--counted", action="store_true", help="all that can be fuzzed, with counters (takes minutes)")
-    which.add_argument("--uncounted", action="store_true", help="all that can be fuzzed, as it is (takes minutes)")
-    parser.add_argument("--remove", action="store_true", help="take the compiled modules away again")
+    which.add_argument("--counted", action="store_true", help="build for fuzzing, with branch counters (slow)")
+    which.add_argument("--uncounted", action="store_true", help="build for fuzzing, without counters (slow)")
+    parser.add_argument("--remove", action="store_true", help="delete the compiled modules")
     arguments = parser.parse_args()
     remove_modules(arguments.root)
     if arguments.remove:

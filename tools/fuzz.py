@@ -1,19 +1,19 @@
-"""Fuzz both sides of the wire, guided by coverage (Atheris, which is libFuzzer for Python).
+"""Coverage-guided fuzzer for the proxy's protocol handling, based on Atheris (libFuzzer for Python).
 
     pip install atheris
-    python tools/compile.py --counted        # needs GCC 12 and some minutes; else it is five times as slow
+    python tools/compile.py --counted    # optional, five times faster; needs GCC 12 and several minutes
     python tools/fuzz.py --side client|server|startup [--inputs 1000000] [--corpus DIR] [--seed 1] [--unguided]
 
-An input is a whole session between sinks in place of sockets: what the client sends, what the servers answer, what is
-lost when, in any order and cut anywhere. *client*: the client may send anything, the servers answer like PostgreSQL.
-*server*: the other way round. *startup*: the first packets of a connection.
+Each input encodes a session on in-memory sockets: client data, server responses and connection failures, in any order
+and split at any byte. With `client`, the client sends arbitrary data and the servers behave like PostgreSQL. With
+`server`, the servers send arbitrary data. `startup` covers the first packets of a connection.
 
-*--unguided* changes the inputs of a corpus that was found before, and does not look where they lead: with modules that
-count nothing (`python tools/compile.py --uncounted`) that is four times as many a second.
+--unguided mutates an existing corpus without coverage feedback. With modules built by `tools/compile.py --uncounted`,
+this runs four times as many inputs per second.
 
-A run fails if anything but a closed session comes of an input, if one takes ten seconds, if a session leaves something
-behind, or if memory grows by a fifth after the first tenth of the inputs. What failed is kept as a file; named at the
-end of the same command, it is run again.
+The run fails if an input raises an exception, takes ten seconds or leaks a resource, or if memory grows by 20 % after
+the first tenth of the inputs. The failing input is saved to a file; append its name to the command to reproduce the
+failure.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ import structlog
 
 ROOT = Path(__file__).parents[1]
 sys.path[:0] = [str(ROOT / "src"), str(ROOT)]
-# Compiled modules look for it when they are loaded, and Atheris takes the one that is there.
+# Load libFuzzer first: compiled modules resolve its symbols on import, and Atheris reuses the loaded copy.
 ctypes.CDLL(str(Path(atheris.path()) / "ubsan_with_fuzzer.so"), ctypes.RTLD_GLOBAL)
 
 from tools.launcher import build_cache  # noqa: E402
@@ -54,7 +54,7 @@ with atheris.instrument_imports(include=["holdfast.pgwire", "holdfast.sql", "hol
 MAX_INPUT_BYTES = 400
 MAX_MEMORY_GROWTH = 1.2
 WARM_UP_DIVISOR = 10
-"""Memory is compared with what it was after this part of all inputs."""
+"""The memory baseline is taken after 1/N of the inputs."""
 QUERIES = (
     b"select 1",
     b"begin",
@@ -66,12 +66,12 @@ QUERIES = (
 
 
 def frame_message(payload: bytes) -> bytes:
-    """A message of any kind whose length is right."""
+    """Build a message with a valid length; the first byte of ``payload`` is its type."""
     return m.message(payload[0], payload[1:]) if payload else b""
 
 
 def decode_steps(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """An input as steps: each a byte that says what, one that says how long, and so many bytes."""
+    """Split an input into steps, each encoded as an opcode byte, a length byte and a payload."""
     offset = 0
     while offset + 1 < len(data):
         size = data[offset + 1] % 100
@@ -80,72 +80,71 @@ def decode_steps(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def encode_steps(*parts: tuple[int, bytes]) -> bytes:
-    """The other way round, for the first inputs."""
     return b"".join(bytes((opcode, len(payload))) + payload for opcode, payload in parts)
 
 
 class SessionFuzzer:
-    """Worlds that are used for one session after the other."""
+    """Fuzz target that reuses one harness per pool mode and forwarding path."""
 
     def __init__(self, side: str) -> None:
         self._side = side
-        self._worlds = [
+        self._harnesses = [
             SessionHarness(pooling, fast=fast) for pooling in ("session", "transaction") for fast in (True, False)
         ]
 
-    def _feed(self, world: SessionHarness, data: bytes) -> None:
+    def _feed(self, harness: SessionHarness, data: bytes) -> None:
         if self._side == "client":
-            world.send(data, 0)
+            harness.send(data, 0)
         else:
-            world.queue_server_output(data)
+            harness.queue_server_output(data)
 
-    def _inject_event(self, world: SessionHarness, which: int) -> None:
-        """What may happen to any session meanwhile."""
+    def _inject_event(self, harness: SessionHarness, which: int) -> None:
+        """Inject a connection failure, cancellation, timeout or backpressure change."""
         events: tuple[Callable[[], None], ...] = (
-            world.lose, world.attach, world.cancel, world.finish_cancels, world.close_unused_server,
-            world.fall_back, world.time_out_wait,
-            lambda: world.set_client_backpressure(True), lambda: world.set_client_backpressure(False),
+            harness.lose, harness.attach, harness.cancel, harness.finish_cancels, harness.close_unused_server,
+            harness.fall_back, harness.time_out_wait,
+            lambda: harness.set_client_backpressure(True), lambda: harness.set_client_backpressure(False),
         )  # fmt: skip
         events[which % len(events)]()
 
     async def run_input(self, data: bytes) -> None:
-        """One input; raises AssertionError if it leaves anything behind."""
+        """Run one session. Raises AssertionError if it leaks a resource."""
         if not data:
             return
-        world = self._worlds[data[0] % len(self._worlds)]
+        harness = self._harnesses[data[0] % len(self._harnesses)]
         for opcode, payload in decode_steps(data[1:]):
             if opcode < 80:
-                self._feed(world, frame_message(payload))
+                self._feed(harness, frame_message(payload))
             elif opcode < 120:
-                self._feed(world, payload)
+                self._feed(harness, payload)
             elif opcode < 160:
-                world.send(m.query(QUERIES[opcode % len(QUERIES)]), 0)
+                harness.send(m.query(QUERIES[opcode % len(QUERIES)]), 0)
             elif opcode < 230:
-                world.observe()
-                world.answer(100 if opcode < 210 else 1 + opcode % 100)
+                harness.observe()
+                harness.answer(100 if opcode < 210 else 1 + opcode % 100)
             else:
-                self._inject_event(world, opcode)
-        await self._finish_session(world)
+                self._inject_event(harness, opcode)
+        await self._finish_session(harness)
 
-    async def _finish_session(self, world: SessionHarness) -> None:
-        world.disconnect_client()
-        for backend in world.backends:
+    async def _finish_session(self, harness: SessionHarness) -> None:
+        harness.disconnect_client()
+        for backend in harness.backends:
             backend.connection.connection_lost(None)
         await asyncio.sleep(0)
-        limiter, pool = world.endpoint.admission.limiter, world.session.pool
-        leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(world.endpoint.orphans)}
+        limiter, pool = harness.endpoint.admission.limiter, harness.session.pool
+        leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(harness.endpoint.orphans)}
         leaks["pool queue"] = 0 if pool is None else pool.waiting_count
-        leaks["on probation"] = int(world.session._admission_control.quarantine_permit.entry is not None)
+        leaks["on probation"] = int(harness.session._admission_control.quarantine_permit.entry is not None)
         assert not any(leaks.values()), leaks
-        world.backends.clear()
+        harness.backends.clear()
         if pool is not None:
             pool.idle = LinkedList()
             pool.open_count = 0
-        world.begin()
+        harness.begin()
 
 
 def fuzz_startup(data: bytes) -> None:
-    """Packets until one is refused or incomplete."""
+    """Parse startup packets until one is invalid or incomplete."""
     buffer = bytearray(data)
     while True:
         before = len(buffer)
@@ -159,19 +158,18 @@ def fuzz_startup(data: bytes) -> None:
 
 
 class FuzzMonitor:
-    """Counts inputs, and looks at the memory."""
+    """Wrapper of a fuzz target that counts inputs and checks memory growth."""
 
-    def __init__(self, inputs: int, play: Callable[[bytes], None], temp_dir: Path | None) -> None:
-        """``passing`` is a directory that is removed after the last input: libFuzzer ends the process by itself."""
+    def __init__(self, inputs: int, target: Callable[[bytes], None], temp_dir: Path | None) -> None:
+        """Wrap ``target``. ``temp_dir`` is removed after the last input, because libFuzzer exits without cleanup."""
         self._temp_dir = temp_dir
         self._inputs = inputs
-        self._target = play
+        self._target = target
         self._done = 0
         self._baseline_bytes = 0
         self._started_s = time.monotonic()
 
     def __call__(self, data: bytes) -> None:
-        """One input."""
         self._target(data)
         self._done += 1
         if self._done == self._inputs // WARM_UP_DIVISOR:
@@ -185,15 +183,15 @@ class FuzzMonitor:
         now_bytes, elapsed_s = psutil.Process().memory_info().rss, time.monotonic() - self._started_s
         growth = now_bytes / self._baseline_bytes if self._baseline_bytes else 1.0
         print(
-            f"{self._done:,} inputs in {elapsed_s:,.0f} s ({self._done / elapsed_s:,.0f} a second), none failed; "
-            f"memory {now_bytes / 2**20:,.0f} MiB, {growth:.3f} of what it was after a tenth of them",
+            f"{self._done:,} inputs in {elapsed_s:,.0f} s ({self._done / elapsed_s:,.0f} per second), none failed; "
+            f"memory {now_bytes / 2**20:,.0f} MiB, {growth:.3f} times the baseline",
             flush=True,
         )
-        assert growth < MAX_MEMORY_GROWTH, "the memory grows"
+        assert growth < MAX_MEMORY_GROWTH, "memory grew beyond the limit"
 
 
 def write_seed_corpus(directory: Path, side: str) -> None:
-    """Something to begin with: sessions that go well."""
+    """Write initial inputs that represent valid sessions."""
     query_step, response_step = (130, b""), (200, b"")
     login = b"\0\3\0\2user\0app\0database\0app\0\0"
     inputs = {
@@ -220,24 +218,25 @@ def write_seed_corpus(directory: Path, side: str) -> None:
         ],
     }[side]
     for number, data in enumerate(inputs):
-        for world in range(4):
-            (directory / f"first-{number}-{world}").write_bytes(data if side == "startup" else bytes((world,)) + data)
+        for harness in range(4):
+            (directory / f"first-{number}-{harness}").write_bytes(
+                data if side == "startup" else bytes((harness,)) + data
+            )
 
 
 def main() -> None:
-    """Parse and fuzz; libFuzzer ends the process."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--side", choices=("client", "server", "startup"), required=True)
     parser.add_argument("--inputs", type=int, default=1_000_000)
     parser.add_argument(
-        "--corpus", type=Path, help="directory of inputs; new ones are added [default: a temporary one]"
+        "--corpus", type=Path, help="directory of inputs, to which new ones are added [default: temporary]"
     )
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--unguided", action="store_true", help="change all inputs of the corpus alike; needs --corpus")
-    parser.add_argument("file", nargs="*", help="run these inputs alone")
+    parser.add_argument("--unguided", action="store_true", help="mutate without coverage feedback; needs --corpus")
+    parser.add_argument("file", nargs="*", help="run only these inputs")
     arguments = parser.parse_args()
     if arguments.unguided and not arguments.corpus:
-        parser.error("--unguided changes inputs that are there: name a directory of them with --corpus")
+        parser.error("--unguided requires --corpus with existing inputs")
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     corpus = arguments.corpus or Path(tempfile.mkdtemp(prefix="holdfast-fuzz-"))
     corpus.mkdir(parents=True, exist_ok=True)
@@ -245,26 +244,27 @@ def main() -> None:
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
     if arguments.side == "startup":
-        play = fuzz_startup
+        target = fuzz_startup
     else:
 
-        async def made() -> SessionFuzzer:
+        async def create_fuzzer() -> SessionFuzzer:
             return SessionFuzzer(arguments.side)
 
-        sessions = loop.run_until_complete(made())
+        sessions = loop.run_until_complete(create_fuzzer())
 
-        def play(data: bytes) -> None:
+        def target(data: bytes) -> None:
             loop.run_until_complete(sessions.run_input(data))
 
-    gc.freeze()  # all that is there stays
+    gc.freeze()  # exclude startup objects from garbage collection
     options = [f"-runs={arguments.inputs}", f"-seed={arguments.seed}", f"-max_len={MAX_INPUT_BYTES}", "-timeout=10"]
-    # The entropic schedule would take four times as long as the sessions.
+    # The entropic schedule would cost four times as much as running the sessions.
     options += ["-rss_limit_mb=2048", "-entropic=0", f"-artifact_prefix={os.getcwd()}/failed-"]
     if arguments.unguided:
-        options.append("-keep_seed=1")  # none leads anywhere new
+        options.append("-keep_seed=1")  # without coverage, libFuzzer would discard every seed
     input_paths = arguments.file or [str(corpus)]
     atheris.Setup(
-        [sys.argv[0], *options, *input_paths], FuzzMonitor(arguments.inputs, play, None if arguments.corpus else corpus)
+        [sys.argv[0], *options, *input_paths],
+        FuzzMonitor(arguments.inputs, target, None if arguments.corpus else corpus),
     )
     atheris.Fuzz()
 

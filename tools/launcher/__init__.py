@@ -1,9 +1,5 @@
-"""How ./holdfast gets its environment.
+"""Creation and lookup of the virtual environment and the server programs for ./holdfast.
 
-    environment   where environments live, which one fits, the variables a process gets
-    installing    which Python and which installer to take, and making an environment with them
-    servers       PostgreSQL and etcd for a machine that has none
-
-Standard library only, and no syntax newer than Python 3.6, so that an old Python gets as far as a clear message. What a
-start needs when the environment is there already stands in ``environment``; the rest is imported when it is needed.
+This package uses only the standard library and Python 3.6 syntax, so that an old interpreter can report a clear error.
+To keep startup fast, only ``environment`` is imported unconditionally.
 """

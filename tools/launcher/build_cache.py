@@ -9,6 +9,10 @@ import os
 import sys
 from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
 
+TYPE_CHECKING = False  # avoids importing typing at every interpreter start
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 SOURCES = os.path.join(ROOT, "src")
 
@@ -33,7 +37,7 @@ class BuildFinder:
     def __init__(self) -> None:
         self._build_dir = None  # type: str | None
 
-    def find_spec(self, name: str, path: "list[str] | None", target: object = None) -> "ModuleSpec | None":
+    def find_spec(self, name: str, path: "Sequence[str] | None", target: object = None) -> "ModuleSpec | None":
         if not name.startswith("holdfast.") or not path:
             return None
         stem = os.path.join(*name.split("."))

@@ -29,7 +29,7 @@ def has_compiler() -> bool:
 
 
 def start_build(env: str) -> None:
-    """Start a background build at idle priority unless the cache is current, and report when the proxy is uncompiled."""
+    """Start a background build at idle priority unless the cache is current; report if the proxy is uncompiled."""
     directory = find_build_dir(env)
     if os.path.isdir(directory):
         return

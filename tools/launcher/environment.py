@@ -1,4 +1,4 @@
-"""Where environments live, which one fits, and the variables that processes in it get."""
+"""Location and selection of virtual environments, and the environment variables of their processes."""
 
 import hashlib
 import os
@@ -6,23 +6,23 @@ import sys
 import time
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
-MARKER = "holdfast-environment.json"  # written last: an environment without it is half-made
-FORMAT = "2"  # change it when the launcher makes environments differently
+MARKER = "holdfast-environment.json"  # written last, so an environment without it is incomplete
+FORMAT = "2"  # increment when the layout of an environment changes
 RUN, DEV, BUILD = "run", "dev", "build"
 LOCKS = {RUN: "requirements.lock", DEV: "requirements-dev.lock", BUILD: "requirements-build.lock"}
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
-"""What Holdfast starts, and the variables that name another one."""
-SERVER_COMMANDS = ("demo", "drill", "test", "up")  # the commands that start them
-PROXY_COMMANDS = ("demo", "drill", "proxy", "up")  # the commands that start a proxy
-PROGRAMS_DIR = "programs"  # beside the environments, so that a new one finds what was fetched for the last
-PROGRAMS_LINK = "holdfast-programs"  # to that, in each environment: the product looks there
-SERVER_PATHS_FILE = "found"  # in FETCHED: a line for each server with its name and path
+"""Server programs, and the variables that override their location."""
+SERVER_COMMANDS = ("demo", "drill", "test", "up")  # commands that start these servers
+PROXY_COMMANDS = ("demo", "drill", "proxy", "up")  # commands that start a proxy
+PROGRAMS_DIR = "programs"  # beside the environments, so that downloads are shared among them
+PROGRAMS_LINK = "holdfast-programs"  # symlink to PROGRAMS_DIR in each environment, where Holdfast looks for servers
+SERVER_PATHS_FILE = "found"  # in PROGRAMS_DIR; one line per server with its name and path
 RETRY_S = 3600
-"""The tests run without servers too, and wait for a download that fails no more often than this."""
+"""Minimum time before retrying a failed build, or a failed download for ``test``, which can run without servers."""
 
-# Of the user's pip and uv settings, those that say where packages come from are kept; the others (a target directory,
-# constraints, --user, another Python) would put our packages elsewhere.
+# Only pip and uv settings that control downloads are kept. Others (target directory, constraints, --user, interpreter)
+# could install the wrong packages or install them in the wrong place.
 KEPT_SETTINGS = {
     "PIP": "INDEX_URL EXTRA_INDEX_URL FIND_LINKS NO_INDEX TRUSTED_HOST CERT CLIENT_CERT PROXY TIMEOUT DEFAULT_TIMEOUT "
     "RETRIES CACHE_DIR NO_CACHE_DIR CONFIG_FILE KEYRING_PROVIDER USE_FEATURE",
@@ -34,27 +34,27 @@ UNSAFE_PYTHON_VARIABLES = (
     "PYTHONPATH PYTHONHOME PYTHONSTARTUP PYTHONUSERBASE PYTHONEXECUTABLE PYTHONPLATLIBDIR PYTHONINSPECT PYTHONOPTIMIZE "
     "PYTHONWARNINGS PYTHONDONTWRITEBYTECODE __PYVENV_LAUNCHER__ VIRTUAL_ENV CONDA_PREFIX"
 )
-"""Without bytecode that is kept, every process of a cluster compiles the sources again: half of its start."""
+"""Variables that are unset. PYTHONDONTWRITEBYTECODE is among them because it doubles each process's startup time."""
 
 
 class LauncherError(Exception):
-    """Something that stops the start; the message names the fix."""
+    """A failure that prevents startup. The message includes a hint."""
 
 
 def print_status(message: str) -> None:
-    """Print a line for the user; standard output belongs to the command."""
+    """Print a message to standard error; standard output is reserved for the command."""
     sys.stderr.write(f"holdfast: {message}\n")
     sys.stderr.flush()
 
 
 def home_dir() -> str:
-    """The user's home, or "" where there is none."""
+    """Return the user's home directory, or "" if there is none."""
     path = os.environ.get("HOME") or os.path.expanduser("~")
     return path if os.path.isabs(path) and os.path.isdir(path) else ""
 
 
 def candidate_dirs() -> "list[str]":
-    """Directories that may hold environments, best first."""
+    """Return the directories that may hold environments, in order of preference."""
     if os.environ.get("HOLDFAST_ENV_DIR"):
         return [os.path.abspath(os.environ["HOLDFAST_ENV_DIR"])]
     directories = [os.path.join(ROOT, ".venv-holdfast")]
@@ -68,7 +68,7 @@ def candidate_dirs() -> "list[str]":
 
 
 def is_trusted(env_root: str) -> bool:
-    """Whether only we, root or the clone's owner can have put something there."""
+    """Return True if the directory is not a symlink and is owned by this user, root or the clone's owner."""
     try:
         owner = os.lstat(env_root).st_uid
     except OSError:
@@ -77,7 +77,7 @@ def is_trusted(env_root: str) -> bool:
 
 
 def create_env_root(env_root: str) -> str:
-    """Make a directory for environments; returns why that is impossible, or ""."""
+    """Create a directory for environments. Return the reason why it is unusable, or "" on success."""
     try:
         os.makedirs(env_root, mode=0o755 if env_root.startswith(ROOT + os.sep) else 0o700, exist_ok=True)
         with open(os.path.join(env_root, ".lock"), "a"):
@@ -86,11 +86,11 @@ def create_env_root(env_root: str) -> str:
             return "its file system is mounted noexec"
     except OSError as error:
         return str(error.strerror)
-    return "" if is_trusted(env_root) else "it belongs to somebody else"
+    return "" if is_trusted(env_root) else "it is owned by another user"
 
 
 def environment_name(kind: str) -> str:
-    """Name of an environment: another lock, Python or place of the clone means another environment."""
+    """Return a directory name that depends on the lock file, the interpreter and the clone's location."""
     digest = hashlib.sha256()
     for part in (FORMAT, ROOT, sys.version, sys.base_prefix, os.environ.get("HOLDFAST_PYTHON", "")):
         digest.update(part.encode("utf-8", "surrogateescape") + b"\0")
@@ -99,22 +99,21 @@ def environment_name(kind: str) -> str:
         with open(os.path.join(ROOT, lock), "rb") as stream:
             digest.update(stream.read() + b"\0")
     except OSError as error:
-        raise LauncherError(f"cannot read {lock}: {error.strerror}; the clone is not complete") from error
+        raise LauncherError(f"cannot read {lock}: {error.strerror}; the clone is incomplete") from error
     return f"{kind}-{digest.hexdigest()[:16]}"
 
 
 def python_path(env: str) -> str:
-    """The interpreter of an environment."""
     return os.path.join(env, "bin", "python")
 
 
 def is_complete(env: str) -> bool:
-    """Whether an environment was made to its end and its Python is still there."""
+    """Return True if the environment was fully created and its interpreter still exists."""
     return os.access(os.path.join(env, MARKER), os.R_OK) and os.access(python_path(env), os.X_OK)
 
 
 def find_environment(kinds: "tuple[str, ...]") -> str:
-    """The first complete environment of these kinds, or ""."""
+    """Return the first complete environment of one of these kinds, or ""."""
     for kind in kinds:
         key = environment_name(kind)
         for env_root in candidate_dirs():
@@ -125,7 +124,7 @@ def find_environment(kinds: "tuple[str, ...]") -> str:
 
 
 def missing_servers(env: str) -> "list[str]":
-    """Servers that no variable names and that are not, or no longer, where they were found."""
+    """Return the servers that have neither an overriding variable nor an existing recorded path."""
     try:
         with open(os.path.join(os.path.dirname(env), PROGRAMS_DIR, SERVER_PATHS_FILE), encoding="utf-8") as stream:
             paths = dict(line.rstrip("\n").split("\t") for line in stream)
@@ -136,7 +135,7 @@ def missing_servers(env: str) -> "list[str]":
 
 
 def needs_servers(env: str, argv: "list[str]") -> bool:
-    """Whether to look for servers before this command: it starts them, and one is missing."""
+    """Return True if the command starts servers and a missing one should be looked for now."""
     if argv[:1] not in [[word] for word in SERVER_COMMANDS] or not missing_servers(env):
         return False
     try:
@@ -147,7 +146,7 @@ def needs_servers(env: str, argv: "list[str]") -> bool:
 
 
 def clean_environ() -> "dict[str, str]":
-    """The user's environment without what would lead Python, pip or uv astray."""
+    """Return the process environment without variables that could misdirect Python, pip or uv."""
     return {name: value for name, value in os.environ.items() if not _is_unsafe_variable(name)}
 
 

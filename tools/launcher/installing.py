@@ -1,4 +1,4 @@
-"""Making an environment: which Python, which installer, and its steps."""
+"""Creation of a virtual environment, including the choice of interpreter and installer."""
 
 import errno
 import fcntl
@@ -36,18 +36,18 @@ MIN_PYTHON = (3, 11)
 PYTHON_VERSIONS = ("3.13", "3.12", "3.11", "3.14")  # in the order of preference, when the default python3 is too old
 USER_PYTHON_PATTERNS = (".pyenv/versions/{}*/bin/python3", ".local/share/uv/python/cpython-{}*/bin/python3")
 GET_UV = "uv (https://docs.astral.sh/uv/)"
-HINTS = {  # what an installer says, and what helps
-    r"no space left|quota exceeded": "make space on the disk, or set HOLDFAST_ENV_DIR to a directory on another one",
-    r"certificate.verify.failed|peer certificate|unknownissuer": "name your certificate authorities: PIP_CERT for pip, "
+HINTS = {  # by pattern in the installer's output
+    r"no space left|quota exceeded": "free disk space, or set HOLDFAST_ENV_DIR to a directory on another disk",
+    r"certificate.verify.failed|peer certificate|unknownissuer": "specify your CA certificates: PIP_CERT for pip, "
     "SSL_CERT_FILE for uv",
     r"Retrying \(|timed out|resolution|dns error|sending request|proxyerror|connection (reset|refused)": "check the "
     "network. Behind a proxy set HTTPS_PROXY; with a mirror set PIP_INDEX_URL or UV_DEFAULT_INDEX",
 }
-DEFAULT_HINT = "see above. HOLDFAST_INSTALLER=uv, venv or pip tries another way, HOLDFAST_PYTHON another Python"
+DEFAULT_HINT = "see the output above, or try HOLDFAST_INSTALLER=uv, venv or pip, or another HOLDFAST_PYTHON"
 
 
 class InstallError(Exception):
-    """A step of an installer failed."""
+    """Failure of an installation step, with the step's output."""
 
     def __init__(self, step: str, output: str) -> None:
         super().__init__(step)
@@ -55,18 +55,15 @@ class InstallError(Exception):
         self.output = output
 
 
-# -- which Python and which installer ---------------------------------------------------------------------------------
-
-
 def which(name: str, mode: int = os.F_OK | os.X_OK) -> str:
-    """A program on PATH or in the usual directories of a user's own programs, or ""."""
-    own = [os.path.join(home_dir(), d) for d in (".local/bin", ".cargo/bin")] if home_dir() else []
-    path = shutil.which(name, mode, os.pathsep.join([os.environ.get("PATH", os.defpath), *own]))
+    """Return the path of a program on PATH or in the user's private bin directories, or ""."""
+    user_paths = [os.path.join(home_dir(), d) for d in (".local/bin", ".cargo/bin")] if home_dir() else []
+    path = shutil.which(name, mode, os.pathsep.join([os.environ.get("PATH", os.defpath), *user_paths]))
     return os.path.abspath(path) if path else ""
 
 
 def capture_output(command: "list[str]", errors: bool = False) -> str:
-    """Standard output of a short command, or "" if it fails; with ``errors`` whatever it prints."""
+    """Return a command's standard output, or "" if it fails. With ``errors``, return all output regardless."""
     stderr = subprocess.STDOUT if errors else subprocess.DEVNULL
     try:
         result = subprocess.run(
@@ -78,7 +75,7 @@ def capture_output(command: "list[str]", errors: bool = False) -> str:
 
 
 def python_version(python: str) -> str:
-    """Version of an interpreter such as "3.11.2", or "" if it does not do for Holdfast."""
+    """Return an interpreter's version, such as "3.11.2", or "" if it is not supported."""
     code = "import sys; print(sys.implementation.name, '%d.%d.%d' % sys.version_info[:3])"
     name, _, version = capture_output([python, "-I", "-c", code]).partition(" ")
     new_enough = version and tuple(int(n) for n in version.split(".")[:2]) >= MIN_PYTHON
@@ -86,10 +83,10 @@ def python_version(python: str) -> str:
 
 
 def python_candidates() -> "list[str]":
-    """Interpreters to try besides the one that runs this file, the preferred versions first."""
+    """Return other interpreters to try, in order of preference."""
     patterns = ["/usr/local/bin/python{}"]
     patterns += [os.path.join(top, "versions/{}*/bin/python3") for top in (os.environ.get("PYENV_ROOT"),) if top]
-    patterns += [os.path.join(home_dir(), own) for own in USER_PYTHON_PATTERNS if home_dir()]
+    patterns += [os.path.join(home_dir(), user_paths) for user_paths in USER_PYTHON_PATTERNS if home_dir()]
     candidates = [which("python" + version) for version in PYTHON_VERSIONS]
     candidates += [
         path for version in PYTHON_VERSIONS for pattern in patterns for path in glob.glob(pattern.format(version))
@@ -98,13 +95,13 @@ def python_candidates() -> "list[str]":
 
 
 def find_python() -> "tuple[str, str]":
-    """Path and version of a Python that does, or two empty strings."""
+    """Return the path and version of a supported interpreter, or two empty strings."""
     requested = os.environ.get("HOLDFAST_PYTHON", "")
     if requested:
         path = which(requested)
         version = python_version(path) if path else ""
         if not version:
-            raise LauncherError(f"HOLDFAST_PYTHON={requested} is no CPython 3.11 or newer: set it to one, or unset it")
+            raise LauncherError(f"HOLDFAST_PYTHON={requested} is not CPython 3.11 or newer: correct or unset it")
         return path, version
     if sys.version_info >= MIN_PYTHON and sys.implementation.name == "cpython" and sys.executable:
         return sys.executable, "{}.{}.{}".format(*sys.version_info)
@@ -116,10 +113,10 @@ def find_python() -> "tuple[str, str]":
 
 
 def find_external_pip(python: str) -> "list[str]":
-    """How to run a pip that is not in the environment; "{env}" stands for the environment's Python. [] if none."""
+    """Return the command for a pip outside the environment, or []. "{env}" stands for the environment's Python."""
     for command in ([python, "-m", "pip"], [which("pip3")], [which("pip")]):
         words = capture_output([*command, "--version"]).split() if command[0] else []
-        # pip --python came with 22.3.
+        # pip --python requires 22.3.
         if len(words) > 1 and words[0] == "pip" and tuple(int(n) for n in words[1].split(".")[:2]) >= (22, 3):
             return [*command, "--python", "{env}"]
     for wheel in sorted(glob.glob("/usr/share/python-wheels/pip-*.whl"), reverse=True):
@@ -129,7 +126,7 @@ def find_external_pip(python: str) -> "list[str]":
 
 
 def find_installers(python: str) -> "list[tuple[str, list[str]]]":
-    """Ways to make an environment that this machine has, best first: a name and the command of uv or an outside pip."""
+    """Return the available installers in order of preference, each as (name, command of uv or an external pip)."""
     forced = os.environ.get("HOLDFAST_INSTALLER", "")
     if forced not in ("", "uv", "venv", "pip"):
         raise LauncherError(f"HOLDFAST_INSTALLER={forced}: set it to uv, venv or pip, or unset it")
@@ -149,12 +146,9 @@ def find_installers(python: str) -> "list[tuple[str, list[str]]]":
     return candidates
 
 
-# -- making an environment --------------------------------------------------------------------------------------------
-
-
 def run_step(step: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> str:
-    """Run one command, telling now and then how it goes; returns its output, raises InstallFailed with it."""
-    # The lock is handed down: should we be killed, it stays taken until the installer has ended too.
+    """Run a command with periodic progress messages, and return its output. Raises InstallError on failure."""
+    # The child inherits the lock, so that it stays held until the installer exits even if the launcher is killed.
     child = subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,
@@ -163,7 +157,7 @@ def run_step(step: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> 
         env=install_environ(),
         cwd=cwd,
         pass_fds=(lock_fd,),
-        start_new_session=True,  # pip starts a second pip: one signal ends both
+        start_new_session=True,  # pip starts a second pip; a process group lets one signal end both
     )
     assert child.stdout is not None
     output, started, reported_at = b"", time.monotonic(), time.monotonic()
@@ -189,7 +183,7 @@ def run_step(step: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> 
 
 
 def has_user_cache() -> bool:
-    """Whether pip and uv can keep their caches where they like."""
+    """Return True if the user's cache directory is writable, creating it if necessary."""
     cache = os.environ.get("XDG_CACHE_HOME", "") or (os.path.join(home_dir(), ".cache") if home_dir() else "")
     try:
         os.makedirs(cache, mode=0o700, exist_ok=True)
@@ -199,7 +193,7 @@ def has_user_cache() -> bool:
 
 
 def install_environ() -> "dict[str, str]":
-    """Environment of the installers: no prompts, no surprises, a cache that can be written."""
+    """Return the variables for running an installer non-interactively and with a writable cache."""
     environ = clean_environ()
     environ.update(PIP_NO_INPUT="1", PIP_DISABLE_PIP_VERSION_CHECK="1", PIP_USER="0", PIP_REQUIRE_VIRTUALENV="0")
     environ.update(PYTHONNOUSERSITE="1", NO_COLOR="1", UV_NO_PROGRESS="1", PIP_PROGRESS_BAR="off")
@@ -215,7 +209,7 @@ def install_environ() -> "dict[str, str]":
 def install_commands(
     env: str, kind: str, python: str, installer: "tuple[str, list[str]]"
 ) -> "list[tuple[str, list[str]]]":
-    """The steps of one installer."""
+    """Return an installer's steps as (description, command)."""
     name, command = installer
     lock = os.path.join(ROOT, LOCKS[kind])
     env_python = python_path(env)
@@ -223,20 +217,20 @@ def install_commands(
         base = ["--python", python, "--no-python-downloads"] if python else ["--python", ">=3.11,<3.14"]
         into = ["--python", env_python, "--require-hashes", "--compile-bytecode"]
         return [
-            ("making a virtual environment", [*command, "venv", "--no-project", *base, env]),
+            ("creating a virtual environment", [*command, "venv", "--no-project", *base, env]),
             ("installing packages", [*command, "pip", "sync", *into, lock]),
         ]
     pip = [env_python, "-m", "pip"] if name == "venv" else [word.replace("{env}", env_python) for word in command]
-    # --ignore-installed: a pip from outside sees its own neighbours as installed already.
+    # Without --ignore-installed, an external pip would count the packages of its own environment as installed.
     pip += ["install", "--no-deps", "--ignore-installed", "--require-hashes", "--no-warn-script-location", "-r"]
     return [
-        ("making a virtual environment", [python, "-m", "venv"] + ["--without-pip"] * (name == "pip") + [env]),
+        ("creating a virtual environment", [python, "-m", "venv"] + ["--without-pip"] * (name == "pip") + [env]),
         ("installing packages", [*pip, lock]),
     ]
 
 
 def populate_environment(env: str, kind: str, python: str, installer: "tuple[str, list[str]]", lock_fd: int) -> None:
-    """Make an environment from nothing with one installer; raises InstallFailed."""
+    """Create an environment from scratch with one installer. Raises InstallError on failure."""
     shutil.rmtree(env, ignore_errors=True)
     for step, command in install_commands(env, kind, python, installer):
         run_step(step, command, lock_fd)
@@ -258,13 +252,13 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
 
 
 def acquire_lock(env_root: str) -> int:
-    """Keep other launches from making environments in this place; returns the descriptor that holds the lock."""
+    """Lock ``env_root`` against concurrent launchers, and return the descriptor that holds the lock."""
     fd = os.open(os.path.join(env_root, ".lock"), os.O_RDWR | os.O_CREAT, 0o644)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
-            print_status("waiting for another ./holdfast that is making the environment")
+            print_status("waiting for another ./holdfast that is creating the environment")
             fcntl.flock(fd, fcntl.LOCK_EX)
         elif error.errno not in (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS):  # a file system without locks
             raise
@@ -272,7 +266,7 @@ def acquire_lock(env_root: str) -> int:
 
 
 def choose_env_root() -> str:
-    """The best directory that we may write to."""
+    """Return the first usable directory for environments. Raises LauncherError if there is none."""
     refused = []
     for env_root in candidate_dirs():
         reason = create_env_root(env_root)
@@ -280,26 +274,26 @@ def choose_env_root() -> str:
             return env_root
         refused.append(f"{env_root} ({reason})")
     hint = "set HOLDFAST_ENV_DIR to a directory that you can write to"
-    raise LauncherError("no place for the environment: {}; {}".format(", ".join(refused), hint))
+    raise LauncherError("no usable directory for the environment: {}; {}".format(", ".join(refused), hint))
 
 
 def make_environment(kind: str) -> str:
-    """Make the environment with the first installer that manages it; returns its directory."""
+    """Create the environment unless it exists, and return its directory. Raises LauncherError on failure."""
     python, version = find_python()
     installers = find_installers(python)
     if not python and not any(name == "uv" for name, _ in installers):
         here = f"{sys.version_info[0]}.{sys.version_info[1]} ({sys.executable})"
-        hint = f"install Python 3.11 or newer, or {GET_UV}, which brings one; HOLDFAST_PYTHON names one"
-        raise LauncherError(f"needs CPython 3.11 or newer; this is {here}. To fix it, {hint}")
+        hint = f"install Python 3.11 or newer, or {GET_UV}, which can download it, or set HOLDFAST_PYTHON"
+        raise LauncherError(f"requires CPython 3.11 or newer; this is {here}. To fix it, {hint}")
     if not installers:
         hint = f"install Python's venv with pip (Debian, Ubuntu: apt install python3-venv), or {GET_UV}"
-        raise LauncherError(f"no way to install packages for Python {version} ({python}). To fix it, {hint}")
+        raise LauncherError(f"no package installer found for Python {version} ({python}). To fix it, {hint}")
     env_root = choose_env_root()
     env = os.path.join(env_root, environment_name(kind))
     lock_fd = acquire_lock(env_root)
     try:
         if not is_complete(env):
-            print_status(f"making the environment in {env}")
+            print_status(f"creating the environment in {env}")
             try_installers(installers, env, kind, python, f"{version} ({python})" if python else "from uv", lock_fd)
     finally:
         if not is_complete(env):
@@ -311,10 +305,10 @@ def make_environment(kind: str) -> str:
 def try_installers(
     installers: "list[tuple[str, list[str]]]", env: str, kind: str, python: str, python_label: str, lock_fd: int
 ) -> None:
-    """Make an environment with the first installer that manages it; raises Problem when none does."""
-    names = {"uv": "uv", "venv": "venv and pip", "pip": "venv and an outside pip"}
+    """Try each installer until one succeeds. Raises LauncherError if all fail."""
+    names = {"uv": "uv", "venv": "venv and pip", "pip": "venv and an external pip"}
     for number, installer in enumerate(installers, 1):
-        print_status(f"  with Python {python_label} by {names[installer[0]]}")
+        print_status(f"  using Python {python_label} and {names[installer[0]]}")
         try:
             populate_environment(env, kind, python, installer, lock_fd)
             return
@@ -325,13 +319,12 @@ def try_installers(
 
 
 def find_hint(output: str) -> str:
-    """What helps against a failure, going by what the installer said."""
     return next((hint for pattern, hint in HINTS.items() if re.search(pattern, output, re.IGNORECASE)), DEFAULT_HINT)
 
 
 def format_failure(failure: InstallError) -> str:
-    """One message for a failed installation: what, the end of the output, the fix."""
-    retry = re.compile(r"WARNING: Retrying .*")  # pip says it five times, at length
+    """Return a message with the failed step, the end of its output and a hint."""
+    retry = re.compile(r"WARNING: Retrying .*")  # pip repeats this long warning five times
     lines = [line[:200] for line in retry.sub("", failure.output).splitlines() if line.strip()][-12:]
     details = retry.findall(failure.output)[-1:] + lines
     return "{} failed:\n    {}\nTo fix it, {}".format(failure.step, "\n    ".join(details), find_hint(failure.output))

@@ -1,7 +1,7 @@
-"""PostgreSQL and etcd for a machine that has none: builds of its distribution, unpacked beside the environments.
+"""Download of PostgreSQL and etcd from Debian, Ubuntu or conda-forge, for a machine that lacks them.
 
-Nothing is installed on the system, and root is not needed. `fetch_from_debian` takes packages of Debian or Ubuntu,
-`fetch_from_conda` those of conda-forge. Whatever fails here is said and stops nothing: most of Holdfast runs without servers.
+The packages are unpacked beside the environments, which needs no root privileges. Failures are reported but are not
+fatal, because many commands need no local servers.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from tools.launcher.environment import (
 )
 from tools.launcher.installing import InstallError, acquire_lock, capture_output, run_step, which
 
-PACKAGES = {"postgresql": "postgresql", "etcd": "etcd-server"}  # of Debian and Ubuntu
+PACKAGES = {"postgresql": "postgresql", "etcd": "etcd-server"}  # Debian and Ubuntu package names
 APT = ["env", "LC_ALL=C", "apt-get", "--quiet", "-o", "APT::Sandbox::User=root", "-o", "Acquire::Retries=1"]
 APT += ["-o", "Acquire::http::Timeout=20", "-o", "Acquire::https::Timeout=20"]
 NEEDS_LISTS = re.compile(r"unable to locate package|no installation candidate|can't find a source|404 +not found", re.I)
@@ -36,13 +36,13 @@ LD_LIBRARY_PATH="{}${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}" exec "$top/{}" "$@"
 
 
 def provide_servers(env: str) -> None:
-    """Look for the servers that an environment's Holdfast needs, and fetch those that are missing."""
+    """Locate the servers, and download those that are missing or unsuitable."""
     env_root = os.path.dirname(env)
     if not os.access(env_root, os.W_OK):
-        return  # somebody else's environment; the command says what is missing
+        return  # another user's environment; the command itself reports missing servers
     lock_fd = acquire_lock(env_root)
     try:
-        missing = missing_servers(env)  # none if another start was faster
+        missing = missing_servers(env)  # empty if a concurrent launcher has fetched them
         if missing:
             inventory = read_inventory(env)
             for name in missing:
@@ -56,14 +56,14 @@ def provide_servers(env: str) -> None:
 
 
 def read_inventory(env: str) -> "dict[str, dict[str, str]]":
-    """What Holdfast itself finds: for each server ``path`` and ``lacks`` (see holdfast.sandbox.inventory)."""
+    """Return each server's ``path`` and ``lacks``, as reported by `holdfast.sandbox.inventory`."""
     output = capture_output([python_path(env), "-P", "-m", "holdfast.sandbox.inventory"])
-    # Without an answer nothing is fetched: the command will tell what is wrong.
+    # If the inventory fails, fetch nothing; the command itself reports the error.
     return dict(json.loads(output)) if output else {name: {"path": "", "lacks": ""} for name in SERVERS}
 
 
 def write_server_paths(directory: str, inventory: "dict[str, dict[str, str]]") -> None:
-    """Keep where the servers are, for `missing_servers` of the next start."""
+    """Record the servers' paths for `missing_servers`."""
     os.makedirs(directory, exist_ok=True)
     path = os.path.join(directory, SERVER_PATHS_FILE)
     with open(path + ".new", "w", encoding="utf-8") as stream:
@@ -72,7 +72,7 @@ def write_server_paths(directory: str, inventory: "dict[str, dict[str, str]]") -
 
 
 def fetch(name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[str, str]":
-    """Fetch a server in the first way that brings a better one than ``before``; returns what there is then."""
+    """Try each download method until one improves on ``before``, and return the resulting inventory entry."""
     reasons = []
     for label, method in list_fetch_methods():
         print_status("  fetching {} {}".format(name, label))
@@ -83,23 +83,23 @@ def fetch(name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[
     print_status("note: " + before["lacks"])
     print_status(
         "  It could not be fetched: "
-        + ("; ".join(reasons) or "that takes apt-get, or one of " + ", ".join(CONDA_PROGRAMS))
+        + ("; ".join(reasons) or "this requires apt-get, or one of " + ", ".join(CONDA_PROGRAMS))
     )
     return before
 
 
 def fetch_with(method: "FetchMethod", name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[str, str]":
-    """Fetch a server in one way; raises InstallFailed, and leaves nothing, if that is no better than ``before``."""
+    """Download a server by one method. Unless it improves on ``before``, remove it and raise InstallError."""
     target = os.path.join(os.path.dirname(env), PROGRAMS_DIR, name)
     os.makedirs(os.path.dirname(target), exist_ok=True)
-    shutil.rmtree(target, ignore_errors=True)  # of a start that was killed
+    shutil.rmtree(target, ignore_errors=True)  # left by an interrupted launcher
     better = False
     try:
         method(name, target, lock_fd)
         now = read_inventory(env)[name]
         better = bool(now["path"]) and not (before["path"] and now["lacks"])
         if not better:
-            raise InstallError("trying it", now["lacks"])
+            raise InstallError("checking the download", now["lacks"])
         return now
     finally:
         if not better:
@@ -107,20 +107,17 @@ def fetch_with(method: "FetchMethod", name: str, env: str, before: "dict[str, st
 
 
 def list_fetch_methods() -> "list[tuple[str, FetchMethod]]":
-    """How this machine can fetch servers, best first."""
+    """Return the download methods available on this machine, in order of preference."""
     methods = []  # type: list[tuple[str, FetchMethod]]
     if which("apt-get") and which("dpkg-deb"):
-        methods.append(("by apt-get", fetch_from_debian))
+        methods.append(("with apt-get", fetch_from_debian))
     if any(map(which, CONDA_PROGRAMS)):
         methods.append(("from conda-forge", fetch_from_conda))
     return methods
 
 
-# -- Debian and Ubuntu ------------------------------------------------------------------------------------------------
-
-
 def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
-    """Unpack the distribution's packages; raises InstallFailed."""
+    """Download and unpack the distribution's packages. Raises InstallError on failure."""
     work = os.path.join(target, "packages")
     lists = os.path.join(work, "lists")
     os.makedirs(os.path.join(lists, "partial"))
@@ -129,10 +126,10 @@ def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
     except InstallError as failure:
         if not NEEDS_LISTS.search(failure.output):
             raise
-        # A container comes without lists of packages, and old ones name packages that are gone: so have our own.
+        # Package lists are often missing in containers, or stale. Download a private copy.
         list_options = ["-o", "Dir::State::Lists=" + lists, "-o", "Dir::Cache=" + work]
-        with contextlib.suppress(InstallError):  # one source of several, perhaps: the download will tell
-            run_step("reading the lists of packages", [*APT, *list_options, "update"], lock_fd, work)
+        with contextlib.suppress(InstallError):  # other sources may have succeeded; the download decides
+            run_step("updating package lists", [*APT, *list_options, "update"], lock_fd, work)
         download(name, work, list_options, lock_fd)
     for package in sorted(glob.glob(os.path.join(work, "*.deb"))):
         run_step("unpacking " + os.path.basename(package), ["dpkg-deb", "--extract", package, target], lock_fd)
@@ -144,7 +141,7 @@ def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
 
 
 def download(name: str, work: str, options: "list[str]", lock_fd: int) -> None:
-    """Download the packages of a server that are not installed."""
+    """Download a server's packages and the libraries that are not installed."""
     packages = [PACKAGES[name]]
     if name == "postgresql":
         plan = [*APT, *options, "--simulate", "--no-install-recommends", "install", *packages]
@@ -153,20 +150,20 @@ def download(name: str, work: str, options: "list[str]", lock_fd: int) -> None:
 
 
 def postgresql_packages(plan: str) -> "list[str]":
-    """Of what `apt-get --simulate install postgresql` would install, what its programs need; raises InstallFailed."""
+    """Select the required packages from the output of `apt-get --simulate install postgresql`."""
     majors = re.findall(r"^Inst postgresql-(\d+) ", plan, re.MULTILINE)
     if not majors:
         raise InstallError("choosing packages", "the distribution has no newer PostgreSQL than the one installed")
     libraries = re.findall(r"^Inst (lib\S+)", plan, re.MULTILINE)
-    # Compiled queries need LLVM, ten times the size of all the rest. A second C library would not fit the first.
+    # Omit LLVM, which only JIT needs and is ten times the size of the rest, and libc, which must match the system's.
     needed = [library for library in libraries if not re.match(r"libllvm|libc6|libc-|.*-perl$", library)]
-    # The client's programs belong beside the server's, also where the system has them.
+    # The client programs must be in the server's directory even if the system already has them.
     return ["postgresql-" + majors[0], "postgresql-client-" + majors[0], *needed]
 
 
 def wrap_postgresql(target: str) -> None:
-    """Make ``bin``: each program of PostgreSQL, started with the libraries that came with it."""
-    for part in ("llvmjit*", "bitcode"):  # a server that finds them wants LLVM
+    """Create ``bin`` with a wrapper for each PostgreSQL program that selects the downloaded libraries."""
+    for part in ("llvmjit*", "bitcode"):  # if these exist, the server tries to load LLVM
         for path in glob.glob(os.path.join(target, "usr/lib/postgresql/*/lib", part)):
             shutil.rmtree(path) if os.path.isdir(path) else os.remove(path)
     libraries = {
@@ -181,17 +178,14 @@ def wrap_postgresql(target: str) -> None:
         os.chmod(wrapper, 0o755)
 
 
-# -- conda-forge ------------------------------------------------------------------------------------------------------
-
-
 def fetch_from_conda(name: str, target: str, lock_fd: int) -> None:
-    """Make a conda environment of the server alone; raises InstallFailed."""
+    """Create a conda environment that contains only the server. Raises InstallError on failure."""
     if name == "postgresql" and os.getuid() == 0 and not is_world_traversable(target):
-        # It finds its files by the path that it was installed to: a copy elsewhere does not run.
-        hint = "root's servers run as another user, who cannot enter {}: set HOLDFAST_ENV_DIR to an open directory"
+        # This build locates its files by its installation path, so it cannot be copied elsewhere.
+        hint = "the PostgreSQL user cannot access {}: set HOLDFAST_ENV_DIR to a world-readable directory"
         raise InstallError("installing from conda-forge", hint.format(target))
     work = target + ".packages"
-    # With a home of its own it leaves nothing in the user's.
+    # A temporary HOME keeps conda from writing to the user's.
     settings = ["HOME=" + work, "CONDA_PKGS_DIRS=" + work, "MAMBA_ROOT_PREFIX=" + work]
     mirrors = os.path.join(home_dir(), ".condarc")
     if home_dir() and os.path.exists(mirrors) and "CONDARC" not in os.environ:
@@ -206,6 +200,6 @@ def fetch_from_conda(name: str, target: str, lock_fd: int) -> None:
 
 
 def is_world_traversable(path: str) -> bool:
-    """Whether everybody may enter the directories above."""
+    """Return True if all users have search permission on every ancestor directory."""
     parent = os.path.dirname(path)
     return bool(os.stat(parent).st_mode & 0o001) and (parent == "/" or is_world_traversable(parent))

@@ -30,7 +30,7 @@ def test_each_installer_creates_environment_once(clone: Clone, installer: str) -
     skip_without(installer)
     first = clone.run("demo", "--seed", "7", HOLDFAST_INSTALLER=installer)
     assert first.invocation["argv"] == ["demo", "--seed", "7"]
-    assert "making the environment" in first.errors
+    assert "creating the environment" in first.errors
     [environment] = clone.environments
     assert first.invocation["prefix"] == str(environment)
     facts = json.loads((environment / "holdfast-environment.json").read_text())
@@ -75,7 +75,7 @@ def test_incomplete_environment_is_recreated(clone: Clone) -> None:
     for module in environment.glob("lib/*/site-packages/click.py"):
         module.unlink()
     again = clone.run("status")
-    assert "making the environment" in again.errors
+    assert "creating the environment" in again.errors
     assert again.invocation["prefix"] == str(environment)
     assert list(environment.glob("lib/*/site-packages/click.py"))
 
@@ -84,7 +84,7 @@ def test_concurrent_starts_create_one_environment(clone: Clone) -> None:
     both = [clone.start("status") for _ in range(2)]
     results = [process.communicate(timeout=380) for process in both]
     assert [process.returncode for process in both] == [0, 0], results
-    assert sum("making the environment in" in errors for _, errors in results) == 1
+    assert sum("creating the environment in" in errors for _, errors in results) == 1
     assert len(clone.environments) == 1
 
 

@@ -92,7 +92,7 @@ def test_installed_server_is_not_downloaded(clone: Clone, fetchers: Fetchers, ma
     assert "no usable etcd" in clone.run("demo").errors, "etcd was removed"
     assert fetchers.calls()
     (machine.bin / "apt-get").unlink()
-    assert "that takes apt-get, or one of micromamba, mamba, conda" in clone.run("demo").errors
+    assert "this requires apt-get, or one of micromamba, mamba, conda" in clone.run("demo").errors
     assert clone.run("demo", HOLDFAST_ETCD="/somewhere/etcd").errors == NO_COMPILER, (
         "HOLDFAST_ETCD overrides the search"
     )
@@ -100,7 +100,7 @@ def test_installed_server_is_not_downloaded(clone: Clone, fetchers: Fetchers, ma
 
 def test_missing_server_is_downloaded_once(clone: Clone, fetchers: Fetchers) -> None:
     fetchers.install_apt(APT_GET.format(lists=True, version="3.4.23"))
-    assert "fetching etcd by apt-get" in clone.run("status").errors
+    assert "fetching etcd with apt-get" in clone.run("status").errors
     assert version_of(etcd_of(clone)) == "etcd Version: 3.4.23"
     assert [arguments[-2:] for arguments in fetchers.calls()] == [["download", "etcd-server"]]
     assert sorted(path.name for path in (clone.programs / "etcd").iterdir()) == ["bin", "usr"]
@@ -189,7 +189,7 @@ def test_conda_download_into_private_directory_is_refused(tmp_path: Path) -> Non
     (tmp_path / "closed").mkdir(mode=0o700)
     with pytest.raises(InstallError) as refused:
         fetch_from_conda("postgresql", str(tmp_path / "closed" / "postgresql"), 0)
-    assert "set HOLDFAST_ENV_DIR to an open directory" in refused.value.output
+    assert "set HOLDFAST_ENV_DIR to a world-readable directory" in refused.value.output
 
 
 PLAN = """

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import peers
 import pytest
-from cells import COMPILED, HAPROXY, PGBOUNCER, BenchCase
 from plan import BenchPlan
+from results import COMPILED, HAPROXY, PGBOUNCER, BenchCase
 
 
 def cell(clients: int = 8, tls: bool = False, pooling: str = "transaction") -> BenchCase:
@@ -41,7 +41,7 @@ def test_peer_is_found_or_install_hint_is_given(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(peers, "SYSTEM", tmp_path)
     assert peers.find("pgbouncer", tmp_path) is None
-    assert "install the package pgbouncer, or run with --fetch" in peers.format_missing_hint("pgbouncer")
+    assert "install the pgbouncer package, or use --fetch" in peers.format_missing_hint("pgbouncer")
     fetched = tmp_path / "root" / "usr" / "sbin" / "pgbouncer"
     fetched.parent.mkdir(parents=True)
     fetched.touch(0o755)

@@ -1,4 +1,4 @@
-"""What became of each test of a suite, read from the reports of its runner; and two runs of one suite compared."""
+"""Parsing of test runner reports, and comparison of two runs of a client suite."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DIFFERENCES = Path(__file__).with_name("differences.toml")
 
 
 class CaseOutcome(StrEnum):
-    """Of one test."""
+    """Outcome of one test."""
 
     PASSED = "passed"
     FAILED = "failed"
@@ -24,18 +24,18 @@ class CaseOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class CaseResult:
-    """One test; ``words`` are what its runner said of a failure."""
+    """Result of one test; ``output`` is the runner's description of a failure."""
 
     outcome: CaseOutcome
     output: str = ""
 
 
 SuiteResults = dict[str, CaseResult]
-"""By the test's name."""
+"""Results by test name."""
 
 
 def parse_junit(reports: Iterable[Path], log: Path) -> SuiteResults:
-    """Of reports in JUnit's XML; SystemExit with the last words of ``log`` if there is none."""
+    """Parse JUnit XML reports. Raises SystemExit with the tail of ``log`` if they contain no test."""
     results: SuiteResults = {}
     for report in reports:
         if not report.exists():
@@ -46,7 +46,7 @@ def parse_junit(reports: Iterable[Path], log: Path) -> SuiteResults:
             if failures:
                 messages = "\n".join(f"{element.get('message') or ''}\n{element.text or ''}" for element in failures)
                 results[name] = CaseResult(CaseOutcome.FAILED, messages)
-            elif name not in results:  # a test may have a second entry, for what was wrong with its end
+            elif name not in results:  # a teardown error adds a second entry for the same test
                 results[name] = CaseResult(
                     CaseOutcome.SKIPPED if case.find("skipped") is not None else CaseOutcome.PASSED
                 )
@@ -54,7 +54,7 @@ def parse_junit(reports: Iterable[Path], log: Path) -> SuiteResults:
 
 
 def parse_go_test(output: Path, log: Path) -> SuiteResults:
-    """Of what ``go test -json`` printed."""
+    """Parse the output of ``go test -json``."""
     results: SuiteResults = {}
     messages: dict[str, list[str]] = {}
     outcomes = {"pass": CaseOutcome.PASSED, "fail": CaseOutcome.FAILED, "skip": CaseOutcome.SKIPPED}
@@ -67,7 +67,7 @@ def parse_go_test(output: Path, log: Path) -> SuiteResults:
             messages.setdefault(name, []).append(event["Output"])
         elif event["Action"] in outcomes:
             results[name] = CaseResult(outcomes[event["Action"]], "".join(messages.pop(name, ())))
-    # What had begun when a package ended too early.
+    # Tests that were still running when their package exited count as failed.
     results |= {
         name: CaseResult(CaseOutcome.FAILED, "".join(lines)) for name, lines in messages.items() if name not in results
     }
@@ -76,32 +76,32 @@ def parse_go_test(output: Path, log: Path) -> SuiteResults:
 
 def _require_results(results: SuiteResults, log: Path) -> SuiteResults:
     if not results:
-        raise SystemExit(f"the suite ran no test; its last words:\n{log.read_text(errors='replace')[-3000:]}")
+        raise SystemExit(f"the suite ran no test; end of its log:\n{log.read_text(errors='replace')[-3000:]}")
     return results
 
 
 @dataclass(slots=True)
 class SuiteComparison:
-    """One suite, on PostgreSQL itself and through the proxy."""
+    """Comparison of a suite's direct run with its run through the proxy."""
 
     passed: int = 0
-    """Through the proxy."""
+    """Number of tests that passed through the proxy."""
     skipped: int = 0
     failed_directly: list[str] = field(default_factory=list)
-    """Failed on PostgreSQL itself, too: that says nothing of the proxy."""
+    """Tests that also failed without the proxy."""
     known_failures: dict[str, list[str]] = field(default_factory=dict)
-    """Failed, and it is known why, by the reason."""
+    """Expected failures, by reason."""
     failed: dict[str, str] = field(default_factory=dict)
-    """Failed through the proxy alone, and nobody knows why: what the runner said."""
+    """Runner output of each test that failed only through the proxy, for no known reason."""
 
 
 def compare(direct: SuiteResults, proxied: SuiteResults, known: Mapping[str, Iterable[str]]) -> SuiteComparison:
-    """``known``: patterns of names (as of files) by the reason for which such tests fail behind a pooler."""
+    """Classify each test. ``known`` maps each reason to glob patterns of the tests that fail behind a pooler."""
     comparison = SuiteComparison()
     for name in sorted(direct.keys() | proxied.keys()):
         before, test = direct.get(name), proxied.get(name)
         if test is None:
-            test = CaseResult(CaseOutcome.FAILED, "it was not run at all")
+            test = CaseResult(CaseOutcome.FAILED, "the test did not run")
         if test.outcome is CaseOutcome.PASSED:
             comparison.passed += 1
         elif test.outcome is CaseOutcome.SKIPPED:
@@ -118,6 +118,6 @@ def compare(direct: SuiteResults, proxied: SuiteResults, known: Mapping[str, Ite
 
 
 def load_known_differences(suite: str) -> tuple[dict[str, str], dict[str, list[str]]]:
-    """What each reason means, and the patterns of a suite's tests by reason."""
+    """Return the description of each reason, and the suite's test name patterns by reason."""
     known = tomllib.loads(DIFFERENCES.read_text())
     return known["reasons"], known.get(suite, {})

@@ -1,10 +1,11 @@
-"""Clients that know what the answer must be, to the byte: every statement asks for a number that nobody else asks for.
+"""Load generator that detects misrouted responses: each statement selects a unique value (a nonce).
 
-    python bench/nonces.py --at HOST:PORT [--at HOST:PORT] [--rate 1000] [--clients 24]
+    python bench/response_check.py --proxy HOST:PORT [--proxy HOST:PORT] [--rate 1000] [--clients 24]
 
-They send statements one at a time and many at once, as text, prepared under a name and prepared each time, and log in
-again wherever they can when a connection ends. Every few seconds a line of JSON says what they met so far. The password
-is the first line of the standard input, whose end is theirs; so is SIGTERM. `bench/soak.py --statements` uses them.
+Clients send single and pipelined statements, as simple queries and as named and unnamed prepared statements, and
+compare each response byte for byte. After a disconnection they reconnect to any available proxy. Cumulative statistics
+are printed as a JSON line every few seconds. The password is the first line of standard input; end of input or SIGTERM
+stops the program. Used by `bench/soak.py --statements`.
 """
 
 from __future__ import annotations
@@ -21,39 +22,38 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from throng import ScramLogin
+from raw_clients import ScramLogin
 
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER
 
 BATCH_SIZES = (1, 1, 1, 20, 100, 200)
-"""How many statements are sent before an answer is read; one of these at random."""
+"""Numbers of statements sent before reading a response; one is chosen at random for each batch."""
 RESPONSE_TIMEOUT_S = 60.0
-"""Who has no answer for so long is stuck."""
+"""Time without a response after which a client counts as stuck."""
 LOGIN_TIMEOUT_S = 5.0
 MAX_REPORTED_MISMATCHES = 50
-"""Of answers that were another's."""
 REPORT_INTERVAL_S = 5.0
 _RECEIVE_BYTES = 65536
 _BIND = b"\0%b\0\0\0\0\x01%b%b\0\0"
-"""Unnamed portal, the statement's name, text formats, one parameter, text results."""
+"""Body of Bind: unnamed portal, statement name, one text parameter, text results."""
 
 
 @dataclass
 class NonceStats:
-    """What the clients met so far."""
+    """Cumulative client statistics."""
 
     statements: int = 0
-    """Answered, each with its own number."""
+    """Number of statements that returned a row."""
     mismatches: list[str] = field(default_factory=list)
-    """Answers to somebody else's statement, or to an earlier one of the same client."""
+    """Responses that belonged to another client, or to an earlier statement."""
     errors: Counter[str] = field(default_factory=Counter)
-    """By SQLSTATE and text; ``closed`` for a connection that ended without a word."""
+    """Counts by SQLSTATE and message; ``closed`` counts lost or refused connections."""
     stuck: int = 0
     logins: int = 0
     longest_ms: float = 0.0
-    """That a client waited for the answers to what it had sent together."""
+    """Longest wait for the responses to one batch."""
 
 
 def _bind_and_execute(name: bytes, nonce: bytes) -> bytes:
@@ -62,22 +62,22 @@ def _bind_and_execute(name: bytes, nonce: bytes) -> bytes:
 
 
 NonceGroup = list[bytes]
-"""Numbers that are asked for in one request, and answered up to one ReadyForQuery."""
+"""Nonces of one request, whose response ends with one ReadyForQuery."""
 
 
 def encode_simple_query(group: NonceGroup) -> bytes:
-    """As psql sends it; several are one text."""
+    """Encode the group as one Query message with a statement per nonce."""
     return m.query(b"; ".join([b"SELECT '%b'" % nonce for nonce in group]))
 
 
 def encode_named_statement(group: NonceGroup) -> bytes:
-    """A statement that `PREPARE_BY_NAME` has prepared."""
+    """Encode an execution of the statement that `PREPARE_BY_NAME` prepared."""
     return _bind_and_execute(b"nonce", group[0])
 
 
 def encode_unnamed_statement(group: NonceGroup) -> bytes:
-    """Prepared and executed in one go, as most drivers do with parameters."""
-    return m.message(m.PARSE, b"\0SELECT $1::text AS anew\0\0\0") + _bind_and_execute(b"", group[0])
+    """Encode Parse, Bind and Execute together, as most drivers do for a query with parameters."""
+    return m.message(m.PARSE, b"\0SELECT $1::text AS unnamed\0\0\0") + _bind_and_execute(b"", group[0])
 
 
 PREPARE_BY_NAME = m.message(m.PARSE, b"nonce\0SELECT $1::text\0\0\0") + m.message(m.SYNC)
@@ -86,11 +86,11 @@ READY = m.ready_for_query(m.IDLE)
 
 @dataclass(frozen=True, slots=True)
 class QueryMode:
-    """How a client asks."""
+    """Protocol variant that a client uses."""
 
     encode: Callable[[NonceGroup], bytes]
     is_multi_statement: bool = False
-    """What is sent together is one text, not one request for each statement."""
+    """True if a batch is one multi-statement query instead of one request per statement."""
 
 
 MULTI_STATEMENT = QueryMode(encode_simple_query, is_multi_statement=True)
@@ -105,7 +105,7 @@ QUERY_MODES = (
 
 
 class NonceClient:
-    """One client; `run` is the whole life of its thread."""
+    """A client; `run` is the body of its thread."""
 
     def __init__(
         self, number: int, addresses: list[tuple[str, int]], login: ScramLogin, rate: float, stats: NonceStats
@@ -119,10 +119,9 @@ class NonceClient:
         self._random = random.Random(number)
         self._sent = 0
         self._response_template: bytes | None = None
-        """The answer to one statement, to the last byte before the ReadyForQuery, with a place for the number."""
+        """Expected response to one statement, without ReadyForQuery, with a placeholder for the nonce."""
 
     def run(self, stopping: threading.Event) -> None:
-        """Ask until told to stop."""
         began_s = time.monotonic()
         sock: socket.socket | None = None
         while not stopping.is_set():
@@ -157,7 +156,7 @@ class NonceClient:
                 self._check(sock, b"", [[]])
             self._stats.logins += 1
             return sock
-        raise ConnectionRefusedError("no proxy lets anybody in")
+        raise ConnectionRefusedError("could not connect to any proxy")
 
     def _run_batch(self, sock: socket.socket, count: int) -> None:
         nonces = [b"%b.%010d" % (self._name.encode(), self._sent + i) for i in range(count)]
@@ -193,7 +192,7 @@ class NonceClient:
         return data
 
     def _check(self, sock: socket.socket, received: bytes, groups: list[NonceGroup]) -> None:
-        """The long way: message by message; an empty group is a request that is answered without a row."""
+        """Check the responses message by message. An empty group stands for a request that returns no row."""
         decoder, data, answered, rows, failed = FrameDecoder(), received, 0, [], False
         while True:
             buffer, frames = decoder.feed(data)
@@ -206,8 +205,8 @@ class NonceClient:
                     report = m.read_error_report(body)
                     self._stats.errors[f"{report.sqlstate} {report.text}"] += 1
                 elif kind == m.READY_FOR_QUERY and answered == len(groups):
-                    self._stats.mismatches.append(f"one more than {groups[-1]}: {rows}")
-                    raise ConnectionResetError("what comes next would be taken for another answer")
+                    self._stats.mismatches.append(f"extra response after {groups[-1]}: {rows}")
+                    raise ConnectionResetError("responses are out of step with requests")
                 elif kind == m.READY_FOR_QUERY:
                     expected = groups[answered]
                     if rows != (expected[: len(rows)] if failed else expected):
@@ -224,14 +223,13 @@ class NonceClient:
 
 
 def main() -> None:
-    """Start the clients, and tell of them until SIGTERM."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--at", action="append", required=True, help="HOST:PORT of a proxy; may be given again")
-    parser.add_argument("--rate", type=float, default=1000.0, help="statements a second, all together [1000]")
+    parser.add_argument("--proxy", action="append", required=True, help="HOST:PORT of a proxy; can be repeated")
+    parser.add_argument("--rate", type=float, default=1000.0, help="total statements per second [1000]")
     parser.add_argument("--clients", type=int, default=24, help="[24]")
     arguments = parser.parse_args()
-    addresses = [(host, int(port)) for host, _, port in (at.rpartition(":") for at in arguments.at)]
-    login = ScramLogin(APP_USER, sys.stdin.readline().strip(), APP_DATABASE, "nonces")
+    addresses = [(host, int(port)) for host, _, port in (proxy.rpartition(":") for proxy in arguments.proxy)]
+    login = ScramLogin(APP_USER, sys.stdin.readline().strip(), APP_DATABASE, "response_check")
     stopping, stats = threading.Event(), [NonceStats() for _ in range(arguments.clients)]
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     threading.Thread(target=stop_at_end_of_input, args=(stopping,), daemon=True).start()
@@ -249,13 +247,12 @@ def main() -> None:
 
 
 def stop_at_end_of_input(stopping: threading.Event) -> None:
-    """Whoever started these clients is gone."""
+    """Stop when the parent process closes the pipe or exits."""
     sys.stdin.read()
     stopping.set()
 
 
 def merge_stats(stats: list[NonceStats]) -> NonceStats:
-    """What all clients met."""
     errors: Counter[str] = Counter()
     for client_stats in stats:
         errors.update(client_stats.errors)

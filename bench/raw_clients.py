@@ -1,4 +1,4 @@
-"""Very many clients in one process: each has a connection that costs as little as can be, and asks all at once."""
+"""Minimal PostgreSQL clients on raw sockets, so that one process can drive thousands of connections."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from holdfast.pgwire.frames import FrameDecoder
 from holdfast.pgwire.scram import MECHANISM, ScramClient, ScramKeys, derive_keys
 
 SPARE_FILES = 200
-"""Open files of a process besides its clients' connections."""
+"""File descriptors needed in addition to the client connections."""
 _RECEIVE_BYTES = 65536
 
 
 def raise_file_limit(connections: int) -> None:
-    """Let this process, and those that it starts, have so many connections; SystemExit with what to do."""
+    """Raise RLIMIT_NOFILE for this process and its children. Raises SystemExit if the hard limit is too low."""
     needed = connections + SPARE_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < needed:
         raise SystemExit(
-            f"{connections} connections need {needed} open files, and this user may have {hard}: raise the hard limit "
-            f"(as root: prlimit --pid $$ --nofile={needed}:{needed}, or LimitNOFILE= of the service), or ask for fewer"
+            f"{connections} connections need {needed} open files, but the hard limit is {hard}: raise it (as root: "
+            f"prlimit --pid $$ --nofile={needed}:{needed}, or LimitNOFILE= in the service), or use fewer clients"
         )
     if soft != resource.RLIM_INFINITY and soft < needed:
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
@@ -36,30 +36,30 @@ def raise_file_limit(connections: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ClientResponse:
-    """What one client got for one statement."""
+    """Result of one client's statement."""
 
     client: int
     at_s: float
-    """When it was complete: Unix time."""
+    """Unix time at which the response was complete."""
     row: tuple[str | None, ...]
-    """The last one."""
+    """The last row returned."""
     error: str | None
 
 
 class _SwarmClient:
-    __slots__ = ("cutter", "error", "row", "sock")
+    __slots__ = ("decoder", "error", "row", "sock")
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
-        self.cutter: FrameDecoder | None = None
+        self.decoder: FrameDecoder | None = None
         self.row: tuple[str | None, ...] = ()
         self.error: str | None = None
 
     def feed(self, data: bytes) -> bool:
-        """Whether the answer is complete."""
-        if self.cutter is None:
-            self.cutter = FrameDecoder()
-        buffer, frames = self.cutter.feed(data)
+        """Process received bytes, and return True when the response is complete."""
+        if self.decoder is None:
+            self.decoder = FrameDecoder()
+        buffer, frames = self.decoder.feed(data)
         for kind, start, end in frames:
             if kind == m.DATA_ROW:
                 values = m.read_data_row(buffer[start + 5 : end])
@@ -68,13 +68,13 @@ class _SwarmClient:
                 report = m.read_error_report(buffer[start + 5 : end])
                 self.error = f"{report.severity} {report.sqlstate}: {report.text}"
             elif kind == m.READY_FOR_QUERY:
-                self.cutter = None
+                self.decoder = None
                 return True
         return False
 
 
 class ScramLogin:
-    """How to log in as one user, as cheaply as can be: a password's keys are derived once."""
+    """SCRAM authentication for one user, with the derived keys cached across connections."""
 
     def __init__(self, user: str, password: str, database: str, application: str) -> None:
         self._startup_message = m.startup_message({"user": user, "database": database, "application_name": application})
@@ -82,7 +82,7 @@ class ScramLogin:
         self._keys: dict[tuple[bytes, int], ScramKeys] = {}
 
     def connect(self, host: str, port: int, timeout_s: float) -> socket.socket:
-        """A connection that takes statements, in blocking mode; raises OSError."""
+        """Return an authenticated, blocking socket. Raises OSError on failure."""
         sock = socket.create_connection((host, port), timeout_s)
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -121,11 +121,11 @@ class ScramLogin:
 
 
 class ClientSwarm:
-    """The clients of one user; they log in one after the other and stay."""
+    """A set of persistent connections of one user."""
 
     def __init__(self, host: str, port: int, user: str, password: str, database: str) -> None:
         self._address = host, port
-        self._login = ScramLogin(user, password, database, "crowd")
+        self._login = ScramLogin(user, password, database, "many_clients")
         self._clients: list[_SwarmClient] = []
         self._epoll = select.epoll()
 
@@ -133,14 +133,13 @@ class ClientSwarm:
         return len(self._clients)
 
     def close(self) -> None:
-        """Leave."""
         for client in self._clients:
             with contextlib.suppress(OSError):
                 client.sock.close()
         self._epoll.close()
 
     def add_clients(self, count: int) -> None:
-        """So many more log in; raises SystemExit if one cannot."""
+        """Connect ``count`` more clients, one at a time. Raises SystemExit if one fails."""
         for _ in range(count):
             try:
                 client = _SwarmClient(self._login.connect(*self._address, timeout_s=60))
@@ -151,9 +150,9 @@ class ClientSwarm:
             self._clients.append(client)
 
     def query_all(self, text: Callable[[int], str], timeout_s: float) -> list[ClientResponse]:
-        """Everybody sends the statement that ``text`` gives for his number, nobody waits for another.
+        """Send ``text(client number)`` on every connection without waiting, then collect the responses.
 
-        Returns the answers in the order in which they came; whoever has none after ``patience_s`` has an error.
+        Responses are in order of arrival. A client without one after ``timeout_s`` is reported with an error.
         """
         by_descriptor = {}
         for number, client in enumerate(self._clients):
@@ -176,5 +175,5 @@ class ClientSwarm:
                 if not data or client.feed(data):
                     del by_descriptor[descriptor]
                     responses.append(ClientResponse(number, time.time(), client.row, client.error))
-        missing = [ClientResponse(number, time.time(), (), "no answer") for number in by_descriptor.values()]
+        missing = [ClientResponse(number, time.time(), (), "no response") for number in by_descriptor.values()]
         return responses + missing

@@ -1,11 +1,11 @@
-"""Whether a session is ever shown less than what it has written, and how many reads the standbys take over.
+"""Check of read-your-writes consistency with lagging standbys, and of the share of reads that they serve.
 
-    python bench/reads.py [--pairs 100000] [--clients 8] [--think-ms 20] [--output FILE]
+    python bench/read_your_writes.py [--pairs 100000] [--clients 8] [--think-ms 20] [--output FILE]
 
-Makes a cluster of its own with two standbys that lag: one by 30 ms at least, and replay is paused on one or both of
-them for up to two seconds again and again. Clients write a number and read it, half of them in the same session, half
-in another one by token (`SHOW holdfast.lsn`, `SET holdfast.wait_for`). To compare, a tenth of so many pairs is read on
-the read-only port first, which promises nothing. Exit status 1 if a routed read is stale, or if no standby answered.
+Creates a temporary cluster with two standbys. One lags by at least 30 ms, and replay is repeatedly paused on one or
+both for up to two seconds. Clients write a number and read it back: half in the same session, half in another session
+with an LSN token (`SHOW holdfast.lsn`, `SET holdfast.wait_for`). As a control, a tenth as many pairs first use the
+read-only port, which gives no guarantee. Exits with status 1 if a routed read is stale or no standby served a read.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ HEALTHY_TIMEOUT_S = 300.0
 
 
 async def execute(dsn: str, *statements: str) -> None:
-    """Run statements on one server, as the superuser."""
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
         for statement in statements:
             await connection.execute(statement.encode())
@@ -59,9 +58,9 @@ async def induce_lag(dsns: list[str], seed: int) -> None:
 
 
 async def run_pairs(checker: ReadYourWritesChecker, standbys: list[str], console: Console) -> dict[str, Any]:
-    """Make them while the standbys lag."""
+    """Run the write-read pairs while the standbys lag."""
     await checker.setup()
-    await asyncio.sleep(1.0)  # the table comes to the standbys
+    await asyncio.sleep(1.0)  # let the table replicate to the standbys
     lag_task = asyncio.create_task(induce_lag(standbys, 7))
     started = time.monotonic()
     checker.start()
@@ -87,9 +86,9 @@ async def run_pairs(checker: ReadYourWritesChecker, standbys: list[str], console
 
 
 async def measure(cluster: LocalCluster, options: argparse.Namespace, console: Console) -> dict[str, Any]:
-    """First what the read-only port shows, then what is routed."""
+    """Measure the read-only port, then automatic routing."""
     if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
-        raise RuntimeError(f"the cluster is not whole: {cluster.format_log_hint()}")
+        raise RuntimeError(f"the cluster is not healthy: {cluster.format_log_hint()}")
     cluster_state = await cluster.read_cluster_state()
     assert cluster_state is not None
     assert cluster_state.leader is not None
@@ -107,13 +106,11 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace, console: C
 
 
 async def run(options: argparse.Namespace, console: Console) -> dict[str, Any]:
-    """In a cluster of its own."""
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(step, style="dim")) as cluster:
         return await measure(cluster, options, console)
 
 
 def main() -> int:
-    """See the module's text."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--pairs", type=int, default=100_000)
     parser.add_argument("--clients", type=int, default=8)

@@ -1,12 +1,12 @@
-"""Ten thousand clients on one proxy: what each takes of its memory, and how they come through failovers.
+"""Benchmark of proxy memory use and failover latency with 10,000 clients.
 
-    python bench/crowd.py [--clients 10000] [--rounds 3] [--how failover] [--output FILE]
+    python bench/many_clients.py [--clients 10000] [--rounds 3] [--method failover] [--output FILE]
 
-Makes a cluster of its own and a proxy in front of it that shares its server connections. The clients log in, run one
-statement each, and stay; the proxy's memory is measured before and after. Then, in each round, the primary's PostgreSQL
-is killed (or a switchover asked for), everybody sends a statement while no primary serves, and it is noted who was
-answered when, and what. Every statement carries its client's number and asks the server for its clock, so that it is
-known when the first of them reached the new primary. Exit status 1 if a client met an error, or another one's answer.
+Creates a temporary cluster and a proxy with transaction pooling. The clients connect, run one statement and stay idle;
+the proxy's memory is measured before and after. Each round then kills the primary or starts a switchover, and every
+client sends a statement while there is no primary. The statement returns the client's number, to detect misrouted
+responses, and the server's clock, to show when it ran. Exits with status 1 if a client receives an error or another
+client's response.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from cells import COMPILED, INTERPRETED
 from poolers import Pooler, PoolerEnvironment, PoolerLauncher, copy_sources
+from raw_clients import ClientResponse, ClientSwarm, raise_file_limit
+from results import COMPILED, INTERPRETED
 from rich.console import Console
 from rich.table import Table
-from throng import ClientResponse, ClientSwarm, raise_file_limit
 
 from holdfast.dcs.interface import KeyPut
 from holdfast.model.cluster_state import ClusterState, EpochPhase
@@ -38,32 +38,32 @@ from holdfast.sandbox.startup import temporary_cluster
 
 FAILOVER, SWITCHOVER = "failover", "switchover"
 WARM_CLIENTS = 50
-"""Log in before the first look at the memory: what the proxy needs once is not counted."""
+"""Clients that connect before the first memory sample, so that one-time allocations are not counted."""
 TIMEOUT_S = 60.0
 HEALTHY_TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
 class FailoverRound:
-    """One failover; times are milliseconds after the register named the new primary, unless said."""
+    """Measurements of one failover or switchover. Unless noted, times count from when the new primary was serving."""
 
     method: str
     clients: int
     errors: int
     misrouted: int
-    """Answers that belonged to another client."""
+    """Number of responses that belonged to another client."""
     stalled_ms: float
-    """From the kill, or the order, to the register's change."""
+    """Time from the kill or the switchover request until the new primary was serving."""
     reached_ms: float
-    """When the first held statement ran on the new primary, by its clock."""
+    """Time until the first held statement ran on the new primary, by the server's clock."""
     first_ms: float
-    """When the first client had its answer."""
+    """Time until the first response."""
     last_ms: float
-    """When the last one had."""
+    """Time until the last response."""
 
 
 async def wait_until_serving(cluster: LocalCluster, epoch: int, watching: asyncio.Event) -> float:
-    """Wait until the register says that a primary serves in a later epoch; returns when (Unix time)."""
+    """Wait until the cluster state shows a serving primary after ``epoch``, and return the Unix time."""
     keys = DcsKeys(cluster.file.cluster)
     watching.set()
     async for change in cluster.dcs().watch(keys.prefix):
@@ -72,16 +72,15 @@ async def wait_until_serving(cluster: LocalCluster, epoch: int, watching: asynci
             cluster_state = ClusterState.from_json(change.entry.value)
             if cluster_state.phase is EpochPhase.SERVING and cluster_state.epoch > epoch:
                 return at_s
-    raise StoredStateError("the watch of the store ended")
+    raise StoredStateError("the DCS watch ended unexpectedly")
 
 
 def build_statement(number: int) -> str:
-    """A client's statement."""
     return f"SELECT {number}, extract(epoch FROM clock_timestamp())"
 
 
 async def wait_until_pool_empty(cluster: LocalCluster, pooler: Pooler) -> None:
-    """Until the proxy knows that its servers are gone: what it sent to them before nobody can hold."""
+    """Wait until the proxy has dropped its dead connections; a statement sent on one could not be held."""
     while True:
         async with cluster.http().get(f"http://{LOOPBACK}:{pooler.api_port}/status") as response:
             pools = (await response.json())["pools"]["write"]
@@ -92,10 +91,10 @@ async def wait_until_pool_empty(cluster: LocalCluster, pooler: Pooler) -> None:
 async def fail_over(
     cluster: LocalCluster, pooler: Pooler, clients: ClientSwarm, method: str
 ) -> tuple[FailoverRound, list[str]]:
-    """One round, and the errors of clients."""
+    """Run one round, and return its measurements and the clients' errors."""
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
-        raise SystemExit("the cluster does not serve")
+        raise SystemExit("the cluster has no primary")
     watching = asyncio.Event()
     watch = asyncio.create_task(wait_until_serving(cluster, cluster_state.epoch, watching))
     await watching.wait()
@@ -117,7 +116,6 @@ async def fail_over(
 
 
 async def wait_for_switchover_start(cluster: LocalCluster) -> None:
-    """Until the register says that a switchover is on its way."""
     while (cluster_state := await cluster.read_cluster_state()) is None or cluster_state.switchover_target is None:
         if cluster_state is not None and cluster_state.phase is not EpochPhase.SERVING:
             return
@@ -125,7 +123,6 @@ async def wait_for_switchover_start(cluster: LocalCluster) -> None:
 
 
 def evaluate_round(method: str, responses: list[ClientResponse], began_s: float, served_s: float) -> FailoverRound:
-    """What a round's answers say."""
     successful = [response for response in responses if response.error is None]
     misrouted = sum(response.row[0] != str(response.client) for response in successful)
     ran_s = [float(response.row[1] or 0) for response in successful if float(response.row[1] or 0) >= served_s - 0.1]
@@ -147,12 +144,11 @@ def evaluate_round(method: str, responses: list[ClientResponse], began_s: float,
 
 
 def print_results(memory_bytes: float, rounds: list[FailoverRound], errors: list[str], console: Console) -> None:
-    """The figures."""
-    console.print(f"memory of the proxy for an idle client: {memory_bytes / 1000:.2f} kB")
-    table = Table(caption="milliseconds; the last three after the register named the new primary")
-    for heading in ("round", "clients", "errors", "strangers", "no primary", "first one reached it", "first answer"):
+    console.print(f"proxy memory per idle client: {memory_bytes / 1000:.2f} kB")
+    table = Table(caption="milliseconds; the last three count from when the new primary was serving")
+    for heading in ("round", "clients", "errors", "misrouted", "no primary", "first executed", "first response"):
         table.add_column(heading, justify="right")
-    table.add_column("last answer", justify="right")
+    table.add_column("last response", justify="right")
     for result in rounds:
         figures = (result.stalled_ms, result.reached_ms, result.first_ms, result.last_ms)
         table.add_row(
@@ -169,14 +165,13 @@ def print_results(memory_bytes: float, rounds: list[FailoverRound], errors: list
 
 
 def parse_args() -> argparse.Namespace:
-    """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--clients", type=int, default=10_000, help="[10000]")
     parser.add_argument("--rounds", type=int, default=3, help="[3]")
-    parser.add_argument("--how", choices=(FAILOVER, SWITCHOVER, "both"), default=FAILOVER, help="both: in turn")
-    parser.add_argument("--pool-size", type=int, default=20, help="server connections that they share [20]")
+    parser.add_argument("--method", choices=(FAILOVER, SWITCHOVER, "both"), default=FAILOVER, help="both: alternate")
+    parser.add_argument("--pool-size", type=int, default=20, help="server connections per pool [20]")
     parser.add_argument("--compiled", action="store_true", help="compile the proxy first (needs a C compiler)")
-    parser.add_argument("--output", type=Path, help="write what was found there")
+    parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     options = parser.parse_args()
     if options.clients <= WARM_CLIENTS:
         parser.error(f"--clients must be more than {WARM_CLIENTS}")
@@ -186,7 +181,7 @@ def parse_args() -> argparse.Namespace:
 async def measure(
     options: argparse.Namespace, scratch: Path, console: Console
 ) -> tuple[float, list[FailoverRound], list[str]]:
-    """Bytes for each idle client, the rounds, and the errors."""
+    """Return the bytes per idle client, the rounds and the clients' errors."""
     name = COMPILED if options.compiled else INTERPRETED
     sources = copy_sources(name, scratch)
     if sources is None:
@@ -205,11 +200,11 @@ async def measure(
             await asyncio.to_thread(clients.add_clients, options.clients - WARM_CLIENTS)
             await asyncio.to_thread(clients.query_all, build_statement, TIMEOUT_S)
             memory_bytes = (pooler.memory_bytes() - before) / (options.clients - WARM_CLIENTS)
-            console.print(f"  {len(clients)} clients are there: {memory_bytes / 1000:.2f} kB each")
+            console.print(f"  {len(clients)} clients connected: {memory_bytes / 1000:.2f} kB each")
             for number in range(options.rounds):
                 if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
-                    raise SystemExit(f"the cluster was not whole within {HEALTHY_TIMEOUT_S:.0f} s")
-                method = (FAILOVER, SWITCHOVER)[number % 2] if options.how == "both" else options.how
+                    raise SystemExit(f"the cluster was not healthy within {HEALTHY_TIMEOUT_S:.0f} s")
+                method = (FAILOVER, SWITCHOVER)[number % 2] if options.method == "both" else options.method
                 result, round_errors = await fail_over(cluster, pooler, clients, method)
                 console.print(f"  round {number + 1}: {result}", soft_wrap=True)
                 rounds.append(result)
@@ -221,7 +216,6 @@ async def measure(
 
 
 async def main() -> None:
-    """Make the cluster, measure, show."""
     options = parse_args()
     raise_file_limit(options.clients)
     console = Console(stderr=True)

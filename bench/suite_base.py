@@ -1,4 +1,4 @@
-"""What every test suite of a client is: where it comes from, and how it is run against one server."""
+"""Base class for the test suites of client libraries."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from pathlib import Path
 
-from outcomes import SuiteResults
+from suite_results import SuiteResults
 
 GITHUB_URL = "https://github.com/"
 
 
 @dataclass(frozen=True, slots=True)
 class SuiteTarget:
-    """Where a suite connects to; the role is a superuser."""
+    """Connection parameters for a suite. The role is a superuser."""
 
     host: str
     port: int
@@ -26,7 +26,6 @@ class SuiteTarget:
 
     @property
     def dsn(self) -> str:
-        """For libpq and its like."""
         return (
             f"host={self.host} port={self.port} user={self.user} password={self.password} "
             f"dbname={self.database} sslmode=disable"
@@ -34,7 +33,7 @@ class SuiteTarget:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The same as variables."""
+        """The parameters as libpq environment variables."""
         return {
             "PGHOST": self.host,
             "PGPORT": str(self.port),
@@ -47,35 +46,35 @@ class SuiteTarget:
 
 @dataclass(frozen=True, slots=True)
 class SuitePaths:
-    """What the suites of one run share."""
+    """Directories that all suites of a run share."""
 
     cache: Path
-    """Sources and packages, kept for the next run."""
+    """Downloaded sources and packages, kept between runs."""
     scratch: Path
     bin_dir: Path
-    """Of PostgreSQL: psql, pgbench."""
+    """Directory of the PostgreSQL programs."""
 
 
 def run(command: list[str], cwd: Path, environment: dict[str, str] | None = None) -> None:
-    """Raises SystemExit with its last words if it fails."""
+    """Run a command. Raises SystemExit with the end of its output if it fails."""
     result = subprocess.run(command, cwd=cwd, env={**os.environ, **(environment or {})}, capture_output=True, text=True)
     if result.returncode != 0:
         raise SystemExit(f"{' '.join(command[:4])} failed:\n{(result.stdout + result.stderr)[-2000:]}")
 
 
 class ClientSuite(ABC):
-    """One client's."""
+    """The test suite of one client library."""
 
     name: str
     version: str
     repository: str = ""
-    """Of GitHub: ``owner/name``."""
+    """GitHub repository, as ``owner/name``."""
     tag: str = ""
     setup: tuple[str, ...] = ()
-    """SQL for each fresh database."""
+    """SQL statements to run in each new database."""
 
     def fetch_source(self, paths: SuitePaths) -> Path:
-        """Its sources, brought here once; raises SystemExit."""
+        """Clone the sources unless they are cached, and return their directory. Raises SystemExit on failure."""
         directory = paths.cache / f"{self.name}-{self.version}"
         if not directory.exists():
             clone = ["git", "clone", "--quiet", "--depth=1", "-c", "advice.detachedHead=false", "--branch", self.tag]
@@ -87,15 +86,15 @@ class ClientSuite(ABC):
 
     @abstractmethod
     def prepare(self, paths: SuitePaths) -> None:
-        """Bring here what is needed, once."""
+        """Download and build whatever is not yet cached."""
 
     @abstractmethod
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
-        """Run all of it, or what ``arguments`` of its own runner choose."""
+        """Run all tests, or those that ``arguments`` for the suite's runner select."""
 
     def execute(
         self, command: list[str], cwd: Path, environment: dict[str, str], log: Path, *, output: Path | None = None
     ) -> None:
-        """Run the tests; that some fail is no fault here. What it prints goes to ``log`` (or ``output``)."""
+        """Run the test command, ignoring its exit status. Output goes to ``log``, or stdout to ``output`` if given."""
         with log.open("wb") as stderr, (output or log).open("ab") as stdout:
             subprocess.run(command, cwd=cwd, env={**os.environ, **environment}, stdout=stdout, stderr=stderr)

@@ -1,14 +1,15 @@
-"""Fifty rejoins in a row under load: is the lost primary always back, by itself, as a standby, and nothing lost?
+"""Endurance test of automatic rejoin: repeatedly kill the primary under load and wait for it to return as a standby.
 
-    python bench/rejoins.py [--rounds 50] [--minutes M] [--rate 100] [--plain-every 4] [--spoil-every 10] [--output FILE]
+    python bench/rejoin.py [--rounds 50] [--minutes M] [--plain-every 4] [--corrupt-every 10] [--output FILE]
 
-Makes a cluster of its own. In each round every process of the primary is killed while clients write, and the next
-round begins when all nodes stream again. The primary's walsenders stand still for a moment before, so that its log goes
-beyond the fork and it must be rewound; in every fourth round they do not, and it may just start. In every tenth round
-the old primary's directory is spoiled so that pg_rewind fails, and a clone must mend it. At
-the end every row is compared with what its client was told, and all nodes with each other. Memory and file descriptors
-of the agents are noted after each round. Exit status 1 if a node is not back within ``--patience-s``, if a row is lost,
-doubled or altered, if a standby has not the primary's rows, or if an agent grows without bound.
+Creates a temporary cluster. Each round kills all PostgreSQL processes of the primary while clients write, and ends when
+all nodes are streaming again. The WAL senders are suspended shortly before the kill, so that the WAL diverges and
+pg_rewind is needed. Every fourth round omits this, so that the node may simply start. Every tenth round corrupts the
+data directory, so that pg_rewind fails and the node must be cloned.
+
+The agents' memory and file descriptors are sampled after each round. At the end, every row is compared with the outcome
+reported to its client, and the standbys with the primary. Exits with status 1 if a node does not rejoin within
+--timeout-s, a row is lost, duplicated or altered, a standby differs, or an agent leaks resources.
 """
 
 from __future__ import annotations
@@ -40,18 +41,18 @@ from holdfast.sandbox.startup import temporary_cluster
 from holdfast.system.files import remove_durably
 
 CORRUPTED_FILE = "pg_ident.conf"
-"""pg_rewind refuses a directory where the source has a file; the server needs it for nothing here."""
+"""File that is replaced by a directory, which makes pg_rewind fail. The server does not need it here."""
 POLL_S = 0.02
 DIVERGE_S = 0.2
-"""For some statements of each writer; no voter holds the primary for lost so soon."""
+"""Long enough for several statements per writer, but too short for failure detection."""
 MAX_MEMORY_GROWTH = 1.5
-"""An agent whose memory at the end is this many times what it was after the first quarter, grows without bound."""
+"""Largest permitted ratio of an agent's final memory to its peak in the first quarter of the run."""
 MAX_FD_GROWTH = 32
 
 
 @dataclass(frozen=True, slots=True)
 class AgentUsage:
-    """One agent after a round. ``threads`` and ``fds`` are counts."""
+    """Resource usage of one agent after a round."""
 
     resident_bytes: int
     fds: int
@@ -60,7 +61,7 @@ class AgentUsage:
 
 @dataclass(frozen=True, slots=True)
 class RejoinRound:
-    """One rejoin. ``how`` the node came back: start, rewind or clone; a clone after a rewind that failed is a clone."""
+    """Measurements of one rejoin. ``method`` is start, rewind or clone; a clone after a failed rewind is a clone."""
 
     number: int
     node: str
@@ -68,21 +69,21 @@ class RejoinRound:
     corrupted: bool
     method: str
     serving_ms: float
-    """From the kill until another epoch serves."""
+    """Time from the kill until a new primary is serving."""
     rejoin_ms: float
-    """From the kill until every node streams."""
+    """Time from the kill until all standbys are streaming."""
     agents: dict[str, AgentUsage]
 
 
 def find_rejoin_method(events: Sequence[Event], node: str, epoch: int) -> str:
-    """From the journal: what was done to the directory of a node since an epoch was opened against it."""
+    """Determine from the event log how ``node`` rejoined after ``epoch`` was opened."""
     began = max((n for n, e in enumerate(events) if e.kind == "epoch.opened" and e.epoch == epoch), default=0)
     kinds = [e.kind for e in events[began:] if e.source == node]
     return "clone" if "clone.done" in kinds else "rewind" if "rewind.done" in kinds else "start"
 
 
 class RejoinBenchmark:
-    """The rounds on one cluster."""
+    """Driver of the rounds and of the client load on one cluster."""
 
     def __init__(self, cluster: LocalCluster, options: argparse.Namespace, console: Console) -> None:
         self._cluster = cluster
@@ -102,7 +103,7 @@ class RejoinBenchmark:
         )
 
     async def run(self) -> HistoryCheckResult:
-        """All rounds under load; then every row."""
+        """Run all rounds under load, then verify the written rows."""
         await self.workload.setup()
         await self.workload.start()
         began_ms = self.workload.now_ms()
@@ -110,7 +111,7 @@ class RejoinBenchmark:
         for number in range(1, self._options.rounds + 1):
             if until_s is not None and time.monotonic() > until_s:
                 break
-            corrupt = self._options.spoil_every > 0 and number % self._options.spoil_every == 0
+            corrupt = self._options.corrupt_every > 0 and number % self._options.corrupt_every == 0
             plain = self._options.plain_every > 0 and number % self._options.plain_every == 0 and not corrupt
             if not await self._run_round(number, corrupt=corrupt, plain=plain):
                 break
@@ -120,23 +121,23 @@ class RejoinBenchmark:
     async def _read_cluster_state(self) -> ClusterState:
         cluster_state = await self._cluster.read_cluster_state()
         if cluster_state is None:
-            sys.exit("the store holds no register")
+            sys.exit("the DCS has no cluster state")
         return cluster_state
 
     async def _run_round(self, number: int, *, corrupt: bool, plain: bool) -> bool:
-        """Whether the node came back."""
+        """Run one round, and return True if the node rejoined."""
         before = await self._read_cluster_state()
         node = before.committed.leader.node
         agent = psutil.Process(self._agent_pid(node))
         if corrupt:
-            agent.suspend()  # nothing is done to the directory before it is spoiled
+            agent.suspend()  # keep the agent from using the data directory before it is corrupted
         try:
             if not plain:
                 await self._write_divergent_wal(node)
             began_s = time.monotonic()
             postgres = await asyncio.to_thread(open_postgres_processes, self._cluster.layout.data_dir(node))
             if postgres is None:
-                self.problems.append(f"round {number}: {node} leads and does not run")
+                self.problems.append(f"round {number}: PostgreSQL is not running on primary {node}")
                 return False
             postgres.kill()
             if corrupt:
@@ -146,14 +147,14 @@ class RejoinBenchmark:
             serving_s = await self._wait_for_new_primary(before)
         finally:
             agent.resume()
-        if serving_s is None or not await self._cluster.wait_until_healthy(self._options.patience_s):
-            self.problems.append(f"round {number}: not every node was back within {self._options.patience_s:g} s")
+        if serving_s is None or not await self._cluster.wait_until_healthy(self._options.timeout_s):
+            self.problems.append(f"round {number}: not all nodes rejoined within {self._options.timeout_s:g} s")
             return False
         rejoined_s = time.monotonic()
         after = await self._read_cluster_state()
         method = find_rejoin_method(await self._cluster.events(), node, before.epoch + 1)
         if method != "clone" and (corrupt or (method == "start" and not plain)):
-            self.problems.append(f"round {number}: {node} was back by a {method}: the fault was not what it should be")
+            self.problems.append(f"round {number}: {node} rejoined by {method}, so the injected fault had no effect")
         agents = {name: sample_usage(self._agent_pid(name)) for name in self._cluster.nodes}
         result = RejoinRound(
             number, node, after.epoch, corrupt, method,
@@ -162,16 +163,16 @@ class RejoinBenchmark:
         self.rounds.append(result)
         largest = max(agent.resident_bytes for agent in agents.values()) / 1e6
         self._console.print(
-            f"  {number:3} {node} {method:6} serving after {result.serving_ms:6.0f} ms, whole after {result.rejoin_ms:6.0f} ms, "
-            f"agents up to {largest:.0f} MB"
+            f"  {number:3} {node} {method:6} serving after {result.serving_ms:6.0f} ms, "
+            f"healthy after {result.rejoin_ms:6.0f} ms, agents up to {largest:.0f} MB"
         )
         return True
 
     async def _write_divergent_wal(self, node: str) -> None:
-        """Have log written that nobody else gets; nobody is told that it is committed."""
+        """Suspend the WAL senders, so that the primary writes WAL that is neither replicated nor acknowledged."""
         postmaster = find_postmaster(self._cluster.layout.data_dir(node))
         if postmaster is None:
-            sys.exit(f"{node} leads and does not run")
+            sys.exit(f"PostgreSQL is not running on primary {node}")
         for child in psutil.Process(postmaster.pid).children():
             with suppress(psutil.NoSuchProcess):
                 if "walsender" in " ".join(child.cmdline()):
@@ -179,7 +180,7 @@ class RejoinBenchmark:
         await asyncio.sleep(DIVERGE_S)
 
     async def _wait_for_new_primary(self, before: ClusterState) -> float | None:
-        deadline_s = time.monotonic() + self._options.patience_s
+        deadline_s = time.monotonic() + self._options.timeout_s
         while time.monotonic() < deadline_s:
             now = await self._read_cluster_state()
             if now.phase is EpochPhase.SERVING and now.epoch > before.epoch:
@@ -190,19 +191,18 @@ class RejoinBenchmark:
     def _agent_pid(self, node: str) -> int:
         process = self._cluster.read_supervisor_state().processes[node].process
         if process is None:
-            sys.exit(f"the agent of {node} does not run")
+            sys.exit(f"the agent of {node} is not running")
         return process.pid
 
 
 def sample_usage(pid: int) -> AgentUsage:
-    """What a process takes now."""
     process = psutil.Process(pid)
     with process.oneshot():
         return AgentUsage(process.memory_info().rss, process.num_fds(), process.num_threads())
 
 
 def check_growth(rounds: Sequence[RejoinRound]) -> list[str]:
-    """Agents that took more at the end than after the first quarter, by more than chance."""
+    """Report agents whose resource usage grew significantly after the first quarter of the run."""
     settled, last = rounds[: max(1, len(rounds) // 4)], rounds[-1]
     problems = []
     for node, agent in last.agents.items():
@@ -216,17 +216,16 @@ def check_growth(rounds: Sequence[RejoinRound]) -> list[str]:
 
 
 async def check_consistency(cluster: LocalCluster) -> list[str]:
-    """Standbys that have not what the primary has."""
+    """Report standbys whose data differs from the primary's."""
     results = await compare_standbys(
         cluster, (), (), DutyCycle(1.0), check_indexes=False, progress=lambda progress: None
     )
-    return [f"{result.node} has not the rows of {result.primary}" for result in results if not result.is_consistent]
+    return [f"{result.node} differs from primary {result.primary}" for result in results if not result.is_consistent]
 
 
 def build_summary(
     rounds: Sequence[RejoinRound], check_result: HistoryCheckResult, problems: Sequence[str]
 ) -> dict[str, object]:
-    """The figures, as JSON prints them."""
     rejoin_times_ms = sorted(r.rejoin_ms for r in rounds)
     serving = sorted(r.serving_ms for r in rounds)
     agents = [agent for r in rounds for agent in r.agents.values()]
@@ -234,9 +233,9 @@ def build_summary(
         "passed": not problems,
         "problems": list(problems),
         "rejoins": len(rounds),
-        "how": dict(Counter(r.method for r in rounds)),
+        "methods": dict(Counter(r.method for r in rounds)),
         "serving_ms": {"median": statistics.median(serving), "longest": serving[-1]},
-        "back_ms": {"median": statistics.median(rejoin_times_ms), "longest": rejoin_times_ms[-1]},
+        "rejoin_ms": {"median": statistics.median(rejoin_times_ms), "longest": rejoin_times_ms[-1]},
         "writes": {
             "acknowledged": check_result.acknowledged,
             "errors": check_result.errors,
@@ -256,31 +255,30 @@ def build_summary(
 
 
 async def main() -> int:
-    """Returns the exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=50, help="rejoins in a row [50]")
-    parser.add_argument("--minutes", type=float, default=0, help="begin with no more of them then; 0: with all [0]")
-    parser.add_argument("--rate", type=float, default=100.0, help="writes a second [100]")
-    parser.add_argument("--plain-every", type=int, default=4, help="kill without log of its own so often [4]")
-    parser.add_argument("--spoil-every", type=int, default=10, help="make pg_rewind fail so often; 0: never [10]")
-    parser.add_argument("--patience-s", type=float, default=300.0, help="for a node to be back [300]")
-    parser.add_argument("--output", type=Path, help="write every round there")
+    parser.add_argument("--rounds", type=int, default=50, help="number of rejoins [50]")
+    parser.add_argument("--minutes", type=float, default=0, help="start no round after this time; 0: no limit [0]")
+    parser.add_argument("--rate", type=float, default=100.0, help="writes per second [100]")
+    parser.add_argument("--plain-every", type=int, default=4, help="force no divergence in every Nth round [4]")
+    parser.add_argument("--corrupt-every", type=int, default=10, help="fail pg_rewind every Nth round; 0: never [10]")
+    parser.add_argument("--timeout-s", type=float, default=300.0, help="time allowed for a rejoin [300]")
+    parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     options = parser.parse_args()
     console = Console(stderr=True)
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
-        await cluster.wait_until_healthy(options.patience_s)
+        await cluster.wait_until_healthy(options.timeout_s)
         run = RejoinBenchmark(cluster, options, console)
         try:
             check_result = await run.run()
             problems = run.problems
             if not run.rounds:
-                sys.exit("no node came back: " + "; ".join(problems))
+                sys.exit("no node rejoined: " + "; ".join(problems))
             for violation in (
                 "lost",
                 "duplicated",
                 "altered",
                 "false_errors",
-                "strangers",
+                "unexpected_rows",
                 "stale_reads",
                 "split_brain_writes",
             ):

@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 
 import pytest
-from cells import (
+from results import (
     COMPILED,
     HAPROXY,
     INTERPRETED,
@@ -22,10 +22,10 @@ from cells import (
     to_json,
 )
 
-CELL = BenchCase("select-only", "simple", 32, False, "transaction")
+CASE = BenchCase("select-only", "simple", 32, False, "transaction")
 
 
-def sample(pooler: str, round_index: int, tps: float, cpu_us: float, cell: BenchCase = CELL) -> BenchSample:
+def sample(pooler: str, round_index: int, tps: float, cpu_us: float, cell: BenchCase = CASE) -> BenchSample:
     return BenchSample(cell, pooler, round_index, tps=tps, p50_ms=1.0, p99_ms=tps / 1000, cpu_us=cpu_us)
 
 
@@ -42,13 +42,13 @@ ROUNDS = [
 
 
 def test_ratios_are_computed_within_each_round() -> None:
-    assert compute_ratios(ROUNDS, "tps")[CELL, COMPILED] == [1.1, 1.5, 0.7]
-    assert compute_ratios(ROUNDS, "cpu_us")[CELL, COMPILED] == [0.5, 0.75, 1.2]
-    assert compute_ratios(ROUNDS, "cpu_us")[CELL, PGBOUNCER] == [1, 1, 1]
+    assert compute_ratios(ROUNDS, "tps")[CASE, COMPILED] == [1.1, 1.5, 0.7]
+    assert compute_ratios(ROUNDS, "cpu_us")[CASE, COMPILED] == [0.5, 0.75, 1.2]
+    assert compute_ratios(ROUNDS, "cpu_us")[CASE, PGBOUNCER] == [1, 1, 1]
 
 
 def test_samples_without_baseline_have_no_ratio() -> None:
-    other = replace(CELL, tls=True)
+    other = replace(CASE, tls=True)
     assert compute_ratios(
         [*ROUNDS, sample(COMPILED, 3, 1, 1), sample(COMPILED, 0, 1, 1, other)], "tps"
     ) == compute_ratios(ROUNDS, "tps")
@@ -116,5 +116,6 @@ def test_json_output_has_cells_peers_memory_and_samples() -> None:
     assert [peer["pooler"] for peer in written["peers"]] == [PGBOUNCER, HAPROXY]
     assert [entry["ratio"] for entry in written["memory"]] == [1, 3, None]
     assert len(written["samples"]) == len(ROUNDS)
+    assert all(entry["script"] == "select-only" and "case" not in entry for entry in written["samples"])
     alone = json.loads(json.dumps(to_json([sample(INTERPRETED, 0, 1, 1)], [])))
     assert alone["cells"][0]["cpu_ratio"] is None

@@ -1,10 +1,11 @@
-"""What a new primary has in its cache, when nobody kept it warm and when the agents did.
+"""Benchmark of the buffer cache of a new primary, with and without prewarming.
 
-    python bench/warm_up.py [--table-mib 60] [--output FILE]
+    python bench/prewarm.py [--table-mib 60] [--output FILE]
 
-Makes a cluster of its own with a table that only the primary reads. Twice the other server starts anew, with an empty
-cache, and takes over; the second time the policy has it kept warm before. Then the table is read there for the first
-time: how many blocks come from its cache, and how many from the file system. Also tells what a look at the cache costs.
+Creates a temporary cluster with a table that only the primary reads. Twice, a standby is restarted with an empty cache
+and promoted by a switchover; prewarming is enabled the second time. Reports how many blocks of the first table scan
+come from shared buffers and how many from the file system, and the duration of a pg_buffercache scan. Exits with status
+1 unless prewarming avoids nine tenths of the file reads.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ READ_QUERY = "SELECT sum(length(filler)) FROM used"
 
 
 async def query_value(cluster: LocalCluster, node: str, *statements: str, database: str = "app") -> Any:
-    """Run statements on one server, as the superuser; the first value of the last answer."""
+    """Run statements on one node as the superuser, and return the first value of the last result."""
     dsn = cluster.superuser_dsn(node, database)
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
         for statement in statements:
@@ -41,7 +42,7 @@ async def query_value(cluster: LocalCluster, node: str, *statements: str, databa
 
 
 async def restart_cold(cluster: LocalCluster, leader: str, node: str) -> None:
-    """Start a standby's server anew, with nothing to replay."""
+    """Restart a standby after a restartpoint, so that WAL replay does not fill its cache."""
     started = await query_value(cluster, node, "SELECT pg_postmaster_start_time()")
     end = await query_value(cluster, leader, "CHECKPOINT", "SELECT pg_current_wal_flush_lsn()")
     while not await query_value(cluster, node, f"SELECT pg_last_wal_replay_lsn() >= '{end}'"):  # noqa: ASYNC110
@@ -54,11 +55,11 @@ async def restart_cold(cluster: LocalCluster, leader: str, node: str) -> None:
             now = await query_value(cluster, node, "SELECT pg_postmaster_start_time()")
         await asyncio.sleep(0.05)
     if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
-        raise RuntimeError(f"the cluster is not whole: {cluster.format_log_hint()}")
+        raise RuntimeError(f"the cluster is not healthy: {cluster.format_log_hint()}")
 
 
 async def wait_until_warm(cluster: LocalCluster, node: str) -> float:
-    """Have the agents keep caches warm; how long it takes, in seconds."""
+    """Enable prewarming, and return the seconds until ``node`` has loaded all hot blocks."""
     started = time.monotonic()
     await send_request(cluster, "/policy", {"prewarm_mib_per_s": 32})
     while True:
@@ -70,7 +71,7 @@ async def wait_until_warm(cluster: LocalCluster, node: str) -> float:
 
 
 async def switch_over_and_read(cluster: LocalCluster, node: str) -> dict[str, Any]:
-    """Hand over to the node and read the table there at once."""
+    """Switch over to ``node`` and immediately scan the table there."""
     await switch_over(cluster, node)
     plan = (await query_value(cluster, node, f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {READ_QUERY}"))[0]
     hit, read = plan["Plan"]["Shared Hit Blocks"], plan["Plan"]["Shared Read Blocks"]
@@ -78,9 +79,8 @@ async def switch_over_and_read(cluster: LocalCluster, node: str) -> dict[str, An
 
 
 async def measure(cluster: LocalCluster, table_mib: int, console: Console) -> dict[str, Any]:
-    """Without, then with."""
     if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
-        raise RuntimeError(f"the cluster is not whole: {cluster.format_log_hint()}")
+        raise RuntimeError(f"the cluster is not healthy: {cluster.format_log_hint()}")
     cluster_state = await cluster.read_cluster_state()
     assert cluster_state is not None
     assert cluster_state.leader is not None
@@ -98,10 +98,10 @@ async def measure(cluster: LocalCluster, table_mib: int, console: Console) -> di
         READ_QUERY,
     )
     results: dict[str, Any] = {}
-    for variant in ("cold", "kept_warm"):
+    for variant in ("cold", "prewarmed"):
         await restart_cold(cluster, leader, other)
         await query_value(cluster, leader, READ_QUERY, READ_QUERY)
-        elapsed_s = await wait_until_warm(cluster, other) if variant == "kept_warm" else None
+        elapsed_s = await wait_until_warm(cluster, other) if variant == "prewarmed" else None
         results[variant] = {
             "filled_in_s": elapsed_s and round(elapsed_s, 1),
             **await switch_over_and_read(cluster, other),
@@ -109,15 +109,15 @@ async def measure(cluster: LocalCluster, table_mib: int, console: Console) -> di
         console.print(f"{variant}: {results[variant]}", style="dim")
         leader, other = other, leader
         if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
-            raise RuntimeError(f"the cluster is not whole: {cluster.format_log_hint()}")
+            raise RuntimeError(f"the cluster is not healthy: {cluster.format_log_hint()}")
     started = time.monotonic()
     buffers = await query_value(cluster, leader, "SELECT count(*) FROM pg_buffercache", database="postgres")
-    results["look"] = {"buffers": buffers, "duration_ms": round(1000 * (time.monotonic() - started))}
+    results["buffercache_scan"] = {"buffers": buffers, "duration_ms": round(1000 * (time.monotonic() - started))}
     return results
 
 
 async def run(options: argparse.Namespace, console: Console) -> dict[str, Any]:
-    """In a cluster of its own, whose cache has room for four such tables: a scan of more goes past most of it."""
+    # PostgreSQL scans a table larger than a quarter of shared_buffers through a ring buffer, without caching it.
     parameters = {"shared_buffers": f"{5 * options.table_mib}MB", "jit": "off", "max_parallel_workers_per_gather": "0"}
     async with temporary_cluster(
         nodes=3, progress=lambda step: console.print(step, style="dim"), parameters=parameters
@@ -126,7 +126,6 @@ async def run(options: argparse.Namespace, console: Console) -> dict[str, Any]:
 
 
 def main() -> int:
-    """See the module's text."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--table-mib", type=int, default=60)
     parser.add_argument("--output", type=Path)
@@ -136,7 +135,7 @@ def main() -> int:
     print(text)
     if options.output is not None:
         options.output.write_text(text + "\n")
-    return 0 if results["kept_warm"]["from_files"] < results["cold"]["from_files"] / 10 else 1
+    return 0 if results["prewarmed"]["from_files"] < results["cold"]["from_files"] / 10 else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What `proxy.py` has measured, and the arithmetic on it: percentiles, ratios within a round, medians and spreads."""
+"""Samples and statistics of `proxy.py`: percentiles, per-round ratios, medians and ranges."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 COMPILED, INTERPRETED, PGBOUNCER, HAPROXY, DIRECT = "compiled", "plain", "pgbouncer", "haproxy", "direct"
-"""Who is measured: Holdfast compiled and not, its peers, and no proxy at all."""
+"""Names of the measured targets. "plain" is the uncompiled proxy; "direct" connects without a proxy."""
 RELAY, RELAY_URING = "relay", "relay-uring"
-"""`relay.c`, which only passes bytes on: with epoll, and with io_uring."""
+"""The minimal TCP relay `relay.c`, with epoll and with io_uring."""
 HOLDFAST_BUILDS = (COMPILED, INTERPRETED)
 UNPOOLED = (HAPROXY, RELAY, RELAY_URING, DIRECT)
-"""With a server connection for each client, and no TLS."""
+"""Targets that need one server connection per client and are not measured with TLS."""
 BASELINE = PGBOUNCER
-"""Whose figures all others are divided by."""
+"""The denominator of all ratios."""
 
-_FIELDS = 6  # of a line in pgbench's log: client, number, latency, script, second, microsecond
+_FIELDS = 6  # per line of the pgbench log: client, transaction, latency, script, second, microsecond
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class BenchCase:
-    """One load."""
+    """Parameters of one pgbench workload."""
 
     script: str
     mode: str
@@ -35,7 +35,7 @@ class BenchCase:
 
 @dataclass(frozen=True, slots=True)
 class BenchSample:
-    """One load through one pooler in one round."""
+    """Measurements of one case through one pooler in one round."""
 
     case: BenchCase
     pooler: str
@@ -44,12 +44,12 @@ class BenchSample:
     p50_ms: float
     p99_ms: float
     cpu_us: float
-    """Of the pooler's processes, for a transaction."""
+    """CPU time of the pooler's processes per transaction."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemorySample:
-    """Of one pooler, for one idle client connection."""
+    """Memory that one pooler uses per idle client connection."""
 
     pooler: str
     tls: bool
@@ -59,7 +59,7 @@ class MemorySample:
 
 @dataclass(frozen=True, slots=True)
 class MedianRange:
-    """A median and what it lies between."""
+    """Median, minimum and maximum of a series."""
 
     median: float
     low: float
@@ -67,29 +67,26 @@ class MedianRange:
 
     @property
     def spread(self) -> list[float]:
-        """The lowest and the highest."""
         return [self.low, self.high]
 
 
 def summarize(values: Iterable[float]) -> MedianRange | None:
-    """None of no values."""
     ordered = sorted(values)
     return MedianRange(statistics.median(ordered), ordered[0], ordered[-1]) if ordered else None
 
 
 def percentile(ordered: Sequence[float], fraction: float) -> float:
-    """The nearest rank: the smallest value that at least that share (0 to 1) does not exceed; raises ValueError."""
+    """Return the nearest-rank percentile of sorted values; ``fraction`` is 0 to 1. Raises ValueError if empty."""
     if not ordered:
         raise ValueError("nothing was measured")
     return ordered[max(0, math.ceil(fraction * len(ordered)) - 1)]
 
 
 def parse_pgbench_log(log: Iterable[str], slices: Sequence[tuple[float, float]]) -> tuple[int, list[float]]:
-    """How many of pgbench's log (``--log``) ended within the turns, and the latencies, in order of size, of those that
-    also began in the same one.
+    """Return the transaction count and the sorted latencies (ms) from a pgbench ``--log`` file.
 
-    Turns are their beginning and end, in seconds of Unix time, one after the other. What failed has no latency and is
-    left out, and so is a last line that was cut.
+    ``slices`` are ascending (begin, end) pairs in Unix time. A transaction is counted if it ended within a slice, and
+    its latency is used if it also began in that slice. Failed transactions and a truncated last line are ignored.
     """
     begins_s = [begin_s for begin_s, _ in slices]
     count, latencies_ms = 0, []
@@ -106,9 +103,9 @@ def parse_pgbench_log(log: Iterable[str], slices: Sequence[tuple[float, float]])
 
 
 def compute_ratios(samples: Iterable[BenchSample], metric: str) -> dict[tuple[BenchCase, str], list[float]]:
-    """Each pooler's ``figure`` (a field of `BenchSample`) divided by the baseline's in the same round of the same cell.
+    """Divide each sample's ``metric`` (a `BenchSample` field) by the baseline's for the same case and round.
 
-    Rounds in which the baseline has no figure, or 0, are left out.
+    Rounds in which the baseline is missing or 0 are omitted.
     """
     samples = list(samples)
     bases = {(s.case, s.round): float(getattr(s, metric)) for s in samples if s.pooler == BASELINE}
@@ -122,7 +119,7 @@ def compute_ratios(samples: Iterable[BenchSample], metric: str) -> dict[tuple[Be
 
 @dataclass(frozen=True, slots=True)
 class BenchRow:
-    """One pooler's medians in one cell, over its rounds; ratios are None without the baseline."""
+    """Medians of one pooler and case over all rounds. The ratios are None if the baseline was not measured."""
 
     case: BenchCase
     pooler: str
@@ -138,20 +135,20 @@ class BenchRow:
 
 
 def build_rows(samples: Sequence[BenchSample]) -> list[BenchRow]:
-    """One for each cell and pooler, in the order in which they were met first."""
-    figures = ("tps", "p50_ms", "p99_ms", "cpu_us")
-    by_metric = {metric: compute_ratios(samples, metric) for metric in figures}
+    """Return one row per case and pooler, in order of first appearance."""
+    metrics = ("tps", "p50_ms", "p99_ms", "cpu_us")
+    by_metric = {metric: compute_ratios(samples, metric) for metric in metrics}
     rows = []
     for case, pooler in dict.fromkeys((s.case, s.pooler) for s in samples):
         matching = [s for s in samples if (s.case, s.pooler) == (case, pooler)]
-        medians = [statistics.median(getattr(s, metric) for s in matching) for metric in figures]
-        compared = [summarize(by_metric[metric].get((case, pooler), ())) for metric in figures]
+        medians = [statistics.median(getattr(s, metric) for s in matching) for metric in metrics]
+        compared = [summarize(by_metric[metric].get((case, pooler), ())) for metric in metrics]
         rows.append(BenchRow(case, pooler, len(matching), *medians, *compared))
     return rows
 
 
 def to_json(samples: Sequence[BenchSample], memory: Sequence[MemorySample]) -> dict[str, Any]:
-    """``cells`` are Holdfast's, ``peers`` the others'; of ratios the median, and in ``…_spread`` lowest and highest."""
+    """Return the content of the output file; see docs/internals/benchmarks.md for its format."""
     rows = build_rows(samples)
     bases = {entry.tls: entry.bytes_per_connection for entry in memory if entry.pooler == BASELINE}
     return {
@@ -163,12 +160,12 @@ def to_json(samples: Sequence[BenchSample], memory: Sequence[MemorySample]) -> d
             {**asdict(entry), "ratio": entry.bytes_per_connection / bases[entry.tls] if bases.get(entry.tls) else None}
             for entry in memory
         ],
-        "samples": [{**asdict(s.case), **{k: v for k, v in asdict(s).items() if k != "cell"}} for s in samples],
+        "samples": [{**asdict(s.case), **{k: v for k, v in asdict(s).items() if k != "case"}} for s in samples],
     }
 
 
 def _row_to_dict(row: BenchRow) -> dict[str, Any]:
-    figures: dict[str, Any] = {
+    metrics: dict[str, Any] = {
         **asdict(row.case),
         "rounds": row.rounds,
         "tps": row.tps,
@@ -178,6 +175,6 @@ def _row_to_dict(row: BenchRow) -> dict[str, Any]:
     }
     for name in ("tps_ratio", "p50_ratio", "p99_ratio", "cpu_ratio"):
         summary: MedianRange | None = getattr(row, name)
-        figures[name] = None if summary is None else summary.median
-        figures[f"{name}_spread"] = None if summary is None else summary.spread
-    return figures
+        metrics[name] = None if summary is None else summary.median
+        metrics[f"{name}_spread"] = None if summary is None else summary.spread
+    return metrics
