@@ -61,8 +61,11 @@ RETIRED = {
     r"retrospectives?": "incident report",
 }
 _PATTERN = re.compile("|".join(rf"\b(?P<w{i}>{words})\b" for i, words in enumerate(RETIRED)), re.IGNORECASE)
-_FIXED_NAMES = re.compile(r"""structlog\.processors|\bprocessors=|(["'`])(nobody|fork_lsn)\1|\}journal""")
-"""Names that cannot change: structlog's API, an OS user, and a column and an etcd prefix of stored data."""
+_FIXED_NAMES = re.compile(
+    r"""structlog\.processors|\bprocessors=|(["'`])(nobody|fork_lsn)\1|\}journal"""
+    r"""|"handover":null|"parity","""
+)
+"""Names that cannot change: structlog's API, an OS user, names in stored data, and a former command under test."""
 _WORD_BOUNDARY = re.compile(r"_|(?<=[a-z])(?=[A-Z][a-z])")
 _QUESTION = re.compile(r"(What|Who|Whose|Whom|Whether|Which|How|Where|When|Why)\b")
 _GENERATED = re.compile(r"\.(png|lock)$|\.min\.|LICENSE")

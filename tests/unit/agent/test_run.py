@@ -22,7 +22,7 @@ from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError
 from holdfast.postgres import installation
-from tests.unit.postgres.test_installation import fake
+from tests.unit.postgres.test_installation import make_fake_installation
 
 OWNER = "daemon"
 
@@ -57,7 +57,7 @@ async def version_used(open_path: Path, **postgres: object) -> str:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs PostgreSQL as another user")
 async def test_binaries_need_to_be_accessible_only_to_os_user(open_path: Path) -> None:
-    programs, owner = fake(open_path / "programs", "17.2"), pwd.getpwnam(OWNER)
+    programs, owner = make_fake_installation(open_path / "programs", "17.2"), pwd.getpwnam(OWNER)
     os.chown(programs, owner.pw_uid, owner.pw_gid)
     programs.chmod(0o700)
     assert await version_used(open_path, bin_dir=programs, os_user=OWNER) == "17.2"
@@ -68,8 +68,8 @@ async def test_existing_data_directory_selects_matching_major_version(
 ) -> None:
     monkeypatch.delenv(installation.ENVIRONMENT_VARIABLE, raising=False)
     monkeypatch.setattr(installation, "SYSTEM_BIN_PATTERNS", (f"{open_path.relative_to('/')}/programs-*",))
-    fake(open_path / "programs-17", "17.2")
-    fake(open_path / "programs-18", "18.1")
+    make_fake_installation(open_path / "programs-17", "17.2")
+    make_fake_installation(open_path / "programs-18", "18.1")
     assert await version_used(open_path) == "18.1"
     (open_path / "data").mkdir()
     (open_path / "data" / "PG_VERSION").write_text("17\n")
@@ -77,7 +77,7 @@ async def test_existing_data_directory_selects_matching_major_version(
 
 
 async def test_state_in_previous_format_stops_agent_and_changes_no_file(open_path: Path) -> None:
-    programs = fake(open_path / "programs", "17.2")
+    programs = make_fake_installation(open_path / "programs", "17.2")
     files = {
         "state/promise.json": '{"cluster":"main","cluster_id":"id","epoch":3,"incarnation":"0000000a","format":1}',
         "state/isolation.json": '{"epoch":2,"measures":["pg_hba"]}',
