@@ -167,7 +167,7 @@ def test_primary_failure_is_detected_once_per_change() -> None:
     healthy = observation(N1, server=primary(1, 100))
     slow = replace(healthy, health_status=make_health(HealthState.OVERLOADED))
     assert detect_primary_failure(healthy, None) is None
-    assert detect_primary_failure(slow, healthy) == "the primary is considered overloaded: as the test says"
+    assert detect_primary_failure(slow, healthy) == "the primary is considered overloaded: test evidence"
     assert detect_primary_failure(slow, slow) is None
     hung = replace(healthy, health_status=make_health(HealthState.HUNG))
     assert detect_primary_failure(hung, slow) is not None
