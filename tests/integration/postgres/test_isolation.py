@@ -22,7 +22,7 @@ from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.system.clock import monotonic_ms
 from tests.support.agent.firewall_probe import CONFIG
 from tests.support.postgres.lab import PASSWORD, Lab
-from tests.unit.ha.test_isolation import BACK, seen_by_n1
+from tests.unit.ha.test_isolation import REJOINED, seen_by_n1
 
 pytestmark = pytest.mark.live
 
@@ -105,7 +105,7 @@ async def test_failed_isolation_is_cleared_when_no_longer_needed(lab: Lab, tmp_p
                 isolation.observe(observe())
                 await asyncio.wait([asyncio.create_task(done.wait())], timeout=0.2)
 
-    isolation.observe(seen_by_n1(now_ms=monotonic_ms(), **BACK))
+    isolation.observe(seen_by_n1(now_ms=monotonic_ms(), **REJOINED))
     await done.wait()
     assert server.pid is not None
     postmaster = psutil.Process(server.pid)
@@ -115,7 +115,7 @@ async def test_failed_isolation_is_cleared_when_no_longer_needed(lab: Lab, tmp_p
         await observe_until(lost, lambda text: text is not None and "pg_hba failed" in text)
     finally:
         postmaster.resume()
-    await observe_until(lambda: seen_by_n1(now_ms=monotonic_ms(), **BACK), lambda text: text is None)
+    await observe_until(lambda: seen_by_n1(now_ms=monotonic_ms(), **REJOINED), lambda text: text is None)
     assert not isolation.blocks_clients
     await log_in(lab, "a", "postgres")
     await isolation.close()

@@ -15,7 +15,7 @@ from holdfast.config.settings import IsolationSettings, NodeSettings, parse_sett
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryDcs
-from tests.unit.ha.test_isolation import BACK, seen_by_n1
+from tests.unit.ha.test_isolation import REJOINED, seen_by_n1
 
 NODE, INVESTIGATOR, CLIENT, NEIGHBOUR = (f"10.99.0.{n}" for n in (1, 2, 3, 4))
 POSTGRES, API = 5432, 8008
@@ -76,7 +76,7 @@ class Agent:
     async def rejoin(self) -> str | None:
         """Observe that the node streams from the leader, and return the isolation description."""
         self._done.clear()
-        self.isolation.observe(seen_by_n1(**BACK))
+        self.isolation.observe(seen_by_n1(**REJOINED))
         await asyncio.wait_for(self._done.wait(), TIMEOUT_S)
         return self.isolation.description
 
