@@ -421,7 +421,7 @@ class ConcurrencyLimiter:
         return self._short_running < limit and len(queue.short_running) < _get_class_limit(queue, limit)
 
     def _reclassify_long_running(self, limit: int, now_ms: float) -> None:
-        """Release the slots of long-running statements, up to the overall limit and the limit of each class."""
+        """Stop counting long-running statements as in flight: at most ``limit``, and of each class its share."""
         for queue in self.queues.values():
             while (
                 queue.short_running

@@ -108,7 +108,7 @@ def show(
     """Show an incident: summary, steps, timing, probable causes, recommendations and timeline.
 
     NUMBER defaults to the latest incident. The steps are F (failover), A (pools shed), I (isolate), L (load shed), O
-    (offline snapshot), V (verify consistency), E (ease traffic back) and R (report). Each is shown with its
+    (offline snapshot), V (verify data), E (ease traffic back) and R (report). Each is shown with its
     state and evidence.
     """
     if follow:

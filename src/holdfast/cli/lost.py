@@ -177,7 +177,7 @@ def _print_reports(
     if unreachable:
         echo(f"no response from {', '.join(unreachable)}: their lost transactions are not listed", err=True)
     if loss_assessment.nothing_lost:
-        echo("No acknowledged commit was lost: proved from the WAL of every former primary.")
+        echo("No acknowledged commit was lost: proved from the event log and any divergent WAL.")
         echo(f"Not checked: {NOT_CHECKED}.")
     for doubt in loss_assessment.doubts:
         echo(f"It is unknown whether acknowledged commits were lost: {doubt}.")

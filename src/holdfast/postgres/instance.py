@@ -139,7 +139,7 @@ class Instance:
             prepare = partial(self._prepare_start, runtime, standby)
             await self.disk.call(_SETTINGS_PURPOSE, prepare, self.timeouts.postmaster_listen_timeout_ms)
         except OSError as error:
-            raise HostEnvironmentError(f"cannot prepare the start in {self.layout.data_dir}: {error}") from error
+            raise HostEnvironmentError(f"cannot prepare {self.layout.data_dir} to start PostgreSQL: {error}") from error
         if standby:
             options = (*options, *await build_recovery_options(self.installation, self.layout.data_dir, self.user))
         return Postmaster.spawn(

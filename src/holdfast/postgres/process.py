@@ -186,7 +186,7 @@ class Postmaster:
 async def kill_server_processes(
     data_dir: Path, postmaster: Postmaster | None, deadline_ms: int, disk: DiskExecutor
 ) -> None:
-    """Kill every process of the server. The postmaster is stopped first so that it cannot fork.
+    """Kill every process of the server. The postmaster first receives SIGSTOP so that it cannot fork.
 
     Raises `PostgresError` if a process survives, for example in uninterruptible sleep on stalled storage.
     """

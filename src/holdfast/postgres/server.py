@@ -34,7 +34,7 @@ from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.postgres.overrides import find_restart_reason
 from holdfast.postgres.poll import build_server_view, find_wal_position, poll_server
 from holdfast.postgres.process import read_runnable_ms, read_timeslice_counts
-from holdfast.postgres.roles import RoleManager
+from holdfast.postgres.role_repair import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
 from holdfast.system.disk import read_completed_writes, read_disk_space, read_pressure, write_probe
 

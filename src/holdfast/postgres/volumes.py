@@ -233,7 +233,7 @@ def _swap_entries(directory: Path, old: Iterable[Path], staging: Path, retired: 
 
 
 def is_extension_data(directory: Path) -> bool:
-    """Return whether a directory is named like an extension's, whose files must match the copied database."""
+    """Return whether the name begins with ``pg_``. Such a directory is taken to hold an extension's data."""
     return directory.name.startswith("pg_")
 
 

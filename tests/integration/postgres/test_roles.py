@@ -14,7 +14,7 @@ from holdfast.model.errors import ConfigurationError, PostgresError
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres import config
 from holdfast.postgres.config import REPLICATION_ROLE
-from holdfast.postgres.roles import SUPERUSER
+from holdfast.postgres.role_repair import SUPERUSER
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import AgentAuthenticationError
 from tests.support.postgres.lab import PASSWORD, Lab

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.sql.effects import EffectKind, PinReason, SessionEffect, find_effects
 from holdfast.sql.lexer import TransactionControl, classify_control, split_statements
+from holdfast.sql.session_effects import EffectKind, PinReason, SessionEffect, find_effects
 
 
 @pytest.mark.parametrize(

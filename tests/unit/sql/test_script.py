@@ -12,9 +12,9 @@ from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.session_state import SessionState
 from holdfast.sql import script
-from holdfast.sql.effects import PinReason
 from holdfast.sql.lexer import LONG_SQL_BYTES, TransactionControl, split_statements
 from holdfast.sql.script import classify_controls, extract_code, split_statement_texts
+from holdfast.sql.session_effects import PinReason
 
 PIECES = (
     *("'a;b'", "'it''s', 'temp'", "e'\\';'", "date'2020'", '"a;""b"', "$$it's; $$", "$x$ $$;'$x$", "a$b$c", "$1"),

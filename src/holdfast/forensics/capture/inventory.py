@@ -73,7 +73,10 @@ def _collect_named(data_dir: Path, names: tuple[str, ...], kind: CaptureFileKind
 
 
 def _collect_configuration(data_dir: Path, *, redact: bool) -> Iterator[CaptureSource]:
-    """Yield the top-level configuration files. Private keys are marked secret regardless of their name."""
+    """Yield the data directory's top-level configuration, certificate and key files.
+
+    A private key is recognized by its suffix or, except in ``*.conf`` files, by its content, and is marked secret.
+    """
     for path in sorted(_list_entries(data_dir)):
         size_bytes = _get_file_size(path)
         if size_bytes is None or path.name in _CONTROL_FILES:

@@ -32,7 +32,7 @@ class FileLedger:
         self._delimiter = delimiter or ("\t" if path.lower().endswith(".tsv") else ",")
         self._null = null
         if len(self._delimiter) != 1 or self._delimiter in '"\r\n':
-            raise ConfigurationError(f"--delimiter {delimiter!r}: must be one character other than a quote or newline")
+            raise ConfigurationError(f"--delimiter {delimiter!r}: must be one character, not a double quote or newline")
 
     def read_entries(
         self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback

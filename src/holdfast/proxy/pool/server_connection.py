@@ -29,7 +29,7 @@ from holdfast.proxy.pool.server_connection_base import ServerConnectionBase
 from holdfast.proxy.pool.users import KeysMissingError, UserRegistry
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.session_state import ReplayStep
-from holdfast.proxy.protocol.shapes import PLACEHOLDER, compute_shape
+from holdfast.proxy.protocol.statement_descriptions import PLACEHOLDER, compute_shape
 from holdfast.proxy.routing.router import ServerTarget
 from holdfast.sql.commit_settings import FLAGS_SQL, scan_settings
 

@@ -16,7 +16,7 @@ from holdfast.pgwire import headers
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
-from holdfast.sql.effects import PLAIN_TAGS, mentions_execute, mentions_temp
+from holdfast.sql.session_effects import PLAIN_TAGS, mentions_execute, mentions_temp
 
 BATCH_BYTES_MAX: Final = 16 * 1024
 """For larger batches, the overhead of the general path is negligible."""

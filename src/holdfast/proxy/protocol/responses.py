@@ -11,15 +11,15 @@ from holdfast.pgwire.parameters import ServerParameters, intern_parameters
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState, ResponseStep
 from holdfast.proxy.protocol.session_state import DroppedStatements, SessionState
-from holdfast.proxy.protocol.shapes import (
+from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
+from holdfast.proxy.protocol.state_base import BackendState
+from holdfast.proxy.protocol.statement_descriptions import (
     CHANGED_ERROR,
     CHANGED_MARKER,
     UNMATCHABLE,
     compute_shape,
     is_result_type_changed,
 )
-from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
-from holdfast.proxy.protocol.state_base import BackendState
 
 STREAMABLE: Final = frozenset((m.DATA_ROW, m.COPY_DATA, m.FUNCTION_RESULT))
 _INSPECTED: Final = frozenset((m.ERROR, m.NOTICE, m.PARAMETER_STATUS))

@@ -11,18 +11,8 @@ from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX, WAIT_FOR, get_wait_for_token, parse_lsn_token
-from holdfast.proxy.protocol.shapes import build_definition
 from holdfast.proxy.protocol.state_base import EMPTY_SET, BackendState, SessionStateBase
-from holdfast.sql.effects import (
-    EffectKind,
-    PinReason,
-    SessionEffect,
-    find_effects,
-    get_prepared_body,
-    may_have_effect,
-    mentions_execute,
-    mentions_temp,
-)
+from holdfast.proxy.protocol.statement_descriptions import build_definition
 from holdfast.sql.lexer import (
     LONG_SQL_BYTES,
     Statement,
@@ -33,6 +23,16 @@ from holdfast.sql.lexer import (
     split_statements,
 )
 from holdfast.sql.script import Script, extract_code, split_statement_texts
+from holdfast.sql.session_effects import (
+    EffectKind,
+    PinReason,
+    SessionEffect,
+    find_effects,
+    get_prepared_body,
+    may_have_effect,
+    mentions_execute,
+    mentions_temp,
+)
 
 LOST_SAVEPOINT = "holdfast_server_connection_lost"
 """Nonexistent savepoint. Rolling back to it aborts a new transaction; the name appears in the server log."""

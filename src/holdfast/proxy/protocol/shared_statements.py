@@ -20,8 +20,8 @@ from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.session_state import DroppedStatements
-from holdfast.proxy.protocol.shapes import is_result_type_changed
 from holdfast.proxy.protocol.state_base import BackendState
+from holdfast.proxy.protocol.statement_descriptions import is_result_type_changed
 from holdfast.sql.lexer import LONG_SQL_BYTES, split_statements
 
 PREPARED_MAX: Final = 500

@@ -14,9 +14,9 @@ from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.session_state import SessionState
-from holdfast.proxy.protocol.shapes import build_definition, compute_shape
 from holdfast.proxy.protocol.shared_statements import PREPARED_MAX
 from holdfast.proxy.protocol.state_base import BackendState
+from holdfast.proxy.protocol.statement_descriptions import build_definition, compute_shape
 
 BUFFERED_BYTES_MAX: Final = 64 * 1024
 """Larger responses are streamed, after which errors can no longer be hidden from the client."""

@@ -11,7 +11,7 @@ from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from holdfast.sql.class_comment import parse_traffic_class
-from holdfast.sql.effects import PinReason
+from holdfast.sql.session_effects import PinReason
 
 _EXECUTING_MESSAGES = frozenset((m.QUERY, m.EXECUTE))
 

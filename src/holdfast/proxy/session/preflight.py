@@ -13,9 +13,9 @@ from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
-from holdfast.proxy.protocol.shapes import CHANGED_MARKER, build_definition, has_fixed_shape
 from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
 from holdfast.proxy.protocol.state_base import BackendState
+from holdfast.proxy.protocol.statement_descriptions import CHANGED_MARKER, build_definition, has_fixed_shape
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injection import register_injected
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, split_statements

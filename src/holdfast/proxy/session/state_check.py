@@ -30,8 +30,8 @@ from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
-from holdfast.sql.effects import PinReason, mentions_execute
 from holdfast.sql.readonly import is_read_only
+from holdfast.sql.session_effects import PinReason, mentions_execute
 
 _STATE_RELEASING_KEYWORDS: Final = frozenset((b"drop", b"unlisten", b"close", b"deallocate", b"discard", b"reset"))
 _PARAMETER: Final = re.compile(rb"\$(\d{1,5})\b")

@@ -1,1 +1,4 @@
-"""Index advisor: suggests indexes for statements that repeatedly exceed their limits, and builds them on request."""
+"""Index advisor.
+
+It suggests indexes for statements that their traffic class's limits repeatedly stop, and builds them on request.
+"""

@@ -4,7 +4,7 @@ import pytest
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.session_state import SessionState
-from holdfast.sql.effects import PinReason
+from holdfast.sql.session_effects import PinReason
 
 
 def run(state: SessionState, *statements: str, status: int = m.IDLE, failed: bool = False) -> None:

@@ -296,7 +296,10 @@ class _StepTuples:
             self._by_block[entry.location._replace(offset=UNKNOWN_OFFSET)].append(entry)
 
     def find_images(self, entry: TransactionChanges, change: TupleChange) -> list[_RowImages]:
-        """Return the images of a change. An insert with an unknown offset may yield several."""
+        """Return the row's versions before and after a change.
+
+        If an insert's position in its page is unknown, return every unmatched row that the transaction wrote there.
+        """
         before = self._before_images.get(change.before) if change.before is not None else None
         missing = "before" if change.before is not None and before is None and not change.is_ambiguous else None
         if change.after is None:

@@ -27,7 +27,7 @@ _NO_LOGGING_SETTINGS = {"log_statement": "none", "log_min_duration_statement": "
 
 
 class RoleManager:
-    """Periodic check of Holdfast's roles on one server."""
+    """Periodic check and repair of the superuser's and the replication role's logins on one server."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
