@@ -136,8 +136,9 @@ async def test_token_outcome_matches_row_presence_after_crashes(policy_cluster: 
                 await applications.wait_for_more(ROWS_BEFORE)
             await policy_cluster.kill_postgres(await current_leader(policy_cluster))
             await wait_for_state(
-                policy_cluster, lambda r, e=before.epoch: r.phase is EpochPhase.SERVING and r.epoch > e
-            )  # type: ignore[misc]
+                policy_cluster,
+                lambda r, e=before.epoch: r.phase is EpochPhase.SERVING and r.epoch > e,  # type: ignore[misc]
+            )
             async with asyncio.timeout(60):
                 await applications.wait_for_more(WRITERS)
         await wait_until_healthy(policy_cluster)

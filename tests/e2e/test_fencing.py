@@ -20,7 +20,7 @@ from tests.e2e.test_failure_detection import frozen, postmaster
 from tests.e2e.test_processes import kill_process
 from tests.e2e.test_switchover import wait_for_event
 from tests.support.e2e.fixtures import TIMEOUT_S, current_leader, read_cluster_state, wait_until_healthy
-from tests.unit.agent.test_watchdog import Machine
+from tests.unit.agent.test_watchdog import FakeDevice
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
@@ -82,7 +82,7 @@ def configure(cluster: LocalCluster, node: str, directory: Path, port: int) -> N
 
 async def test_failover_runs_fencing_command_hooks_and_webhooks(cluster: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(SECRET + "\n")
-    machines = {node: Machine(tmp_path / node) for node in cluster.nodes}
+    devices = {node: FakeDevice(tmp_path / node) for node in cluster.nodes}
     plain = {node: cluster.layout.node_config(node).read_text() for node in cluster.nodes}
     try:
         async with Receiver().listening() as receiver:
@@ -90,20 +90,20 @@ async def test_failover_runs_fencing_command_hooks_and_webhooks(cluster: LocalCl
                 configure(cluster, node, tmp_path, receiver.port)
                 await kill_process(cluster, node)
             await wait_until_healthy(cluster)
-            await _lose_the_leader(cluster, tmp_path, machines, receiver)
+            await _lose_the_leader(cluster, tmp_path, devices, receiver)
     finally:
         for node in cluster.nodes:
             cluster.layout.node_config(node).write_text(plain[node])
             await kill_process(cluster, node)
-        for machine in machines.values():
-            machine.close()
+        for device in devices.values():
+            device.close()
 
 
 async def _lose_the_leader(
-    cluster: LocalCluster, directory: Path, machines: dict[str, Machine], receiver: Receiver
+    cluster: LocalCluster, directory: Path, devices: dict[str, FakeDevice], receiver: Receiver
 ) -> None:
     leader, before = await current_leader(cluster), await read_cluster_state(cluster)
-    await _until_kept_alive(machines[leader])
+    await _until_kept_alive(devices[leader])
     agent = cluster.read_supervisor_state().processes[leader].process
     assert agent is not None
     # Freeze the agent too: a node whose agent opens the epoch itself is not fenced.
@@ -122,20 +122,20 @@ async def _lose_the_leader(
     assert f"fence {leader} {before.epoch + 1}" in lines
     assert f"{new} standby primary" in lines
     assert f"{leader} primary stopped" in lines
-    await _until_disarmed(machines[leader])
-    await _until_kept_alive(machines[new])
+    await _until_disarmed(devices[leader])
+    await _until_kept_alive(devices[new])
     done = await wait_for_event(cluster, "hook.done", 0)
     assert done.detail["ok"] is True
 
 
-async def _until_disarmed(machine: Machine) -> None:
+async def _until_disarmed(device: FakeDevice) -> None:
     """Wait for the magic close character, which the agent writes once its node is no longer the primary."""
     async with asyncio.timeout(TIMEOUT_S):
-        while not machine.told().endswith(b"V"):  # noqa: ASYNC110  # polling
+        while not device.read().endswith(b"V"):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.05)
 
 
-async def _until_kept_alive(machine: Machine) -> None:
+async def _until_kept_alive(device: FakeDevice) -> None:
     async with asyncio.timeout(TIMEOUT_S):
-        while set(machine.told()) != {0}:  # noqa: ASYNC110  # a FIFO without a writer is always readable
+        while set(device.read()) != {0}:  # noqa: ASYNC110  # a FIFO without a writer is always readable
             await asyncio.sleep(0.05)
