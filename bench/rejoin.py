@@ -32,7 +32,7 @@ from rich.console import Console
 from holdfast.drill.checks.history_checker import HistoryCheckResult
 from holdfast.drill.evaluator import check_workload
 from holdfast.drill.load.workload import Workload
-from holdfast.forensics.consistency.operations import DutyCycle, compare_standbys
+from holdfast.forensics.consistency.operations import Throttle, compare_standbys
 from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.event import Event
 from holdfast.sandbox.cluster import LocalCluster
@@ -218,7 +218,7 @@ def check_growth(rounds: Sequence[RejoinRound]) -> list[str]:
 async def check_consistency(cluster: LocalCluster) -> list[str]:
     """Report standbys whose data differs from the primary's."""
     results = await compare_standbys(
-        cluster, (), (), DutyCycle(1.0), check_indexes=False, progress=lambda progress: None
+        cluster, (), (), Throttle(1.0), check_indexes=False, progress=lambda progress: None
     )
     return [f"{result.node} differs from primary {result.primary}" for result in results if not result.is_consistent]
 

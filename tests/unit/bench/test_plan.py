@@ -10,12 +10,12 @@ from plan import BenchPlan
 from results import COMPILED, HAPROXY, PGBOUNCER, BenchCase
 
 
-def cell(clients: int = 8, tls: bool = False, pooling: str = "transaction") -> BenchCase:
+def make_case(clients: int = 8, tls: bool = False, pooling: str = "transaction") -> BenchCase:
     return BenchCase("tpcb", "simple", clients, tls, pooling)
 
 
 def test_pooler_order_rotates_each_round() -> None:
-    plan = BenchPlan([cell()], [PGBOUNCER, COMPILED, HAPROXY], rounds=3, max_sessions=8)
+    plan = BenchPlan([make_case()], [PGBOUNCER, COMPILED, HAPROXY], rounds=3, max_sessions=8)
     assert [names for _, _, names in plan.runs()] == [
         [PGBOUNCER, COMPILED, HAPROXY],
         [COMPILED, HAPROXY, PGBOUNCER],
@@ -26,10 +26,10 @@ def test_pooler_order_rotates_each_round() -> None:
 @pytest.mark.parametrize(
     ("load", "names"),
     [
-        (cell(9), {PGBOUNCER, COMPILED}),
-        (cell(8, pooling="session"), {PGBOUNCER, COMPILED, HAPROXY}),
-        (cell(9, pooling="session"), set()),
-        (cell(8, tls=True), {PGBOUNCER, COMPILED}),
+        (make_case(9), {PGBOUNCER, COMPILED}),
+        (make_case(8, pooling="session"), {PGBOUNCER, COMPILED, HAPROXY}),
+        (make_case(9, pooling="session"), set()),
+        (make_case(8, tls=True), {PGBOUNCER, COMPILED}),
     ],
 )
 def test_pooler_is_skipped_for_unsupported_case(load: BenchCase, names: set[str]) -> None:
