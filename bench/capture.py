@@ -318,7 +318,7 @@ async def measure(
 
 
 async def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data-gib", type=float, default=0.0625, help="size of the tables [0.0625]")
     parser.add_argument("--wal-gib", type=float, default=0.0625, help="amount of divergent WAL [0.0625]")
     parser.add_argument("--rounds", type=int, default=3, help="number of failover pairs [3]")
