@@ -36,17 +36,9 @@ from holdfast.ha.read_fencing import compute_read_lease_ms
 from holdfast.ha.repair_backoff import ActionBackoff, find_external_changes
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
+from holdfast.model import errors
 from holdfast.model.cluster_state import EpochPhase, Member, NodeRecord
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import (
-    ConfigurationError,
-    DcsUnavailableError,
-    HoldfastError,
-    HostEnvironmentError,
-    PostgresError,
-    ProtocolViolationError,
-    StoredStateError,
-)
 from holdfast.model.event import Event
 from holdfast.model.node_report import CacheReport, NodeReport
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
@@ -201,7 +193,7 @@ class Agent:
         try:
             decision = decide(o)
             coordination = coordinate(o)
-        except ProtocolViolationError as violation:
+        except errors.ProtocolViolationError as violation:
             await self._fence(o, violation)
             return
         self._decision = decision
@@ -243,12 +235,12 @@ class Agent:
                 break
             try:
                 changed = await self._executor.execute(action, rule, o)
-            except (ConfigurationError, HostEnvironmentError) as error:
+            except (errors.ConfigurationError, errors.HostEnvironmentError) as error:
                 if not self._ever_started:
                     raise
                 self._record_failure(kind, rule, error)
                 break
-            except (DcsUnavailableError, PostgresError, StoredStateError, OSError) as error:
+            except (errors.DcsUnavailableError, errors.PostgresError, errors.StoredStateError, OSError) as error:
                 self._record_failure(kind, rule, error)
                 break
             if changed and kind not in _BACKGROUND_ACTIONS:
@@ -260,9 +252,9 @@ class Agent:
             acted |= changed and not isinstance(action, (a.PollPeers, a.ReportWait, a.RaiseAlarm))
         return acted
 
-    def _record_failure(self, kind: type[a.Action], rule: str, error: HoldfastError | OSError) -> None:
+    def _record_failure(self, kind: type[a.Action], rule: str, error: errors.HoldfastError | OSError) -> None:
         is_reported = self._backoff.is_reported(kind, str(error))
-        cause = None if isinstance(error, DcsUnavailableError) else str(error)  # etcd has an alarm of its own
+        cause = None if isinstance(error, errors.DcsUnavailableError) else str(error)  # etcd has an alarm of its own
         delay_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
         if not is_reported:
             self.event_log.record(
@@ -275,8 +267,10 @@ class Agent:
             if failure is None:
                 self._backoff.record_success(kind)
                 continue
-            is_fatal = isinstance(failure, (ConfigurationError, HostEnvironmentError)) and not self._ever_started
-            if is_fatal or not isinstance(failure, (HoldfastError, OSError)):
+            is_fatal = (
+                isinstance(failure, (errors.ConfigurationError, errors.HostEnvironmentError)) and not self._ever_started
+            )
+            if is_fatal or not isinstance(failure, (errors.HoldfastError, OSError)):
                 raise failure
             self._record_failure(kind, self._last_logged_rule or "", failure)
 
@@ -288,7 +282,7 @@ class Agent:
             findings = [] if alarm is None else [self._backoff.describe(await self._server.find_server_error())]
             self.findings.replace("repairs", findings)
 
-    async def _fence(self, o: Observation, violation: ProtocolViolationError) -> None:
+    async def _fence(self, o: Observation, violation: errors.ProtocolViolationError) -> None:
         if self._executor.alarm != str(violation):
             self._executor.alarm = str(violation)
             self.event_log.record("violation", o.promised_epoch, None, reason=str(violation))

@@ -7,20 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, field_validator
 
-from holdfast.config.dynamic_settings import (
-    SETTINGS_PAGE,
-    ZONE_PATTERN,
-    DynamicSettings,
-    format_validation_error,
-    suggest_setting,
-)
-from holdfast.config.traffic_classes import (
-    BUILT_IN_CLASSES,
-    ClassName,
-    TrafficClass,
-    get_class_defaults,
-    merge_class_changes,
-)
+from holdfast.config import dynamic_settings, traffic_classes
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.json_record import check_format
@@ -67,7 +54,7 @@ class ReadRoute(StrEnum):
     """Read-only statements go to a standby that has replayed the session's writes."""
 
 
-class NodeTags(DynamicSettings):
+class NodeTags(dynamic_settings.DynamicSettings):
     """Per-node policy."""
 
     promotable: bool = True
@@ -76,11 +63,11 @@ class NodeTags(DynamicSettings):
     """Among candidates with the same end of WAL, the highest priority is promoted."""
     readable: bool = True
     """Allow proxies to send reads to the node."""
-    zone: str = Field("", pattern=ZONE_PATTERN)
+    zone: str = Field("", pattern=dynamic_settings.ZONE_PATTERN)
     """Among equal candidates, one in the failed primary's zone is preferred."""
 
 
-class Policy(DynamicSettings):
+class Policy(dynamic_settings.DynamicSettings):
     """The policy of a cluster, changed at run time with ``holdfast policy set``."""
 
     durability: Durability = Durability.STRICT
@@ -145,7 +132,7 @@ class Policy(DynamicSettings):
     allow_client_class: bool = True
     """Let clients choose their class with `/* holdfast: class=background */` or `options='-c
     holdfast.class=background'`."""
-    classes: dict[ClassName, TrafficClass] = Field({}, max_length=32)
+    classes: dict[traffic_classes.ClassName, traffic_classes.TrafficClass] = Field({}, max_length=32)
     """Traffic classes, by name."""
     format: int = POLICY_FORMAT
     """Version of the stored format."""
@@ -166,14 +153,14 @@ class Policy(DynamicSettings):
                 return self.route_overrides[name]
         return self.route
 
-    def get_traffic_classes(self) -> dict[str, TrafficClass]:
+    def get_traffic_classes(self) -> dict[str, traffic_classes.TrafficClass]:
         """Return the built-in and the configured classes by name."""
-        return {**BUILT_IN_CLASSES, **self.classes}
+        return {**traffic_classes.BUILT_IN_CLASSES, **self.classes}
 
     def flatten(self) -> dict[str, Any]:
         """Return the JSON value of every setting under its name in ``holdfast policy set``."""
         values = self.model_dump(mode="json", exclude={"nodes", "classes", "format"})
-        sections: dict[str, DynamicSettings] = {
+        sections: dict[str, dynamic_settings.DynamicSettings] = {
             **self.nodes,
             **{f"classes.{n}": c for n, c in self.get_traffic_classes().items()},
         }
@@ -183,7 +170,7 @@ class Policy(DynamicSettings):
 
     def get_non_default_values(self) -> dict[str, Any]:
         """Return the items of `flatten` that differ from the defaults."""
-        classes = {name: get_class_defaults(name) for name in self.classes}
+        classes = {name: traffic_classes.get_class_defaults(name) for name in self.classes}
         defaults = Policy(nodes=dict.fromkeys(self.nodes, NodeTags()), classes=classes).flatten()
         return {name: value for name, value in self.flatten().items() if value != defaults[name]}
 
@@ -208,7 +195,7 @@ class Policy(DynamicSettings):
         """Parse the stored value; raise `StoredStateError` if it is malformed or has another format."""
         hint = (
             "note its values (`etcdctl get /holdfast/CLUSTER/policy`), delete that key, and set them again with "
-            f"`holdfast policy set` under the names in {SETTINGS_PAGE}"
+            f"`holdfast policy set` under the names in {dynamic_settings.SETTINGS_PAGE}"
         )
         check_format(raw, "policy", POLICY_FORMAT, hint)
         try:
@@ -245,7 +232,9 @@ class Policy(DynamicSettings):
                 for traffic_class, fields in value.items():
                     current = merged["classes"].pop(traffic_class, {})
                     if isinstance(fields, dict):
-                        merged["classes"][traffic_class] = merge_class_changes(traffic_class, current, fields)
+                        merged["classes"][traffic_class] = traffic_classes.merge_class_changes(
+                            traffic_class, current, fields
+                        )
             elif value is None and name in merged:
                 del merged[name]
             else:
@@ -259,8 +248,8 @@ class Policy(DynamicSettings):
 def _format_error(error: Any) -> str:
     name = ".".join(str(section) for section in error["loc"] if section != "[key]")
     if error["type"] == "extra_forbidden":
-        return f"policy {name} is not known: {suggest_setting(Policy, error['loc'])}"
-    expectation = format_validation_error(error["type"], error["msg"], error.get("ctx"))
+        return f"policy {name} is not known: {dynamic_settings.suggest_setting(Policy, error['loc'])}"
+    expectation = dynamic_settings.format_validation_error(error["type"], error["msg"], error.get("ctx"))
     return f"policy {name}: {expectation}, not {error.get('input')!r}"
 
 

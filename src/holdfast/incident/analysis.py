@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
 from holdfast.forensics.lost.loss_proof import assess_losses, get_quorums_by_epoch, was_synchronous
+from holdfast.incident import slo_impact
 from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
 from holdfast.incident.failover_history import FailoverHistory, split_by_failover
 from holdfast.incident.phases import (
@@ -20,16 +21,6 @@ from holdfast.incident.phases import (
     compute_phase_durations,
 )
 from holdfast.incident.playbook import PlaybookContext, StepStatus, evaluate_playbook
-from holdfast.incident.slo_impact import (
-    ClassImpact,
-    DataLoss,
-    ServiceObjectives,
-    SloImpact,
-    compute_loss_window_ms,
-    compute_slo_impact,
-    describe_slo_impact,
-    sum_impact_by_class,
-)
 from holdfast.model.event import Event
 from holdfast.model.formatting import format_count, format_duration, pluralize
 from holdfast.model.lost_transactions import LostTransactionReport
@@ -57,7 +48,7 @@ class ClientImpact:
     refused: int
     unknown: int
     rolled_back: int
-    classes: tuple[ClassImpact, ...] = ()
+    classes: tuple[slo_impact.ClassImpact, ...] = ()
     traffic: TrafficSeries | None = None
 
 
@@ -70,7 +61,7 @@ class Incident:
     phases: tuple[FailoverPhase, ...]
     impact: ClientImpact | None
     """None if no proxy has reported."""
-    losses: DataLoss
+    losses: slo_impact.DataLoss
     causes: tuple[PossibleCause, ...]
     recommendations: tuple[Recommendation, ...]
     attribution: Attribution = field(default_factory=Attribution)
@@ -186,7 +177,7 @@ def _sum_client_impact(incident_events: Sequence[Event], previous_epoch: int) ->
         refused=sum(figures("refused")),
         unknown=sum(figures("unknown")),
         rolled_back=sum(figures("rolled_back")),
-        classes=sum_impact_by_class(e.detail.get("classes") for e in held_events),
+        classes=slo_impact.sum_impact_by_class(e.detail.get("classes") for e in held_events),
         traffic=merge_traffic_series(
             c for e in held_events if (c := TrafficSeries.from_detail(e.detail.get("traffic"))) is not None
         ),
@@ -199,16 +190,18 @@ def _assess_data_loss(
     lost_reports: Sequence[LostTransactionReport],
     unreachable: Sequence[str],
     opened: set[int],
-) -> DataLoss:
+) -> slo_impact.DataLoss:
     assessment = assess_losses(events, lost_reports, unreachable, max(opened), only_epochs=opened)
     replaced = [a for a in lost_reports if not opened.isdisjoint(a.superseding_epochs)]
     lost = [t for a in replaced for t in a.client_transactions]
     # Under a quorum these are normally commits in flight, so the RPO is unknown rather than missed.
     local = [t for a in replaced if not was_synchronous(a, get_quorums_by_epoch(events)) for t in a.client_transactions]
     loss_window_ms = (
-        0 if assessment.nothing_lost else compute_loss_window_ms([t.committed_at for t in local], history.began_at_ms)
+        0
+        if assessment.nothing_lost
+        else slo_impact.compute_loss_window_ms([t.committed_at for t in local], history.began_at_ms)
     )
-    return DataLoss(assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms)
+    return slo_impact.DataLoss(assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms)
 
 
 def _summarize_change(history: FailoverHistory) -> str:
@@ -247,7 +240,7 @@ def _summarize_clients(impact: ClientImpact | None) -> str:
     return f"{text}; {', '.join(failed)}." if failed else f"{text}; none failed."
 
 
-def _summarize_loss(losses: DataLoss) -> str:
+def _summarize_loss(losses: slo_impact.DataLoss) -> str:
     if losses.nothing_lost:
         return "No acknowledged commit was lost: proved from the WAL of the former primary."
     return f"It is unknown whether acknowledged commits were lost: {losses.doubts[0]}."
@@ -261,11 +254,11 @@ def _summarize_rejoin(history: FailoverHistory) -> str:
     return f"{history.old_primary} rejoined as a standby after {format_duration(history.rejoined_ms)}."
 
 
-def describe_against_objectives(objectives: ServiceObjectives, incident: Incident) -> tuple[str, ...]:
+def describe_against_objectives(objectives: slo_impact.ServiceObjectives, incident: Incident) -> tuple[str, ...]:
     """Return sentences that compare the incident's stall and data loss with the objectives."""
-    return describe_slo_impact(objectives, compute_incident_slo_impact(objectives, incident))
+    return slo_impact.describe_slo_impact(objectives, compute_incident_slo_impact(objectives, incident))
 
 
-def compute_incident_slo_impact(objectives: ServiceObjectives, incident: Incident) -> SloImpact:
+def compute_incident_slo_impact(objectives: slo_impact.ServiceObjectives, incident: Incident) -> slo_impact.SloImpact:
     classes = () if incident.impact is None else incident.impact.classes
-    return compute_slo_impact(objectives, incident.stall_ms, incident.losses, classes)
+    return slo_impact.compute_slo_impact(objectives, incident.stall_ms, incident.losses, classes)

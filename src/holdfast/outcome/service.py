@@ -12,33 +12,12 @@ from aiohttp import web
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS
+from holdfast.model import commit_token, outcome
 from holdfast.model.cluster_state import ClusterState, NodeRecord
-from holdfast.model.commit_token import (
-    TokenQuery,
-    TokenResult,
-    parse_token,
-    parse_token_queries,
-    serialize_token_results,
-)
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.lost_transactions import LostTransactionReport
-from holdfast.model.outcome import (
-    AppTokenQuery,
-    OutcomeResult,
-    TransactionOutcome,
-    XactStatus,
-    parse_epoch,
-    parse_lsn,
-    parse_xid,
-)
-from holdfast.outcome.application_token_rules import (
-    MAX_RESOLVED_TRANSACTIONS,
-    decide_absent,
-    decide_matched,
-    find_token_matches,
-    plan_app_token_scan,
-)
+from holdfast.outcome import application_token_rules
 from holdfast.outcome.commit_token_rules import TokenEvidence, decide_token, plan_token_scan
 from holdfast.outcome.queries import read_next_xid, read_transaction_status
 from holdfast.outcome.rules import OutcomeEvidence, decide_outcome
@@ -74,24 +53,24 @@ class OutcomeService:
         self._lock = asyncio.Lock()
         self._confirm_task: asyncio.Task[None] | None = None
 
-    async def resolve_xid(self, xid: int, epoch: int | None) -> OutcomeResult:
+    async def resolve_xid(self, xid: int, epoch: int | None) -> outcome.OutcomeResult:
         async with self._lock:
             evidence = await self._collect_evidence(xid)
             result = decide_outcome(xid, epoch, evidence)
-            if epoch is not None and result.outcome is not TransactionOutcome.UNKNOWN:
+            if epoch is not None and result.outcome is not outcome.TransactionOutcome.UNKNOWN:
                 return result
             # Reading the entire event log is expensive, so do it only when it can change the result.
             events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
             return decide_outcome(xid, epoch, replace(evidence, events=events))
 
-    async def resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
+    async def resolve_application_token(self, lookup: outcome.AppTokenQuery) -> outcome.OutcomeResult:
         try:
             async with asyncio.timeout(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
                 return await self._resolve_application_token(lookup)
         except TimeoutError:
             raise HoldfastError("timed out reading WAL. Retry the lookup") from None
 
-    async def _resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
+    async def _resolve_application_token(self, lookup: outcome.AppTokenQuery) -> outcome.OutcomeResult:
         current_epoch = await self._read_leader_epoch()
         starts, history = (
             await read_epoch_starts(self._instance),
@@ -99,33 +78,35 @@ class OutcomeService:
         )
         end_lsn = await read_flush_lsn(self._instance)
         start_lsns = {start.epoch: start.divergence_lsn for start in starts}
-        wal_ranges = plan_app_token_scan(lookup, current_epoch, history, end_lsn, start_lsns)
+        wal_ranges = application_token_rules.plan_app_token_scan(lookup, current_epoch, history, end_lsn, start_lsns)
         matches = {s.timeline: await find_application_token(self._instance, s, lookup.token) for s in wal_ranges}
         events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
         lost_reports, unreachable = await self._fetch_lost_reports()
         first_xids = {start.epoch: start.next_xid for start in starts}
-        occurrences = find_token_matches(lookup, matches, lost_reports, first_xids, await read_next_xid(self._instance))
+        occurrences = application_token_rules.find_token_matches(
+            lookup, matches, lost_reports, first_xids, await read_next_xid(self._instance)
+        )
         results = []
-        for occurrence in occurrences[-MAX_RESOLVED_TRANSACTIONS:]:
+        for occurrence in occurrences[-application_token_rules.MAX_RESOLVED_TRANSACTIONS :]:
             evidence = replace(await self._collect_evidence(occurrence.xid), events=events)
             results.append(decide_outcome(occurrence.xid, occurrence.epoch, evidence))
         if await self._read_leader_epoch() != current_epoch:
             raise HoldfastError("the primary changed during the lookup. Retry it")
         if results:
-            return decide_matched(lookup.token, occurrences, results)
+            return application_token_rules.decide_matched(lookup.token, occurrences, results)
         base_evidence = OutcomeEvidence(
-            current_epoch, XactStatus.FUTURE, False, starts, history, lost_reports, unreachable, events
+            current_epoch, outcome.XactStatus.FUTURE, False, starts, history, lost_reports, unreachable, events
         )
-        return decide_absent(lookup, matches, base_evidence, end_lsn)
+        return application_token_rules.decide_absent(lookup, matches, base_evidence, end_lsn)
 
-    async def resolve_tokens(self, lookups: Sequence[TokenQuery]) -> tuple[TokenResult, ...]:
+    async def resolve_tokens(self, lookups: Sequence[commit_token.TokenQuery]) -> tuple[commit_token.TokenResult, ...]:
         try:
             async with asyncio.timeout(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
                 return await self._resolve_tokens(lookups)
         except TimeoutError:
             raise HoldfastError("timed out reading WAL. Retry the lookup") from None
 
-    async def _resolve_tokens(self, lookups: Sequence[TokenQuery]) -> tuple[TokenResult, ...]:
+    async def _resolve_tokens(self, lookups: Sequence[commit_token.TokenQuery]) -> tuple[commit_token.TokenResult, ...]:
         """Check backends, then confirm, then scan, so that any commit of an exited backend is confirmed and seen."""
         current_epoch = await self._read_leader_epoch()
         pids = {lookup.pid for lookup in lookups if lookup.epoch == current_epoch}
@@ -155,7 +136,7 @@ class OutcomeService:
             await read_epoch_starts(self._instance),
             await read_timeline_history(self._instance, current_epoch),
         )
-        is_confirmed = status is XactStatus.COMMITTED and await self._is_confirmed(current_epoch)
+        is_confirmed = status is outcome.XactStatus.COMMITTED and await self._is_confirmed(current_epoch)
         lost_reports, unreachable = await self._fetch_lost_reports()
         if await self._read_leader_epoch() != current_epoch:  # checked last, to cover all reads above
             raise HoldfastError("the primary changed during the lookup. Retry it")
@@ -211,16 +192,16 @@ def build_routes(service: OutcomeService | None) -> list[ServiceRoute]:
             raise NotPrimaryError("a witness has no transactions: ask the agent of the primary")
         return service
 
-    async def resolve(query: Mapping[str, str]) -> OutcomeResult:
-        epoch, lsn = parse_epoch(query["epoch"]) if "epoch" in query else None, query.get("lsn")
+    async def resolve(query: Mapping[str, str]) -> outcome.OutcomeResult:
+        epoch, lsn = outcome.parse_epoch(query["epoch"]) if "epoch" in query else None, query.get("lsn")
         if ("xid" in query) == ("token" in query) or ("xid" in query and lsn is not None):
             raise ConfigurationError(
                 "invalid parameters: use /outcome?xid=XID[&epoch=N] or /outcome?token=TOKEN[&epoch=N][&lsn=LSN]"
             )
         if "xid" in query:
-            xid = parse_xid(query["xid"])
+            xid = outcome.parse_xid(query["xid"])
             return await require_service().resolve_xid(xid, epoch)
-        lookup = AppTokenQuery(parse_token(query["token"]), epoch, parse_lsn(lsn))
+        lookup = outcome.AppTokenQuery(commit_token.parse_token(query["token"]), epoch, outcome.parse_lsn(lsn))
         return await require_service().resolve_application_token(lookup)
 
     async def handle_one(request: web.Request) -> web.Response:
@@ -231,8 +212,10 @@ def build_routes(service: OutcomeService | None) -> list[ServiceRoute]:
 
     async def handle_many(request: web.Request) -> web.Response:
         try:
-            lookups = parse_token_queries(await request.read())
-            return web.json_response(body=serialize_token_results(await require_service().resolve_tokens(lookups)))
+            lookups = commit_token.parse_token_queries(await request.read())
+            return web.json_response(
+                body=commit_token.serialize_token_results(await require_service().resolve_tokens(lookups))
+            )
         except HoldfastError as error:
             return build_error_response(error)
 

@@ -16,19 +16,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from urllib.parse import quote, unquote
 
+from holdfast.postgres import volumes
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.postgres.volumes import (
-    CONFIGURATION_FILES,
-    DATA_ENTRY,
-    LOST_AND_FOUND,
-    WAL_ENTRY,
-    Volumes,
-    is_extension_data,
-    list_entries,
-    merge_missing,
-    read_tablespace_links,
-    remove_entry,
-)
 from holdfast.system.files import make_directory, sync_directory, sync_file
 
 _TEMPORARY = re.compile(r"\..+\.\w{8}")
@@ -37,15 +26,15 @@ _TEMPORARY = re.compile(r"\..+\.\w{8}")
 
 def find_foreign(layout: InstanceLayout, major: int) -> list[Path]:
     """Return the top-level entries of the data, WAL and tablespace directories that are not this server's."""
-    patterns = Volumes(None, None, read_tablespace_links(layout.data_dir)).build_entry_patterns(major)
-    patterns |= {layout.wal_dir.resolve(): WAL_ENTRY, layout.data_dir: DATA_ENTRY}
+    patterns = volumes.Volumes(None, None, volumes.read_tablespace_links(layout.data_dir)).build_entry_patterns(major)
+    patterns |= {layout.wal_dir.resolve(): volumes.WAL_ENTRY, layout.data_dir: volumes.DATA_ENTRY}
     return [
         entry
         for directory, pattern in patterns.items()
         if _is_server_writable(layout, directory)
-        for entry in list_entries(directory)
+        for entry in volumes.list_entries(directory)
         if not pattern.fullmatch(entry.name)
-        and not (directory == layout.data_dir and entry.name in CONFIGURATION_FILES)
+        and not (directory == layout.data_dir and entry.name in volumes.CONFIGURATION_FILES)
         and not any(other.is_relative_to(entry) for other in patterns)
     ]
 
@@ -58,7 +47,7 @@ def find_unreadable(layout: InstanceLayout, major: int) -> list[Path]:
 
 def protect_from_rewind(layout: InstanceLayout, major: int) -> None:
     """Set aside all foreign entries, and the configuration files that pg_rewind could not overwrite."""
-    files = [path for name in CONFIGURATION_FILES if (path := layout.data_dir / name).is_file()]
+    files = [path for name in volumes.CONFIGURATION_FILES if (path := layout.data_dir / name).is_file()]
     unwritable = [path for path in files if path.is_symlink() or not _has_access(layout, path, os.W_OK)]
     set_aside(layout, [*find_foreign(layout, major), *unwritable])
 
@@ -66,7 +55,7 @@ def protect_from_rewind(layout: InstanceLayout, major: int) -> None:
 def set_aside(layout: InstanceLayout, entries: Iterable[Path]) -> None:
     """Move entries out of the server's directories until `restore_set_aside` is called."""
     for entry in entries:
-        is_tree = entry.is_dir() and not entry.is_symlink() and entry.name != LOST_AND_FOUND
+        is_tree = entry.is_dir() and not entry.is_symlink() and entry.name != volumes.LOST_AND_FOUND
         if is_tree and entry.parent != layout.data_dir:
             raise OSError(errno.EBUSY, "directory may be in use by another program", str(entry))
         make_directory(layout.set_aside_dir, layout.owner)
@@ -76,14 +65,14 @@ def set_aside(layout: InstanceLayout, entries: Iterable[Path]) -> None:
         try:
             _move(entry, saved)
         except PermissionError:
-            if entry.name != LOST_AND_FOUND:
+            if entry.name != volumes.LOST_AND_FOUND:
                 raise
             entry.rmdir()  # only root can move it; this fails unless it is empty, and fsck creates it when needed
 
 
 def restore_set_aside(layout: InstanceLayout, *, replace: bool) -> None:
     """Return the entries that were set aside. ``replace`` those that pg_rewind has copied from its source meanwhile."""
-    for saved in list_entries(layout.set_aside_dir):
+    for saved in volumes.list_entries(layout.set_aside_dir):
         entry = Path(unquote(saved.name))
         if (
             not entry.is_absolute()
@@ -93,8 +82,8 @@ def restore_set_aside(layout: InstanceLayout, *, replace: bool) -> None:
             continue
         if all(path.is_dir() and not path.is_symlink() for path in (entry, saved)):
             with contextlib.suppress(OSError):
-                merge_missing(entry, saved, overwrite=is_extension_data(entry))
-        remove_entry(entry)
+                volumes.merge_missing(entry, saved, overwrite=volumes.is_extension_data(entry))
+        volumes.remove_entry(entry)
         _move(saved, entry)
 
 
@@ -106,11 +95,11 @@ def _move(source: Path, target: Path) -> None:
         if error.errno != errno.EXDEV or source.is_mount():
             raise
         incomplete = target.with_name(".holdfast-incomplete")
-        remove_entry(incomplete)
+        volumes.remove_entry(incomplete)
         _copy(source, incomplete)
         incomplete.rename(target)
         sync_directory(target.parent)
-        remove_entry(source)
+        volumes.remove_entry(source)
 
 
 def _copy(source: Path, target: Path) -> None:

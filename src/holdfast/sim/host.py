@@ -14,16 +14,7 @@ from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.persistent_state import PersistentState, PersistentStateStore
 from holdfast.agent.witness import Witness
-from holdfast.config.settings import (
-    ApiSettings,
-    ClusterSettings,
-    DcsSettings,
-    NodeIdentity,
-    NodeSettings,
-    PostgresSettings,
-    WitnessIdentity,
-    WitnessSettings,
-)
+from holdfast.config import settings
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
 from holdfast.forensics.capture.scheduler import CaptureManager
@@ -43,11 +34,11 @@ _UNUSED_PATH = Path("/nonexistent")
 
 
 @cache
-def build_node_settings(node: str, nodes: tuple[str, ...], timeouts: Timeouts) -> NodeSettings:
-    return NodeSettings(
-        cluster=ClusterSettings(name=CLUSTER, nodes=nodes),
-        node=NodeIdentity(name=node, state_dir=_UNUSED_PATH),
-        postgres=PostgresSettings(
+def build_node_settings(node: str, nodes: tuple[str, ...], timeouts: Timeouts) -> settings.NodeSettings:
+    return settings.NodeSettings(
+        cluster=settings.ClusterSettings(name=CLUSTER, nodes=nodes),
+        node=settings.NodeIdentity(name=node, state_dir=_UNUSED_PATH),
+        postgres=settings.PostgresSettings(
             data_dir=_UNUSED_PATH,
             host=node,
             port=5432,
@@ -55,19 +46,19 @@ def build_node_settings(node: str, nodes: tuple[str, ...], timeouts: Timeouts) -
             superuser_password_file=_UNUSED_PATH,
             replication_password_file=_UNUSED_PATH,
         ),
-        api=ApiSettings(host=node, port=8008, token_file=_UNUSED_PATH),
-        dcs=DcsSettings(endpoints=("http://dcs:2379",)),
+        api=settings.ApiSettings(host=node, port=8008, token_file=_UNUSED_PATH),
+        dcs=settings.DcsSettings(endpoints=("http://dcs:2379",)),
         timeouts=timeouts,
     )
 
 
 @cache
-def build_witness_settings(name: str, timeouts: Timeouts) -> WitnessSettings:
-    return WitnessSettings(
-        cluster=ClusterSettings(name=CLUSTER),
-        witness=WitnessIdentity(name=name, replication_password_file=_UNUSED_PATH),
-        api=ApiSettings(host=name, port=8008, token_file=_UNUSED_PATH),
-        dcs=DcsSettings(endpoints=("http://dcs:2379",)),
+def build_witness_settings(name: str, timeouts: Timeouts) -> settings.WitnessSettings:
+    return settings.WitnessSettings(
+        cluster=settings.ClusterSettings(name=CLUSTER),
+        witness=settings.WitnessIdentity(name=name, replication_password_file=_UNUSED_PATH),
+        api=settings.ApiSettings(host=name, port=8008, token_file=_UNUSED_PATH),
+        dcs=settings.DcsSettings(endpoints=("http://dcs:2379",)),
         timeouts=timeouts,
     )
 

@@ -140,8 +140,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
                     heapq.heappop(timers)
                     if call.is_cancelled:
                         continue
-                    if when > self._now:
-                        self._now = when
+                    self._now = max(self._now, when)
                 else:
                     break
                 if call.is_cancelled:

@@ -188,8 +188,7 @@ def longest_gap_ms(acknowledged_at_ms: Sequence[float], fault_at_ms: float, stop
     for at_ms in acknowledged_at_ms:
         if at_ms <= fault_at_ms:
             continue
-        if at_ms - begin_ms > longest_ms:
-            longest_ms = at_ms - begin_ms
+        longest_ms = max(longest_ms, at_ms - begin_ms)
         begin_ms = at_ms
     if stopped_at_ms - begin_ms > longest_ms:
         longest_ms, recovered = stopped_at_ms - begin_ms, False

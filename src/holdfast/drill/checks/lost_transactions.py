@@ -15,13 +15,7 @@ from holdfast.drill.load.history import ClientHistory, WriteOutcome
 from holdfast.drill.load.ledger import ENTRIES_TABLE, MOVES_TABLE, PROGRESS_TABLE, ExpectedChange, LedgerTransaction
 from holdfast.drill.load.workload import Workload, read_rows
 from holdfast.drill.results.result import LostTransactionStats
-from holdfast.forensics.lost.operations import (
-    SalvagedRow,
-    drop_duplicate_reports,
-    read_lost_reports,
-    read_salvaged_rows,
-    read_script,
-)
+from holdfast.forensics.lost import operations
 from holdfast.forensics.lost.salvage.preamble import CONNECT, parse_connect
 from holdfast.forensics.lost.types import RowValues
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, LostTransactionReport
@@ -57,7 +51,7 @@ class LossComparison:
 
 def compare(
     schema: str,
-    rows: Mapping[TransactionKey, Sequence[SalvagedRow]],
+    rows: Mapping[TransactionKey, Sequence[operations.SalvagedRow]],
     listed: Iterable[TransactionKey],
     attempts: Mapping[WriteId, str],
     known: Iterable[WriteId],
@@ -100,7 +94,7 @@ def compare(
     return comparison
 
 
-def _get_write_id(rows: Sequence[SalvagedRow]) -> WriteId | None:
+def _get_write_id(rows: Sequence[operations.SalvagedRow]) -> WriteId | None:
     after = rows[0].after if rows else None
     if after is None or not {"writer", "sequence"} <= after.keys():
         return None
@@ -108,7 +102,7 @@ def _get_write_id(rows: Sequence[SalvagedRow]) -> WriteId | None:
 
 
 def _compare_ledger_transaction(
-    comparison: LossComparison, transaction: LedgerTransaction, rows: Sequence[SalvagedRow]
+    comparison: LossComparison, transaction: LedgerTransaction, rows: Sequence[operations.SalvagedRow]
 ) -> None:
     def frozen(table: str, before: RowValues | None, after: RowValues | None) -> tuple[object, ...]:
         images = (None if image is None else tuple(sorted(image.items())) for image in (before, after))
@@ -166,7 +160,7 @@ class LossVerifier:
 
     async def verify(self, lost: Sequence[WriteId]) -> LostTransactionStats:
         """Compare the reports, run their scripts and check the rows. Raises `psycopg.Error` or `HoldfastError`."""
-        reports, unresponsive = await read_lost_reports(self._cluster)
+        reports, unresponsive = await operations.read_lost_reports(self._cluster)
         if unresponsive:
             self.problems.append(f"could not get lost transaction reports from {', '.join(unresponsive)}")
         for report in reports:
@@ -174,9 +168,9 @@ class LossVerifier:
             if report.client_transactions and (report.salvage is None or not report.salvage.is_complete):
                 notes = "salvage was not attempted" if report.salvage is None else "; ".join(report.salvage.notes)
                 self.problems.append(f"salvage on {report.member.node} is incomplete: {notes}")
-        rows: dict[TransactionKey, list[SalvagedRow]] = defaultdict(list)
-        for report in drop_duplicate_reports(reports):
-            for row in read_salvaged_rows(report):
+        rows: dict[TransactionKey, list[operations.SalvagedRow]] = defaultdict(list)
+        for report in operations.drop_duplicate_reports(reports):
+            for row in operations.read_salvaged_rows(report):
                 rows[report.timeline, row.xid].append(row)
         history, ledger_transactions = self._workload.history, self._ledger_transactions()
         dsn = await self._cluster.reader_dsn(self._primary)
@@ -248,9 +242,9 @@ class LossVerifier:
         lost: Sequence[WriteId],
     ) -> int:
         """Run the salvage scripts and return the number of rows that are still missing or different."""
-        for report in drop_duplicate_reports(list(reports)):
+        for report in operations.drop_duplicate_reports(list(reports)):
             if report.salvage is not None:
-                await self._run_script(read_script(report))
+                await self._run_script(operations.read_script(report))
         await connection.execute("SET search_path = pg_catalog")
         copies = Counter((r.writer, r.sequence, r.payload) for r in await read_rows(connection, self._workload.schema))
         unrestored = sum(copies[(*key, self._workload.expected_payload(*key))] != 1 for key in lost)

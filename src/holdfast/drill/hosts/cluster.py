@@ -25,14 +25,8 @@ import aiohttp
 
 from holdfast.config.settings import PoolMode
 from holdfast.config.timeouts import Timeouts
+from holdfast.drill.hosts import namespaces
 from holdfast.drill.hosts.delay_link import LinkDelayProcess
-from holdfast.drill.hosts.namespaces import (
-    FrozenProcesses,
-    NamespaceHost,
-    create_network,
-    find_processes_under,
-    remove_network,
-)
 from holdfast.drill.hosts.volumes import Volume, mount, unmount
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.sandbox import layout as sandbox_layout
@@ -64,9 +58,9 @@ class NamespaceCluster(LocalCluster):
     def __init__(self, layout: ClusterLayout, file: ClusterFile, jitter_ms: float = 0.0) -> None:
         super().__init__(layout, file)
         names = (*file.nodes, *file.proxies)
-        self.hosts: dict[str, NamespaceHost] = {}
+        self.hosts: dict[str, namespaces.NamespaceHost] = {}
         for number, name in enumerate(names, 1):
-            self.hosts[name] = NamespaceHost(name, number, file.address(name), uses_tap=jitter_ms > 0)
+            self.hosts[name] = namespaces.NamespaceHost(name, number, file.address(name), uses_tap=jitter_ms > 0)
         links = [host.tap_link for host in self.hosts.values() if host.tap_link is not None]
         self._jitter_ms = jitter_ms
         self._delay_process = LinkDelayProcess(links, 0.0, seed=1) if links else None
@@ -129,7 +123,7 @@ class NamespaceCluster(LocalCluster):
             if owner is not None:
                 os.chown(dcs_dir, *owner)
         write_configs(layout, file)
-        create_network()
+        namespaces.create_network()
         cluster = cls(layout, file, jitter_ms)
         cluster.volumes = tuple(volumes)
         return cluster
@@ -230,7 +224,7 @@ class NamespaceCluster(LocalCluster):
         if self._delay_process is not None:
             self._delay_process.set_jitter(self._jitter_ms)
 
-    def freeze(self, name: str) -> FrozenProcesses:
+    def freeze(self, name: str) -> namespaces.FrozenProcesses:
         return self.hosts[name].freeze()
 
     def _reap(self, name: str) -> None:
@@ -337,7 +331,7 @@ async def namespace_cluster(
         if cluster is not None:
             await cluster.stop()
             await cluster.close()
-        remove_network()
+        namespaces.remove_network()
         for name in volumes or {}:
             unmount(ClusterLayout.from_directory(root).node(name))
         sandbox_layout.remove_cluster(ClusterLayout.from_directory(root))
@@ -371,7 +365,7 @@ def remove_leftovers(progress: StartupProgressCallback) -> None:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError:
                 continue
-            leftovers = find_processes_under(root)
+            leftovers = namespaces.find_processes_under(root)
             for process in leftovers:
                 process.send_signal(signal.SIGKILL)
             for process in leftovers:

@@ -19,18 +19,11 @@ from holdfast.drill.load.client_group import (
     GeneratorReport,
     StatementResult,
 )
+from holdfast.drill.overload import ramp_check
 from holdfast.drill.overload.cold_cache import clear_standby_caches
 from holdfast.drill.overload.cpu_affinity import get_available_cpus, isolate_server_cpu, read_idle_time_s
 from holdfast.drill.overload.dataset import PAYMENT_SQL, create_shop_tables
 from holdfast.drill.overload.generator_process import spawn_generator
-from holdfast.drill.overload.ramp_check import (
-    FAST_POLL_INTERVAL_S,
-    PEAK_S,
-    RECOVERY_TIMEOUT_S,
-    build_ramp_steps,
-    check_ramp,
-    measure_recovery,
-)
 from holdfast.drill.overload.server_count import compute_peak_load, sample_server_load
 from holdfast.drill.results.result import PeakServerLoad, RampResult
 from holdfast.drill.scenario import DrillAction, DrillContext
@@ -152,7 +145,7 @@ class OverloadComparison:
             problems.append(f"with protection on, the cluster failed over {self.protected.failovers} times")
         if self.protected.servers is not None and self.protected.servers.is_full:
             problems.append(f"with protection on, {self.protected.servers}")
-        problems += check_ramp(self.ramp) if self.ramp is not None else []
+        problems += ramp_check.check_ramp(self.ramp) if self.ramp is not None else []
         tps_ratio, p99_ratio = self.ratios(self.unprotected)
         off = self.unprotected.overall_stats
         if tps_ratio >= MIN_TPS_RATIO and p99_ratio <= MAX_P99_RATIO and not off.refused and not off.stale:
@@ -315,21 +308,21 @@ class OverloadMeasurement:
         ]
         async with (
             spawn_generator(context.cluster.write_dsn, groups, seed=4) as clients,
-            sample_server_load(context, [group.name for group in groups], FAST_POLL_INTERVAL_S) as samples,
+            sample_server_load(context, [group.name for group in groups], ramp_check.FAST_POLL_INTERVAL_S) as samples,
         ):
             context.report_progress("running at full load with no concurrency limit except the ramp")
-            clients.start(PEAK_S + RECOVERY_TIMEOUT_S)
-            await asyncio.sleep(PEAK_S)
+            clients.start(ramp_check.PEAK_S + ramp_check.RECOVERY_TIMEOUT_S)
+            await asyncio.sleep(ramp_check.PEAK_S)
             context.report_progress(f"{self.scenario.description}, then waiting a minute for throughput to recover")
             failure_ms = time.time() * 1000
             await self._inject_faults()
             results = _validate_report(await clients.read_report())
         leader = (await context.read_cluster_state()).committed.leader.node
-        peak_tps, recovery_ms = measure_recovery(chain(*results.values()), failure_ms)
+        peak_tps, recovery_ms = ramp_check.measure_recovery(chain(*results.values()), failure_ms)
         for group in groups:
             context.record_evidence(f"{group.name}: {_format_outcomes(results[group.name])}")
         return RampResult(
-            steps=build_ramp_steps(
+            steps=ramp_check.build_ramp_steps(
                 await context.cluster.events(), [sample for sample in samples if sample.node == leader], failure_ms
             ),
             peak_tps=peak_tps,

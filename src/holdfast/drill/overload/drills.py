@@ -6,16 +6,8 @@ from typing import Final
 
 from holdfast.drill.faults.machines import KillPostgres
 from holdfast.drill.load.client_group import ClientGroup
+from holdfast.drill.overload import dataset
 from holdfast.drill.overload.compare import CompareProtection, OverloadScenario
-from holdfast.drill.overload.dataset import (
-    ANALYTICS_SQL,
-    BROWSE_SQL,
-    DEADLOCK_SQL,
-    MEMORY_HOG_SQL,
-    PAYMENT_SQL,
-    SALE_SQL,
-    SEQ_SCAN_SQL,
-)
 from holdfast.drill.overload.faults import ContendForCpu, LimitMemory
 from holdfast.drill.overload.lag import REPLICA_LAG
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
@@ -74,7 +66,7 @@ OVERLOAD_DRILLS = (
         "B2",
         OverloadScenario(
             "an unindexed query, 100 times per second",
-            (ClientGroup("reports", SEQ_SCAN_SQL, clients=100, rate_per_s=100),),
+            (ClientGroup("reports", dataset.SEQ_SCAN_SQL, clients=100, rate_per_s=100),),
             build_serial_policy("reports"),
         ),
     ),
@@ -85,7 +77,7 @@ OVERLOAD_DRILLS = (
         "B7",
         OverloadScenario(
             "12 clients that continuously run queries of several seconds",
-            (ClientGroup("analysts", ANALYTICS_SQL, clients=12),),
+            (ClientGroup("analysts", dataset.ANALYTICS_SQL, clients=12),),
             build_serial_policy("analysts"),
         ),
     ),
@@ -96,7 +88,7 @@ OVERLOAD_DRILLS = (
         "B8",
         OverloadScenario(
             "ten times the usual traffic for one minute",
-            (ClientGroup("visitors", PAYMENT_SQL, clients=300, capacity_multiple=3.0, timeout_s=120.0),),
+            (ClientGroup("visitors", dataset.PAYMENT_SQL, clients=300, capacity_multiple=3.0, timeout_s=120.0),),
             CRITICAL_FIRST_POLICY,
             duration_s=60.0,
         ),
@@ -123,7 +115,7 @@ OVERLOAD_DRILLS = (
         "B9",
         OverloadScenario(
             "60 clients that time out after 0.3 s and retry immediately",
-            (ClientGroup("visitors", BROWSE_SQL, clients=60, timeout_s=0.3),),
+            (ClientGroup("visitors", dataset.BROWSE_SQL, clients=60, timeout_s=0.3),),
             build_serial_policy("visitors"),
         ),
     ),
@@ -134,9 +126,9 @@ OVERLOAD_DRILLS = (
         "B3",
         OverloadScenario(
             "24 clients that lock two of ten rows in random order",
-            (ClientGroup("stocktaking", DEADLOCK_SQL, clients=24),),
+            (ClientGroup("stocktaking", dataset.DEADLOCK_SQL, clients=24),),
             build_serial_policy("stocktaking"),
-            critical_statement=SALE_SQL,
+            critical_statement=dataset.SALE_SQL,
         ),
     ),
     make_overload_drill(
@@ -146,7 +138,7 @@ OVERLOAD_DRILLS = (
         "B10",
         OverloadScenario(
             "SIGKILL of the primary's PostgreSQL, with the new primary slowed for 6 s",
-            (ClientGroup("visitors", PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
+            (ClientGroup("visitors", dataset.PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
             CRITICAL_FIRST_POLICY,
             faults=(ContendForCpu(6.0), KillPostgres(FaultTarget.LEADER)),
             max_failovers=1,
@@ -159,7 +151,7 @@ OVERLOAD_DRILLS = (
         "A10",
         OverloadScenario(
             "SIGKILL of the primary's PostgreSQL at peak load",
-            (ClientGroup("visitors", PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
+            (ClientGroup("visitors", dataset.PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
             CRITICAL_FIRST_POLICY,
             faults=(KillPostgres(FaultTarget.LEADER),),
             max_failovers=1,
@@ -173,7 +165,7 @@ OVERLOAD_DRILLS = (
         "A7",
         OverloadScenario(
             "a statement that exhausts memory and is retried immediately",
-            (ClientGroup("batch", MEMORY_HOG_SQL, clients=1),),
+            (ClientGroup("batch", dataset.MEMORY_HOG_SQL, clients=1),),
             {"quarantine": "refused", "classes": {"critical": CRITICAL_CLASS}},
             faults=(LimitMemory(200),),
             max_failovers=1,

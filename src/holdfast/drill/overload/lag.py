@@ -19,18 +19,7 @@ from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.faults.reads import PauseStandbyReplay, ResumeStandbyReplay
 from holdfast.drill.load.client_group import ClientStats
 from holdfast.drill.load.read_your_writes import PairCounters, ReadYourWritesChecker
-from holdfast.drill.overload.compare import (
-    BASELINE_S,
-    COMPARISON_KEY,
-    LEAD_IN_S,
-    MEASURE_S,
-    SETTLE_S,
-    WARM_UP_S,
-    OverloadComparison,
-    OverloadScenario,
-    OverloadTrial,
-    build_policy_reset,
-)
+from holdfast.drill.overload import compare
 from holdfast.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget, WorkloadSpec
 from holdfast.model.errors import HoldfastError
 
@@ -44,7 +33,7 @@ CLIENTS = 8
 THINK_MS = 100.0
 """Maximum time between a write and its read."""
 
-LAG_SCENARIO: Final = OverloadScenario(
+LAG_SCENARIO: Final = compare.OverloadScenario(
     "WAL replay pauses on a standby while clients read their own writes",
     (),
     {"max_read_lag_ms": MAX_LAG_MS, "standby_readmit_delay_ms": READMIT_DELAY_MS},
@@ -118,16 +107,18 @@ class CompareReads(DrillAction):
             await send_request(
                 context.namespace_cluster,
                 "/policy",
-                build_policy_reset({**LAG_SCENARIO.protected_policy, **LAG_SCENARIO.unprotected_policy}),
+                compare.build_policy_reset({**LAG_SCENARIO.protected_policy, **LAG_SCENARIO.unprotected_policy}),
             )
 
         context.cleanups.append(reset)
         context.cleanups.append(lambda: ResumeStandbyReplay(FaultTarget.STANDBY).perform(context))
         context.report_progress("measuring the baseline")
         async with _run_read_checks(context, protected=True) as checker:
-            await asyncio.sleep(BASELINE_S)
+            await asyncio.sleep(compare.BASELINE_S)
             now_ms = time.time() * 1000
-            baseline = ClientStats.from_results(checker.results, now_ms - 1000 * (BASELINE_S - WARM_UP_S), now_ms)
+            baseline = ClientStats.from_results(
+                checker.results, now_ms - 1000 * (compare.BASELINE_S - compare.WARM_UP_S), now_ms
+            )
         context.record_evidence(
             f"baseline: {baseline.tps:.0f} correct reads per second, 99th percentile {baseline.p99_ms:.1f} ms"
         )
@@ -137,12 +128,14 @@ class CompareReads(DrillAction):
             )
         unprotected = await self._run_trial(context, baseline, protected=False)
         protected = await self._run_trial(context, baseline, protected=True)
-        comparison = OverloadComparison(LAG_SCENARIO, None, unprotected, protected)
-        context.save(COMPARISON_KEY, comparison)
+        comparison = compare.OverloadComparison(LAG_SCENARIO, None, unprotected, protected)
+        context.save(compare.COMPARISON_KEY, comparison)
         for problem in comparison.find_problems():
             context.record_problem(problem)
 
-    async def _run_trial(self, context: DrillContext, baseline: ClientStats, *, protected: bool) -> OverloadTrial:
+    async def _run_trial(
+        self, context: DrillContext, baseline: ClientStats, *, protected: bool
+    ) -> compare.OverloadTrial:
         context.report_progress(f"{LAG_SCENARIO.description}, with protection {'on' if protected else 'off'}")
         await send_request(
             context.namespace_cluster,
@@ -153,14 +146,14 @@ class CompareReads(DrillAction):
         await _wait_until_serving_reads(context, node)
         history = ReadRoutingHistory()
         async with _run_read_checks(context, protected=protected) as checker, _monitor_standby(context, node, history):
-            await asyncio.sleep(LEAD_IN_S)
+            await asyncio.sleep(compare.LEAD_IN_S)
             started_ms = history.paused_ms = time.time() * 1000
             fault = PauseStandbyReplay(FaultTarget.STANDBY)
             await fault.perform(context)
             context.record_evidence(await fault.verify(context))
-            await asyncio.sleep(SETTLE_S + MEASURE_S - (time.time() * 1000 - started_ms) / 1000)
-            measure_from_ms = started_ms + 1000 * SETTLE_S
-            ends_ms = measure_from_ms + 1000 * MEASURE_S
+            await asyncio.sleep(compare.SETTLE_S + compare.MEASURE_S - (time.time() * 1000 - started_ms) / 1000)
+            measure_from_ms = started_ms + 1000 * compare.SETTLE_S
+            ends_ms = measure_from_ms + 1000 * compare.MEASURE_S
             history.resumed_ms = time.time() * 1000
             await ResumeStandbyReplay(FaultTarget.STANDBY).perform(context)
             if protected:
@@ -176,7 +169,7 @@ class CompareReads(DrillAction):
             f"protection {'on' if protected else 'off'}: {stats.tps:.0f} correct reads per second, 99th percentile "
             f"{stats.p99_ms:.1f} ms, {overall.stale} stale, {overall.failed} failed"
         )
-        return OverloadTrial(
+        return compare.OverloadTrial(
             stats, overall, (await context.read_cluster_state()).epoch - epoch, started_ms, checker.results, baseline
         )
 

@@ -17,14 +17,7 @@ from typing import Protocol
 from urllib.parse import urlsplit
 
 from holdfast.config.settings import CaptureSettings
-from holdfast.forensics.capture.repository import (
-    FILES_DIR,
-    MANIFEST_FILE,
-    get_captures_dir,
-    list_uploaded_files,
-    read_captures,
-    record_upload,
-)
+from holdfast.forensics.capture import repository
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.storage.s3 import S3Bucket, S3Credentials
@@ -55,16 +48,16 @@ class CaptureUploader:
     async def upload(self, capture: CaptureManifest, progress: ProgressCallback) -> int:
         """Upload the remaining files and return their number. Raises `HostEnvironmentError`."""
         directory = Path(capture.directory)
-        files = [(f"{FILES_DIR}/{file.stored_name}", file.sha256) for file in capture.files]
+        files = [(f"{repository.FILES_DIR}/{file.stored_name}", file.sha256) for file in capture.files]
         try:
-            manifest = await asyncio.to_thread((directory / MANIFEST_FILE).read_bytes)
-            files.append((MANIFEST_FILE, hashlib.sha256(manifest).hexdigest()))
-            uploaded = await asyncio.to_thread(list_uploaded_files, directory, self.url)
+            manifest = await asyncio.to_thread((directory / repository.MANIFEST_FILE).read_bytes)
+            files.append((repository.MANIFEST_FILE, hashlib.sha256(manifest).hexdigest()))
+            uploaded = await asyncio.to_thread(repository.list_uploaded_files, directory, self.url)
             missing = [item for item in files if item[0] not in uploaded]
             done = 0
             async with contextlib.aclosing(self._destination.upload(directory, missing)) as sent:
                 async for name in sent:
-                    await asyncio.to_thread(record_upload, directory, self.url, name)
+                    await asyncio.to_thread(repository.record_upload, directory, self.url, name)
                     done += 1
                     progress("uploading the capture", done / len(missing))
         except OSError as error:
@@ -73,7 +66,7 @@ class CaptureUploader:
 
     async def list_pending(self) -> list[CaptureManifest]:
         """Return the finished captures that have not been uploaded to this destination, oldest first."""
-        captures = await asyncio.to_thread(read_captures, self._base_dir, self._node)
+        captures = await asyncio.to_thread(repository.read_captures, self._base_dir, self._node)
         return [c for c in captures if c.is_finished and c.sent_to != self.url]
 
 
@@ -81,7 +74,7 @@ def create_uploader(settings: CaptureSettings, state_dir: Path, node: str) -> Ca
     """Return the configured uploader, or None without ``capture.upload_url``. Raises `ConfigurationError`."""
     if settings.upload_url is None:
         return None
-    base, parts = get_captures_dir(settings, state_dir), urlsplit(settings.upload_url)
+    base, parts = repository.get_captures_dir(settings, state_dir), urlsplit(settings.upload_url)
     if parts.scheme == "ssh":
         return CaptureUploader(SftpDestination(settings), base, node)
     if settings.s3_endpoint is None or settings.s3_key_file is None:

@@ -20,34 +20,8 @@ from pathlib import Path
 import structlog
 
 from holdfast.config.settings import CaptureSettings
-from holdfast.forensics.capture.file_copy import (
-    CaptureCancelledError,
-    CaptureTarget,
-    CaptureWriteError,
-    FileSkippedError,
-    capture_file,
-    lower_io_priority,
-)
+from holdfast.forensics.capture import file_copy, repository, rules
 from holdfast.forensics.capture.inventory import CaptureSource, CaptureWalRange, collect_sources
-from holdfast.forensics.capture.repository import (
-    FILES_DIR,
-    MANIFEST_FILE,
-    PROGRESS_FILE,
-    SNAPSHOTS_DIR,
-    finalize_capture,
-    list_pending_snapshots,
-    prune_captures,
-    read_captured_files,
-    read_captures,
-)
-from holdfast.forensics.capture.rules import (
-    CaptureCandidate,
-    CaptureItem,
-    CaptureLimits,
-    fits_in_time,
-    group_omissions,
-    plan_capture,
-)
 from holdfast.model.capture import (
     CapturedFile,
     CaptureFileKind,
@@ -104,7 +78,7 @@ def compute_directory_identity(data_dir: Path, incarnation: str) -> str:
 
 def find_existing_capture(captures_dir: Path, node: str, identity: str) -> CaptureManifest | None:
     """Return the latest capture, finished or not, of this state of the data directory."""
-    matching = [c for c in read_captures(captures_dir, node) if c.control_file_digest == identity]
+    matching = [c for c in repository.read_captures(captures_dir, node) if c.control_file_digest == identity]
     return matching[-1] if matching else None
 
 
@@ -125,7 +99,7 @@ class CaptureWorker:
 
         Raises `CaptureWriteError`, `CaptureCancelledError`, or `PostgresError` if another worker holds the lock.
         """
-        lower_io_priority()
+        file_copy.lower_io_priority()
         job = self._job
         try:
             make_directory(job.captures_dir, None)
@@ -133,17 +107,17 @@ class CaptureWorker:
             if existing is not None and existing.is_finished:
                 return existing
             directory = Path(existing.directory) if existing is not None else self._create_directory()
-            with (directory / PROGRESS_FILE).open("ab") as progress_file:
+            with (directory / repository.PROGRESS_FILE).open("ab") as progress_file:
                 self._lock(progress_file.fileno())
                 capture = self._write_initial_manifest(directory, existing)
                 self._rewrite_progress_file(progress_file.fileno())
                 self._capture_all(directory, progress_file.fileno())
                 capture = self._build_final_manifest(capture)
-                self._remove_unlisted_files(directory / FILES_DIR)
-                finalize_capture(directory, capture)
+                self._remove_unlisted_files(directory / repository.FILES_DIR)
+                repository.finalize_capture(directory, capture)
             self._prune()
         except OSError as error:
-            raise CaptureWriteError(error) from error
+            raise file_copy.CaptureWriteError(error) from error
         return capture
 
     def _create_directory(self) -> Path:
@@ -151,12 +125,12 @@ class CaptureWorker:
         name = f"epoch-{job.request.epoch}-{job.node}-{job.identity}"
         directory, number = job.captures_dir / name, 1
         # A manifest here is unreadable, or it would have been resumed. Do not overwrite that capture.
-        while (directory / MANIFEST_FILE).exists():
+        while (directory / repository.MANIFEST_FILE).exists():
             _log.warning("capture.unreadable_manifest_kept", node=job.node, directory=str(directory))
             number += 1
             directory = job.captures_dir / f"{name}-{number}"
         make_directory(directory, None)
-        make_directory(directory / FILES_DIR, None)
+        make_directory(directory / repository.FILES_DIR, None)
         return directory
 
     def _lock(self, descriptor: int) -> None:
@@ -181,13 +155,13 @@ class CaptureWorker:
             encrypted_to=() if job.encryptor is None else job.encryptor.recipients,
         )
         if existing is not None:
-            self._captured = list(read_captured_files(directory))
+            self._captured = list(repository.read_captured_files(directory))
             note = f"resumed after {len(self._captured)} files"
             capture = replace(capture, attempts=existing.attempts + 1, notes=(*existing.notes, note), files=())
         capture = replace(
             capture, state=CaptureState.RUNNING, tool_versions=job.versions, snapshot=job.snapshot or capture.snapshot
         )
-        write_durably(directory / MANIFEST_FILE, capture.to_json(), None)
+        write_durably(directory / repository.MANIFEST_FILE, capture.to_json(), None)
         return capture
 
     def _rewrite_progress_file(self, progress_file: int) -> None:
@@ -204,13 +178,13 @@ class CaptureWorker:
         }
         self._captured = [f for f in self._captured if f.path in sources or f.kind is CaptureFileKind.DIAGNOSTICS]
         known = {file.path for file in self._captured}
-        planned = plan_capture(
+        planned = rules.plan_capture(
             (f.candidate for path, f in sources.items() if path not in known),
             self._compute_limits(directory),
             essentials_only=job.request.essentials_only,
         )
         self._omitted += planned.omitted
-        destination = CaptureTarget(directory / FILES_DIR, job.encryptor, self._cancelled)
+        destination = file_copy.CaptureTarget(directory / repository.FILES_DIR, job.encryptor, self._cancelled)
         synced_s = time.monotonic()
         for item in planned.items:
             self._progress("capturing", min(1.0, self._read_bytes / max(1, planned.size_bytes)))
@@ -222,49 +196,49 @@ class CaptureWorker:
                 synced_s = time.monotonic()
 
     def _capture_item(
-        self, item: CaptureItem, source: CaptureSource, destination: CaptureTarget, progress_file: int
+        self, item: rules.CaptureItem, source: CaptureSource, destination: file_copy.CaptureTarget, progress_file: int
     ) -> bool:
         elapsed_s = time.monotonic() - self._started_s
-        if not fits_in_time(item, elapsed_s, self._read_bytes, self._job.request.timeout_s):
+        if not rules.fits_in_time(item, elapsed_s, self._read_bytes, self._job.request.timeout_s):
             self._omit(item, OmissionReason.TIMEOUT)
             return False
         if item.kind is CaptureFileKind.DIAGNOSTICS and item.path.endswith(ENCRYPTED_SUFFIX):
             destination = replace(destination, encryptor=None)  # already encrypted
         try:
-            file = capture_file(source.source, item, destination, redact=source.redact)
-        except FileSkippedError as skipped:
+            file = file_copy.capture_file(source.source, item, destination, redact=source.redact)
+        except file_copy.FileSkippedError as skipped:
             self._omit(item, skipped.reason, skipped.detail)
             return False
-        except CaptureWriteError as failure:
+        except file_copy.CaptureWriteError as failure:
             if failure.cause.errno not in _DISK_FULL_ERRNOS:
                 raise
             self._omit(item, OmissionReason.NO_SPACE, failure.cause.strerror or "")
             return False
         if self._cancelled.is_set():
-            raise CaptureCancelledError("capture cancelled")
+            raise file_copy.CaptureCancelledError("capture cancelled")
         os.write(progress_file, file_to_json(file) + b"\n")
         self._captured.append(file)
         self._read_bytes += file.size_bytes
         return True
 
-    def _omit(self, item: CaptureItem, reason: OmissionReason, detail: str = "") -> None:
+    def _omit(self, item: rules.CaptureItem, reason: OmissionReason, detail: str = "") -> None:
         self._omitted.append(OmittedItem(item.path, item.kind, reason, 1, item.size_bytes, detail))
 
     def _collect_snapshots(self) -> list[CaptureSource]:
         """Return the current diagnostic snapshot and those saved when the failure began."""
         job = self._job
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        name = f"{SNAPSHOTS_DIR}/{job.node}-{timestamp}-capture.json"
-        current = CaptureCandidate(name, CaptureFileKind.DIAGNOSTICS, len(job.diagnostics), rank=0)
+        name = f"{repository.SNAPSHOTS_DIR}/{job.node}-{timestamp}-capture.json"
+        current = rules.CaptureCandidate(name, CaptureFileKind.DIAGNOSTICS, len(job.diagnostics), rank=0)
         sources = [CaptureSource(current, job.diagnostics)] if job.diagnostics else []
-        for path in list_pending_snapshots(job.captures_dir, job.node):
+        for path in repository.list_pending_snapshots(job.captures_dir, job.node):
             with contextlib.suppress(OSError):
-                name, size_bytes = f"{SNAPSHOTS_DIR}/{path.name}", path.stat().st_size
-                candidate = CaptureCandidate(name, CaptureFileKind.DIAGNOSTICS, size_bytes, rank=1)
+                name, size_bytes = f"{repository.SNAPSHOTS_DIR}/{path.name}", path.stat().st_size
+                candidate = rules.CaptureCandidate(name, CaptureFileKind.DIAGNOSTICS, size_bytes, rank=1)
                 sources.append(CaptureSource(candidate, path))
         return sources
 
-    def _compute_limits(self, directory: Path) -> CaptureLimits:
+    def _compute_limits(self, directory: Path) -> rules.CaptureLimits:
         """Return the limits minus the files that a previous attempt has copied."""
         job, settings = self._job, self._job.settings
         captured_bytes = sum(file.size_bytes for file in self._captured)
@@ -272,7 +246,7 @@ class CaptureWorker:
         control = job.layout.data_dir / "global" / "pg_control"
         can_reflink = job.encryptor is None and supports_reflink(control, directory / "probe")
         available_bytes = max(0, get_free_bytes(directory) - job.reserved_space_bytes)
-        return CaptureLimits(
+        return rules.CaptureLimits(
             settings.max_bytes - captured_bytes,
             available_bytes,
             settings.server_log_bytes - captured_log_bytes,
@@ -280,7 +254,7 @@ class CaptureWorker:
         )
 
     def _build_final_manifest(self, capture: CaptureManifest) -> CaptureManifest:
-        omitted = group_omissions(self._omitted)
+        omitted = rules.group_omissions(self._omitted)
         is_complete = not any(entry.reason.is_unintended for entry in omitted)
         return replace(
             capture,
@@ -301,9 +275,11 @@ class CaptureWorker:
         """Remove the pending snapshots that this capture now contains, and expired captures."""
         job = self._job
         kept = {Path(file.path).name for file in self._captured if file.kind is CaptureFileKind.DIAGNOSTICS}
-        for path in list_pending_snapshots(job.captures_dir, job.node):
+        for path in repository.list_pending_snapshots(job.captures_dir, job.node):
             if path.name in kept:
                 path.unlink(missing_ok=True)
-        removed = prune_captures(job.captures_dir, job.node, job.settings.retention_count, job.settings.retention_bytes)
+        removed = repository.prune_captures(
+            job.captures_dir, job.node, job.settings.retention_count, job.settings.retention_bytes
+        )
         if removed:
             _log.info("capture.pruned", node=job.node, captures=removed)

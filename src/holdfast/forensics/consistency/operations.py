@@ -10,19 +10,13 @@ from dataclasses import dataclass, field
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import send_request
+from holdfast.forensics.consistency import rules
 from holdfast.forensics.consistency.queries import (
     BlockRange,
     ComparedTable,
     ComparisonAbortedError,
     ConsistencyReader,
     DataCorruptedError,
-)
-from holdfast.forensics.consistency.rules import (
-    RecheckTracker,
-    RowDifference,
-    build_row_snapshot,
-    compare_snapshots,
-    find_key_range,
 )
 from holdfast.forensics.consistency.types import ConsistencyReport, Corruption, TableMismatch
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
@@ -169,7 +163,7 @@ class _StandbyComparison:
     async def _compare_table(
         self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable
     ) -> None:
-        difference = RowDifference()
+        difference = rules.RowDifference()
         completed = False
         try:
             for chunks in _batch_chunks(table.split_into_chunks()):
@@ -213,20 +207,20 @@ class _StandbyComparison:
 
     async def _compare_rows(
         self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable, chunk: BlockRange
-    ) -> RowDifference:
+    ) -> rules.RowDifference:
         """Compare a chunk row by row, repeatedly, because only a real difference persists."""
-        rechecks = RecheckTracker(_MAX_RECHECKS)
+        rechecks = rules.RecheckTracker(_MAX_RECHECKS)
         while True:
             before, oldest_running = await primary.read_row_versions(table, chunk)
             await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
             standby_versions, _unused = await standby.read_row_versions(table, chunk)
             after, _unused = await primary.read_row_versions(table, chunk)
             difference = rechecks.evaluate(
-                compare_snapshots(
-                    build_row_snapshot(before),
+                rules.compare_snapshots(
+                    rules.build_row_snapshot(before),
                     oldest_running,
-                    build_row_snapshot(standby_versions),
-                    build_row_snapshot(after),
+                    rules.build_row_snapshot(standby_versions),
+                    rules.build_row_snapshot(after),
                 )
             )
             if difference is not None:
@@ -258,9 +252,9 @@ def _batch_chunks(chunks: list[BlockRange]) -> Iterator[list[BlockRange]]:
         yield chunks[start : start + CHUNKS_PER_BATCH]
 
 
-def _build_mismatch(table: ComparedTable, difference: RowDifference) -> TableMismatch:
+def _build_mismatch(table: ComparedTable, difference: rules.RowDifference) -> TableMismatch:
     versions = difference.list_versions()
-    first_key, last_key = find_key_range(version.key for version in versions)
+    first_key, last_key = rules.find_key_range(version.key for version in versions)
     return TableMismatch(
         table=str(table),
         missing=len(difference.missing),

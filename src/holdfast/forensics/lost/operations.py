@@ -11,14 +11,8 @@ from typing import Any
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.forensics.lost import loss_proof
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
-from holdfast.forensics.lost.loss_proof import (
-    LossAssessment,
-    assess_losses,
-    find_duplicate_reports,
-    get_quorums_by_epoch,
-    was_synchronous,
-)
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
 from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.model.quoting import format_name
@@ -46,21 +40,21 @@ async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactio
 
 
 def drop_duplicate_reports(reports: list[LostTransactionReport]) -> list[LostTransactionReport]:
-    duplicates = find_duplicate_reports(reports)
+    duplicates = loss_proof.find_duplicate_reports(reports)
     return [report for i, report in enumerate(reports) if i not in duplicates]
 
 
 async def read_loss_assessment(
     cluster: ClusterClient, reports: list[LostTransactionReport], unreachable: list[str]
-) -> tuple[LossAssessment, list[LostTransactionReport]]:
+) -> tuple[loss_proof.LossAssessment, list[LostTransactionReport]]:
     """Return the loss assessment and the reports whose commits required a quorum."""
     try:
         cluster_state, events = await cluster.read_cluster_state(), await cluster.events()
     except DcsUnavailableError:
-        return assess_losses((), reports, unreachable, None), []
-    quorums = get_quorums_by_epoch(events)
-    synchronous = [a for a in reports if was_synchronous(a, quorums)]
-    return assess_losses(
+        return loss_proof.assess_losses((), reports, unreachable, None), []
+    quorums = loss_proof.get_quorums_by_epoch(events)
+    synchronous = [a for a in reports if loss_proof.was_synchronous(a, quorums)]
+    return loss_proof.assess_losses(
         events, reports, unreachable, None if cluster_state is None else cluster_state.epoch
     ), synchronous
 

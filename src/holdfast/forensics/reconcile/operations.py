@@ -11,17 +11,9 @@ from typing import Protocol
 from holdfast.api.client import ClusterClient
 from holdfast.forensics.lost.loss_proof import find_salvage_gaps
 from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
+from holdfast.forensics.reconcile import matcher
 from holdfast.forensics.reconcile.ledger_file import ReadProgressCallback
 from holdfast.forensics.reconcile.lost_rows import LostRowSource, LostTransactionRef, compute_digest, make_row_image
-from holdfast.forensics.reconcile.matcher import (
-    Classification,
-    ColumnPair,
-    LedgerEntry,
-    LostRow,
-    PendingLookup,
-    Reconciler,
-    ReconcileSpec,
-)
 from holdfast.forensics.reconcile.queries import KeyedTable, list_databases
 from holdfast.forensics.reconcile.rules import ACTION_REQUIRED, ReconcileAction, RowImage, RowKey, get_action
 from holdfast.forensics.reconcile.seen_keys import SeenKeys
@@ -45,7 +37,7 @@ class ExternalLedger(Protocol):
 
     def read_entries(
         self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
-    ) -> Iterator[LedgerEntry]:
+    ) -> Iterator[matcher.LedgerEntry]:
         """Yield all entries with the given columns. Raises `ConfigurationError`."""
 
 
@@ -55,8 +47,8 @@ class ReconcileRequest:
 
     ledger: ExternalLedger
     table: str | None
-    keys: tuple[ColumnPair, ...]
-    compared: tuple[ColumnPair, ...]
+    keys: tuple[matcher.ColumnPair, ...]
+    compared: tuple[matcher.ColumnPair, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +57,7 @@ class ReconcileFinding:
 
     rule: str
     key: RowKey | None
-    entry: LedgerEntry | None = None
+    entry: matcher.LedgerEntry | None = None
     transaction: int | None = None
     change: str | None = None
 
@@ -142,13 +134,13 @@ def _get_only_table(tables: Sequence[str]) -> str:
     raise ConfigurationError(f"--table DATABASE.SCHEMA.TABLE is required: {problem}")
 
 
-def _build_spec(request: ReconcileRequest, table: str, keyed_table: KeyedTable) -> ReconcileSpec:
+def _build_spec(request: ReconcileRequest, table: str, keyed_table: KeyedTable) -> matcher.ReconcileSpec:
     for option, pairs in (("--key", request.keys), ("--compare", request.compared)):
         for pair in pairs:
             if pair.column not in keyed_table.types:
                 shown = ", ".join(list(keyed_table.types)[:_MAX_COLUMNS_SHOWN])
                 raise ConfigurationError(f"{option} {pair.column}: {table} has no such column; available: {shown}")
-    return ReconcileSpec(request.keys, request.compared, keyed_table.types)
+    return matcher.ReconcileSpec(request.keys, request.compared, keyed_table.types)
 
 
 def _add_dependencies(selection: ReapplySelection, lost: LostRowSource, restored: frozenset[int]) -> ReapplySelection:
@@ -165,9 +157,9 @@ def _add_dependencies(selection: ReapplySelection, lost: LostRowSource, restored
 @dataclass(slots=True)
 class _ReconcileRun:
     table: KeyedTable
-    spec: ReconcileSpec
+    spec: matcher.ReconcileSpec
     columns: tuple[str, ...]
-    lost: list[LostRow]
+    lost: list[matcher.LostRow]
     kinds: list[str]
     result: ReconcileResult
     on_finding: FindingCallback
@@ -177,7 +169,9 @@ class _ReconcileRun:
         self.rules = [""] * len(self.lost)
 
     async def run(self, ledger: ExternalLedger, on_progress: ReconcileProgressCallback) -> None:
-        reconciler = Reconciler(self.spec, self.lost, is_unique=self.result.is_unique, is_complete=not self.result.gaps)
+        reconciler = matcher.Reconciler(
+            self.spec, self.lost, is_unique=self.result.is_unique, is_complete=not self.result.gaps
+        )
         needed = list(dict.fromkeys(pair.ledger_column for pair in self.spec.keys))
         more = [p.ledger_column for p in self.spec.compared if p.ledger_column not in needed]
         fraction: float | None = 0.0
@@ -201,8 +195,10 @@ class _ReconcileRun:
             self._record(classification)
         self.result.duplicate_lost_keys = reconciler.duplicate_lost_keys
 
-    async def _process_batch(self, reconciler: Reconciler, batch: Sequence[LedgerEntry], seen: SeenKeys) -> None:
-        lookups: list[PendingLookup] = []
+    async def _process_batch(
+        self, reconciler: matcher.Reconciler, batch: Sequence[matcher.LedgerEntry], seen: SeenKeys
+    ) -> None:
+        lookups: list[matcher.PendingLookup] = []
         for entry in batch:
             key = self.spec.get_entry_key(entry.values)
             if not isinstance(key, str) and seen.check_and_add(key):
@@ -210,7 +206,7 @@ class _ReconcileRun:
                 if len(self.result.duplicate_ledger_keys) < MAX_LISTED:
                     self.result.duplicate_ledger_keys[key] = None
             outcome = reconciler.add_entry(entry, key)
-            if isinstance(outcome, PendingLookup):
+            if isinstance(outcome, matcher.PendingLookup):
                 lookups.append(outcome)
             elif outcome is not None:
                 self._record(outcome)
@@ -230,7 +226,7 @@ class _ReconcileRun:
                 rows_by_key[key].append(make_row_image(row, self.spec, self.columns))
         return rows_by_key
 
-    def _record(self, classification: Classification) -> None:
+    def _record(self, classification: matcher.Classification) -> None:
         rule, number = classification.rule, classification.lost_index
         if number is None:
             self.result.entry_counts[rule] += 1

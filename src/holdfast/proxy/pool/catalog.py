@@ -12,16 +12,9 @@ import structlog
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.pgwire import messages as m
 from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.protocol import inspection
 from holdfast.proxy.protocol.activity import OBJECTS_PER_CHECK, CatalogCheckSchedule
 from holdfast.proxy.protocol.hazards import Hazards, HazardsBuilder
-from holdfast.proxy.protocol.inspection import (
-    DEFINITIONS_SQL,
-    VERSION_SQL,
-    InspectionRequest,
-    InspectionRow,
-    build_catalog_query,
-    fetch_rows,
-)
 from holdfast.sql.commit_settings import HIDES_WARNINGS
 
 log = structlog.get_logger(__name__)
@@ -34,7 +27,7 @@ class CatalogCache(CatalogCheckSchedule):
         super().__init__(ProxyTimeouts().catalog_check_interval_ms / 1000)
         self._database = database
         self._connections = connections
-        self._version: list[InspectionRow] | None = None
+        self._version: list[inspection.InspectionRow] | None = None
         self._checked_s = 0.0
         self._loads = 0
         self._last_error = ""
@@ -42,7 +35,7 @@ class CatalogCache(CatalogCheckSchedule):
 
     def refresh(
         self, server: ServerConnection | None = None
-    ) -> Generator[InspectionRequest, m.ErrorReport | None, bool]:
+    ) -> Generator[inspection.InspectionRequest, m.ErrorReport | None, bool]:
         """Read the catalog version, and the definitions if it has changed; return whether ``hazards`` is current.
 
         The ``commit_flags`` of ``server``, the connection that runs the requests, are updated as well.
@@ -52,7 +45,7 @@ class CatalogCache(CatalogCheckSchedule):
         self._schedule_last_check(began_s)
         if self._version is None:
             self.due_s = -math.inf
-        rows = yield from fetch_rows(build_catalog_query(VERSION_SQL))
+        rows = yield from inspection.fetch_rows(inspection.build_catalog_query(inspection.VERSION_SQL))
         if isinstance(rows, m.ErrorReport):
             return self._fail(rows)
         version = [row[:2] for row in rows]
@@ -65,7 +58,7 @@ class CatalogCache(CatalogCheckSchedule):
             builder = HazardsBuilder()
             self._loads += 1
             try:
-                error = yield build_catalog_query(DEFINITIONS_SQL), builder.add
+                error = yield inspection.build_catalog_query(inspection.DEFINITIONS_SQL), builder.add
             finally:
                 self._loads -= 1
             if error is not None:
@@ -82,7 +75,7 @@ class CatalogCache(CatalogCheckSchedule):
             for each in (server, *(other for other in self._connections if other.target == server.target)):
                 each.commit_flags |= HIDES_WARNINGS
 
-    def _install(self, builder: HazardsBuilder, version: list[InspectionRow]) -> None:
+    def _install(self, builder: HazardsBuilder, version: list[inspection.InspectionRow]) -> None:
         old, new = self.hazards, builder.build()
         self.hazards, self.has_hazards, self._version = new, bool(new.risks), version
         added = Hazards(dict(new.risks.items() - old.risks.items())) if new.settings <= old.settings else new

@@ -19,16 +19,9 @@ from urllib.parse import quote
 import psycopg
 import structlog
 
-from holdfast.forensics.lost.salvage import script
+from holdfast.forensics.lost.salvage import script, steps
 from holdfast.forensics.lost.salvage.isolated_server import IsolatedCopy
 from holdfast.forensics.lost.salvage.preamble import build_preamble
-from holdfast.forensics.lost.salvage.steps import (
-    SalvageStep,
-    TransactionChanges,
-    TupleChange,
-    compute_net_changes,
-    plan_salvage_steps,
-)
 from holdfast.forensics.lost.salvage.tables import TupleReader, VisibleTuple
 from holdfast.forensics.lost.types import RowChange, TableDefinition
 from holdfast.model.errors import HostEnvironmentError, PostgresError
@@ -130,17 +123,17 @@ class _SalvageJob:
         await self.copy.start()
         done = 0
         wal, end = self.wal, self.report.end_lsn
-        for step in plan_salvage_steps(self._iter_changes(committed), wal.next_record, first, end, wal.lock_lsns):
+        for step in steps.plan_salvage_steps(self._iter_changes(committed), wal.next_record, first, end, wal.lock_lsns):
             self.progress("reading lost rows", done / len(committed))
             await self._process_step(step)
             done += len(step.transactions)
         if prepared:
             await self._process_prepared(list(self._iter_changes(prepared)))
 
-    def _iter_changes(self, transactions: Iterable[LostTransaction]) -> Iterator[TransactionChanges]:
+    def _iter_changes(self, transactions: Iterable[LostTransaction]) -> Iterator[steps.TransactionChanges]:
         """Yield changes lazily, because they take about ten times the memory of the parsed WAL."""
         for entry in transactions:
-            yield compute_net_changes(entry, self.wal.get_writes(entry))
+            yield steps.compute_net_changes(entry, self.wal.get_writes(entry))
 
     def _find_first_consistent_lsn(self, committed: Sequence[LostTransaction]) -> Lsn:
         """Return the first LSN at which the copy is consistent: the divergence point, or after a checkpoint."""
@@ -150,7 +143,7 @@ class _SalvageJob:
         ends = [self.wal.next_record.get(entry.lsn, self.report.end_lsn) for entry in committed]
         return min((end for end in ends if end > needed), default=self.report.end_lsn)
 
-    async def _process_step(self, step: SalvageStep) -> None:
+    async def _process_step(self, step: steps.SalvageStep) -> None:
         before_images = await self._read_before_images(step.transactions) if step.has_before_images else {}
         if step.has_before_images:
             await self._retry_before_images(step.transactions, before_images)
@@ -160,7 +153,7 @@ class _SalvageJob:
         await self._write_transactions(step.transactions, before_images)
 
     async def _retry_before_images(
-        self, transactions: Sequence[TransactionChanges], before_images: dict[TupleLocation, VisibleTuple]
+        self, transactions: Sequence[steps.TransactionChanges], before_images: dict[TupleLocation, VisibleTuple]
     ) -> None:
         """Look for missing before images again, immediately before each transaction's commit.
 
@@ -181,7 +174,7 @@ class _SalvageJob:
                 tuples = await self.reader.read(location for location in on_pages if location not in before_images)
                 before_images.update({tuple_.location: tuple_ for tuple_ in tuples})
 
-    async def _process_prepared(self, prepared: Sequence[TransactionChanges]) -> None:
+    async def _process_prepared(self, prepared: Sequence[steps.TransactionChanges]) -> None:
         """Read the rows of prepared transactions by promoting the copy and committing them there."""
         await self.copy.replay_to(self.report.end_lsn, Lsn(max(c.transaction.lsn for c in prepared)))
         before_images = await self._read_before_images(prepared)
@@ -198,13 +191,13 @@ class _SalvageJob:
         await self._write_transactions(prepared, before_images)
 
     async def _read_before_images(
-        self, transactions: Sequence[TransactionChanges]
+        self, transactions: Sequence[steps.TransactionChanges]
     ) -> dict[TupleLocation, VisibleTuple]:
         locations = [c.before for entry in transactions for c in entry.changes if c.before is not None]
         return {t.location: t for t in await self.reader.read(locations)}
 
     async def _write_transactions(
-        self, transactions: Sequence[TransactionChanges], before_images: dict[TupleLocation, VisibleTuple]
+        self, transactions: Sequence[steps.TransactionChanges], before_images: dict[TupleLocation, VisibleTuple]
     ) -> None:
         locations = [c.after for entry in transactions for c in entry.changes if c.after is not None]
         tuples = _StepTuples(before_images, await self.reader.read(locations))
@@ -295,7 +288,7 @@ class _StepTuples:
         for entry in after_images:
             self._by_block[entry.location._replace(offset=UNKNOWN_OFFSET)].append(entry)
 
-    def find_images(self, entry: TransactionChanges, change: TupleChange) -> list[_RowImages]:
+    def find_images(self, entry: steps.TransactionChanges, change: steps.TupleChange) -> list[_RowImages]:
         """Return the row's versions before and after a change.
 
         If an insert's position in its page is unknown, return every unmatched row that the transaction wrote there.
