@@ -30,11 +30,8 @@ def add_crash(stored: QuarantinedQuery | None, new: QuarantinedQuery) -> Quarant
         return replace(stored, state=new.state) if is_stricter else stored
     merged = replace(new, epochs=tuple(sorted({*stored.epochs, *new.epochs})), crashes=stored.crashes + new.crashes)
     if stored.is_restricted:
-        return replace(
-            merged,
-            state=QuarantineState.REFUSED,
-            rule=stored.rule if stored.is_permanent else "quarantine.repeat-crash",
-        )
+        rule = stored.rule if stored.is_permanent else "quarantine.repeat-crash"
+        return replace(merged, state=QuarantineState.REFUSED, rule=rule)
     return merged
 
 

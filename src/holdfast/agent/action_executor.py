@@ -135,22 +135,16 @@ class ActionExecutor(Coordinator):
         return self._start_job(action, work(), rebuilding=False)
 
     async def _rewind(self, action: a.Rewind, rule: str, o: Observation) -> bool:
-        source, local_wal_end = self._find_upstream(action.source), o.stopped_end_of_wal
-        if (
-            source is None
-            or local_wal_end is None
-            or not await self._ensure_captured(action, CaptureTrigger.REWIND, rule, o)
-        ):
+        source, wal_end = self._find_upstream(action.source), o.stopped_end_of_wal
+        if source is None or wal_end is None or not await self._ensure_captured(action, CaptureTrigger.REWIND, rule, o):
             return False
 
         async def work() -> None:
-            self._event_log.record(
-                "rewind.started", o.promised_epoch, rule, source=source.node, end=str(local_wal_end.lsn)
-            )
+            self._event_log.record("rewind.started", o.promised_epoch, rule, source=source.node, end=str(wal_end.lsn))
             incarnation = await self._assign_new_incarnation()
             try:
                 self._record_lost_transactions(
-                    await self._server.rewind(source, local_wal_end, self._report_progress), o.promised_epoch, rule
+                    await self._server.rewind(source, wal_end, self._report_progress), o.promised_epoch, rule
                 )
             except PostgresError as error:
                 self._event_log.record("rewind.failed", o.promised_epoch, rule, reason=str(error))
@@ -181,13 +175,9 @@ class ActionExecutor(Coordinator):
             if report.salvage is not None:
                 salvage = report.salvage
                 kind = "rows.salvaged" if salvage.is_complete else "rows.partially_salvaged"
+                missing = "; ".join(salvage.notes)
                 self._event_log.record(
-                    kind,
-                    epoch,
-                    rule,
-                    rows=salvage.rows,
-                    duration_ms=salvage.duration_ms,
-                    missing="; ".join(salvage.notes),
+                    kind, epoch, rule, rows=salvage.rows, duration_ms=salvage.duration_ms, missing=missing
                 )
 
     async def _clone(self, action: a.Clone, rule: str, o: Observation) -> bool:

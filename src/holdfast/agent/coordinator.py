@@ -77,9 +77,8 @@ class Coordinator:
             return False
         node, quorum = action.candidate.node, str(o.cluster_state.committed.quorum)
         new = o.cluster_state.open_switchover_epoch(action.candidate)
-        if not await self._swap_cluster_state(
-            o, new, "epoch.opened", rule, reason=f"switchover to {node}", quorum=quorum
-        ):
+        reason = f"switchover to {node}"
+        if not await self._swap_cluster_state(o, new, "epoch.opened", rule, reason=reason, quorum=quorum):
             return False
         self._event_log.record(
             "candidate.chosen", new.epoch, rule, candidate=node, reason=ChoiceReason.SWITCHOVER_TARGET.value

@@ -136,10 +136,8 @@ class DcsCache:
             self.lease_renewed_ms = monotonic_ms()
         renewed_ms = self.lease_renewed_ms or monotonic_ms()
         self._lease_expires_ms = max(self._lease_expires_ms, renewed_ms + lease.duration_ms)
-        self.lease, self.lease_revision = (
-            replace(lease, duration_ms=self._lease_expires_ms - renewed_ms),
-            entry.revision,
-        )
+        remaining_ms = self._lease_expires_ms - renewed_ms
+        self.lease, self.lease_revision = (replace(lease, duration_ms=remaining_ms), entry.revision)
 
     def clear_lease(self) -> None:
         self.lease, self.lease_revision = None, ABSENT_REVISION

@@ -263,12 +263,10 @@ class Observer:
         elif poll.server.status is ServerStatus.STANDBY:
             leader = find_leader_or_candidate(poll.cluster_state)
             peer = poll.peers.get(leader.node) if leader is not None else None
-            is_primary = (
-                peer is not None and peer.seen_primary_ms is not None and peer.seen_primary_ms == peer.responded_ms
-            )
-            is_primary = is_primary and self._is_peer_responsive(peer, poll.now_ms)
+            leads = peer is not None and peer.seen_primary_ms is not None and peer.seen_primary_ms == peer.responded_ms
+            leads = leads and self._is_peer_responsive(peer, poll.now_ms)
             attached = (
-                is_primary
+                leads
                 and poll.server.upstream_host is not None
                 and poll.server.upstream_host == _find_leader_address(poll)
             )

@@ -133,19 +133,17 @@ class ClusterControl:
 
     async def schedule_switchover(self, plan: PlannedSwitchover) -> tuple[bool, str]:
         """Store a switchover for the primary at that time to start, replacing any earlier schedule."""
-        cluster_state = self._dcs_cache.cluster_state
-        if cluster_state is None:
+        state = self._dcs_cache.cluster_state
+        if state is None:
             return False, "the cluster has not been initialized"
-        if plan.target is not None and plan.target not in cluster_state.data_nodes:
-            return False, f"there is no node {plan.target}; the nodes are {', '.join(cluster_state.data_nodes)}"
+        if plan.target is not None and plan.target not in state.data_nodes:
+            return False, f"there is no node {plan.target}; the nodes are {', '.join(state.data_nodes)}"
         timestamp = self._event_log.take_timestamp()
         try:
             await self._dcs.put(self._keys.planned_switchover, plan.to_json())
         except DcsUnavailableError as error:
             return False, str(error)
-        self._record(
-            "switchover.scheduled", cluster_state.epoch, timestamp, target=plan.target or "any", planned_ms=plan.at_ms
-        )
+        self._record("switchover.scheduled", state.epoch, timestamp, target=plan.target or "any", planned_ms=plan.at_ms)
         return True, "switchover scheduled; the target will be checked when it starts"
 
     async def cancel_scheduled_switchover(self) -> tuple[bool, str]:

@@ -84,13 +84,11 @@ class PeerMonitor:
             self.states[name] = replace(peer, polled_ms=monotonic_ms())
         self._on_update()
 
-    async def _fetch_state(self, previous: PeerState, api_url: str) -> PeerState:
+    async def _fetch_state(self, state: PeerState, api_url: str) -> PeerState:
         report = await self._client.fetch_report(api_url)
         now_ms = monotonic_ms()
-        primary_ms = now_ms if report.status is ServerStatus.PRIMARY else previous.seen_primary_ms
-        return replace(
-            previous, report=report, responded_ms=now_ms, seen_primary_ms=primary_ms, last_poll_succeeded=True
-        )
+        primary_ms = now_ms if report.status is ServerStatus.PRIMARY else state.seen_primary_ms
+        return replace(state, report=report, responded_ms=now_ms, seen_primary_ms=primary_ms, last_poll_succeeded=True)
 
 
 MAX_CONCURRENT_PROBES = 4

@@ -143,14 +143,9 @@ async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
     witness = Witness(settings, dcs, client, sql_probe, event_log)
     log.info("witness.started", name=settings.witness.name)
     read_token = _load_read_token(settings.api)
+    routes = build_service_routes()
     api = AgentApi(
-        settings.api,
-        token,
-        witness,
-        build_service_routes(),
-        clock=dcs.clock.tick,
-        read_token=read_token,
-        events=event_log.counts,
+        settings.api, token, witness, routes, clock=dcs.clock.tick, read_token=read_token, events=event_log.counts
     )
     await _run_until_stopped(witness, api, HealthChecker(settings, witness, dcs).run)
 

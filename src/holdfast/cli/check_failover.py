@@ -37,15 +37,13 @@ def failover(ctx: click.Context, directory: Path, report_dir: Path, as_json: boo
     """
     from holdfast.ops.failover_check import read_forecast
 
-    prediction = run_with_cluster(
-        directory, lambda cluster: read_forecast(cluster, _estimate_from_drills(cluster, report_dir))
-    )
+    forecast = run_with_cluster(directory, lambda c: read_forecast(c, _estimate_from_drills(c, report_dir)))
     if as_json:
-        print_json(asdict(prediction))
+        print_json(asdict(forecast))
     else:
-        for line in _format_forecast(prediction):
+        for line in _format_forecast(forecast):
             echo(expand_commands(line))
-    ctx.exit(0 if prediction.on_primary_loss.candidate is not None else EXIT_FAILED)
+    ctx.exit(0 if forecast.on_primary_loss.candidate is not None else EXIT_FAILED)
 
 
 def _estimate_from_drills(cluster: ClusterClient, report_dir: Path) -> DurationEstimate | None:

@@ -116,18 +116,13 @@ def show(
             raise click.UsageError("--follow cannot be combined with --json.")
         run_with_cluster(directory, lambda cluster: _follow(cluster, number))
         return
-    incident_log = _read_incidents(directory)
-    selected, objectives = (
-        incident_log.get_incident(number),
-        _resolve_objectives(incident_log, rto_ms, rpo_ms, availability),
-    )
+    log = _read_incidents(directory)
+    selected, objectives = (log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability))
     if as_json:
-        print_json(
-            {**_serialize_incident(selected, objectives), "source": "dcs" if incident_log.from_dcs else "agents"}
-        )
+        print_json({**_serialize_incident(selected, objectives), "source": "dcs" if log.from_dcs else "agents"})
         return
     _print_incident(selected, objectives)
-    _warn_if_dcs_unavailable(incident_log)
+    _warn_if_dcs_unavailable(log)
 
 
 @incident.command("report")
@@ -161,16 +156,13 @@ def report(
     by_format = {"markdown" if path.suffix.lower() == ".md" else "html": path for path in outputs}
     if len(by_format) < len(outputs):
         raise click.UsageError("--output may be given only once for each format.")
-    incident_log = _read_incidents(directory)
-    selected, objectives = (
-        incident_log.get_incident(number),
-        _resolve_objectives(incident_log, rto_ms, rpo_ms, availability),
-    )
-    lost_reports = incident_log.get_lost_reports(selected)
+    log = _read_incidents(directory)
+    selected, objectives = (log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability))
+    lost_reports = log.get_lost_reports(selected)
     written = {}
     for kind, path in (by_format or {"html": Path(f"incident-{selected.number}.html")}).items():
         render = render_incident_html if kind == "html" else render_incident_markdown
-        write_report_file(path, render(selected, incident_log.cluster, lost_reports, objectives))
+        write_report_file(path, render(selected, log.cluster, lost_reports, objectives))
         written[kind] = str(path.absolute())
     run_with_cluster(directory, lambda cluster: _record_report(cluster, selected.number, list(written.values())))
     if as_json:
@@ -192,12 +184,10 @@ def export(number: int | None, everything: bool, directory: Path, as_json: bool)
 
     NUMBER defaults to the latest incident. Check an export with `holdfast incident verify --file`.
     """
-    incident_log = _read_incidents(directory)
+    log = _read_incidents(directory)
     if everything and number is not None:
         raise click.UsageError("--everything cannot be combined with NUMBER.")
-    events = (
-        incident_log.events if everything else incident_log.get_contiguous_events(incident_log.get_incident(number))
-    )
+    events = log.events if everything else log.get_contiguous_events(log.get_incident(number))
     if as_json:
         print_json([asdict(event) for event in events])
         return

@@ -45,11 +45,8 @@ def up(directory: Path, nodes: int | None, witness: bool, port: int | None, as_j
     click.echo("" if started else "The cluster is already running.\n")
     click.echo(f"write  {description['write_dsn_hint']}\nread   {description['read_dsn_hint']}")
     click.echo(f"\nThe password of role app is in {description['app_password_file']}.")
-    click.echo(
-        expand_commands(
-            f"Inspect with `holdfast status --dir {directory}`, stop with `holdfast down --dir {directory}`."
-        )
-    )
+    hint = f"Inspect with `holdfast status --dir {directory}`, stop with `holdfast down --dir {directory}`."
+    click.echo(expand_commands(hint))
 
 
 def describe_cluster(cluster: LocalCluster) -> dict[str, Any]:

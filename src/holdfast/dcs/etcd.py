@@ -159,11 +159,8 @@ class EtcdDcs:
             if stored is None:
                 stored = self._pending_appends.seal(event, head)
                 new = get_head(stored)
-                body = _conditional_txn(
-                    _compare_revision(head_key, revision),
-                    _put_request(key, stored.to_json()),
-                    _put_request(head_key, new.to_json()),
-                )
+                puts = _put_request(key, stored.to_json()), _put_request(head_key, new.to_json())
+                body = _conditional_txn(_compare_revision(head_key, revision), *puts)
                 on_failure = {"failure": [{"request_range": {"key": encode(head_key)}}]}
                 response = await self._call("/v3/kv/txn", {**body, **on_failure})
                 if not response.body.get("succeeded"):  # another writer, or our own write whose response was lost
@@ -193,15 +190,13 @@ class EtcdDcs:
 
     async def _trim_event_log(self) -> None:
         """Delete the oldest events beyond the limit. A failure does not affect the event just written."""
-        key_filter = build_key_range(self._keys.events)
+        keys = build_key_range(self._keys.events)
         try:
-            counted = await self._call("/v3/kv/range", {**key_filter, "count_only": True})
+            counted = await self._call("/v3/kv/range", {**keys, "count_only": True})
             excess = int(counted.body.get("count", 0)) - self._max_events
             if excess <= 0:
                 return
-            oldest = parse_entries(
-                (await self._call("/v3/kv/range", {**key_filter, **_sort_options("ASCEND", excess)})).body
-            )
+            oldest = parse_entries((await self._call("/v3/kv/range", {**keys, **_sort_options("ASCEND", excess)})).body)
             for batch in (oldest[i : i + _TRIM_BATCH] for i in range(0, len(oldest), _TRIM_BATCH)):
                 last_removed = find_last_links((entry.key, entry.value) for entry in batch).items()
                 # Fail if another process has trimmed them, so that a chain base never moves backwards.

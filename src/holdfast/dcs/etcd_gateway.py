@@ -287,10 +287,8 @@ class EtcdGateway:
         if version is None:
             raise _not_etcd_error(endpoint)
         if not is_supported(version):
-            setup_error = HostEnvironmentError(
-                f"etcd at {endpoint} (dcs.endpoints) is {text}: Holdfast needs 3.4 or newer"
-            )
-            raise _EndpointError(str(setup_error), maybe_delivered=False, setup_error=setup_error)
+            error = HostEnvironmentError(f"etcd at {endpoint} (dcs.endpoints) is {text}: Holdfast needs 3.4 or newer")
+            raise _EndpointError(str(error), maybe_delivered=False, setup_error=error)
         if not survives_kill(version) and endpoint not in self._versions:
             _log.warning(
                 "etcd_version_can_lose_data",
@@ -333,11 +331,8 @@ class EtcdGateway:
         reason = f"{endpoint}: {error or type(error).__name__}"
         if endpoint not in self._versions and _is_disconnect(error):
             reason += " (is it http:// or https://?)"
-        return _EndpointError(
-            reason,
-            maybe_delivered=not isinstance(error, aiohttp.ClientConnectorError),
-            setup_error=_find_tls_error(endpoint, error),
-        )
+        maybe_delivered = not isinstance(error, aiohttp.ClientConnectorError)
+        return _EndpointError(reason, maybe_delivered=maybe_delivered, setup_error=_find_tls_error(endpoint, error))
 
     def _summarize_errors(self, failures: list[_EndpointError]) -> HoldfastError:
         """Blame the configuration only if no request has ever succeeded."""
@@ -463,10 +458,8 @@ def _is_disconnect(error: Exception) -> bool:
 
 
 def _not_etcd_error(endpoint: str) -> _EndpointError:
-    setup_error = ConfigurationError(
-        f"{endpoint} is not etcd: correct dcs.endpoints (and use https:// if it requires TLS)"
-    )
-    return _EndpointError(str(setup_error), maybe_delivered=False, setup_error=setup_error)
+    error = ConfigurationError(f"{endpoint} is not etcd: correct dcs.endpoints (and use https:// if it requires TLS)")
+    return _EndpointError(str(error), maybe_delivered=False, setup_error=error)
 
 
 def _parse_error(raw: bytes, status: int) -> EtcdRejectedError:

@@ -228,13 +228,8 @@ class _ChainVerifier:
                 self._report(TamperKind.INSERTED, self._head.number + 1, reached, message, last)
             known = max(known, self._head.number)
         elif self._has_bounds and genuine:
-            self._report(
-                TamperKind.REMOVED,
-                reached,
-                reached,
-                "cannot be confirmed as the last entry: the chain head is missing",
-                last,
-            )
+            reason = "cannot be confirmed as the last entry: the chain head is missing"
+            self._report(TamperKind.REMOVED, reached, reached, reason, last)
         if known > reached:
             self._report_missing(reached + 1, known, last, None)
 

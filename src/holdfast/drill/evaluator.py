@@ -131,17 +131,15 @@ class Evaluator:
         """Run all checks and write the report."""
         check_result = await self._check_rows()
         failovers = len({e.epoch for e in events if e.kind == "epoch.serving" and e.epoch > self.epoch_before})
-        effective_check = check_result or self._check_history([])
+        check = check_result or self._check_history([])
         if check_result is not None:
             self._add_violations(check_result)
             if self._drill.expect.allow_data_loss:
                 self._check_loss_window(check_result)
                 await self._verify_lost_transactions(check_result)
             await self._check_no_loss_proof(check_result)
-        self._check_expectations(effective_check, failovers)
-        return await self._write_report(
-            self._build_result(events, effective_check, check_result is not None, failovers), events
-        )
+        self._check_expectations(check, failovers)
+        return await self._write_report(self._build_result(events, check, check_result is not None, failovers), events)
 
     async def _check_rows(self) -> HistoryCheckResult | None:
         """Check the history against the primary's rows. Return None if no primary is available."""
@@ -354,14 +352,13 @@ class Evaluator:
             return result
         incident_reports = await write_incident_reports(self._cluster, self.epoch_before, path)
         updated = result.model_copy(update={"report": str(path), "incident_reports": incident_reports})
-        samples = DrillChartData.from_history(
-            self._workload.history,
-            fault_at_ms=self.fault_at_ms,
-            stopped_at_ms=self._workload.stopped_at_ms or self._now_ms(),
+        stopped_at_ms = self._workload.stopped_at_ms or self._now_ms()
+        data = DrillChartData.from_history(
+            self._workload.history, fault_at_ms=self.fault_at_ms, stopped_at_ms=stopped_at_ms
         )
         try:
             run_events = [e for e in events if e.epoch >= self.epoch_before]
-            write_report(path, updated, samples, run_events, self._comparison)
+            write_report(path, updated, data, run_events, self._comparison)
         except HostEnvironmentError as error:
             log.warning("could not write the drill report", error=str(error))
             return result

@@ -184,21 +184,10 @@ def _build_timeline(
     ) -> _TimelineRow:
         return _TimelineRow(at_ms, _format_offset(at_ms - fault_ms), source, message, rule, epoch, highlighted)
 
-    rows = [
-        entry(e.at_ms, e.source, format_event_with_kind(e), e.rule, e.epoch)
-        for e in events
-        if e.at_ms >= fault_ms - EVENTS_BEFORE_MS
-    ]
-    rows.append(
-        entry(
-            fault_ms,
-            "drill",
-            result.fault or f"killed all PostgreSQL processes on {result.old_primary} (SIGKILL)",
-            None,
-            "",
-            True,
-        )
-    )
+    since_ms = fault_ms - EVENTS_BEFORE_MS
+    rows = [entry(e.at_ms, e.source, format_event_with_kind(e), e.rule, e.epoch) for e in events if e.at_ms >= since_ms]
+    fault = result.fault or f"killed all PostgreSQL processes on {result.old_primary} (SIGKILL)"
+    rows.append(entry(fault_ms, "drill", fault, None, "", True))
     if result.phases_ms.barrier or result.phases_ms.reroute:
         first = f"first write acknowledged by {result.new_primary}"
         rows.append(entry(fault_ms + total_ms, "clients", first, None, "", True))

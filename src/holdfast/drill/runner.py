@@ -178,12 +178,8 @@ class DrillRunner:
             raise HoldfastError(f"could not set up the stress conditions: {str(error).strip()}") from error
 
     async def _check_preconditions(self, context: DrillContext) -> None:
-        cluster_state = await self._cluster.read_cluster_state()
-        if (
-            cluster_state is None
-            or cluster_state.epoch != context.epoch_before
-            or cluster_state.phase is not EpochPhase.SERVING
-        ):
+        state = await self._cluster.read_cluster_state()
+        if state is None or state.epoch != context.epoch_before or state.phase is not EpochPhase.SERVING:
             later = [e for e in await self._cluster.events() if e.epoch > context.epoch_before]
             reason = next((f" ({e.detail.get('reason')})" for e in later if e.kind == "epoch.opened"), "")
             raise FaultInjectionError(f"the primary changed during the warm-up{reason}; no fault was injected")
@@ -263,16 +259,12 @@ class DrillRunner:
         deadline_ms = self._now_ms() + self._timeouts.failover_timeout_s * 1000
         while self._now_ms() < deadline_ms:
             try:
-                cluster_state = await self._cluster.read_cluster_state()
+                state = await self._cluster.read_cluster_state()
             except DcsUnavailableError as error:
                 log.warning("could not reach the DCS", error=str(error))
-                cluster_state = None
-            if (
-                cluster_state is not None
-                and cluster_state.epoch > epoch_before
-                and cluster_state.phase is EpochPhase.SERVING
-            ):
-                return cluster_state
+                state = None
+            if state is not None and state.epoch > epoch_before and state.phase is EpochPhase.SERVING:
+                return state
             await asyncio.sleep(self._timeouts.sample_interval_ms / 2000)
         return None
 

@@ -40,11 +40,8 @@ class Stressor:
             async with await connect(write_dsn, "holdfast_drill_ballast", self._timeouts) as connection:
                 # A soak test repeats drills in the same schema.
                 await connection.execute(sql.SQL("DROP TABLE IF EXISTS {}").format(self._table))
-                await connection.execute(
-                    sql.SQL("CREATE TABLE {} (id bigint GENERATED ALWAYS AS IDENTITY, n int, filling text)").format(
-                        self._table
-                    )
-                )
+                create = sql.SQL("CREATE TABLE {} (id bigint GENERATED ALWAYS AS IDENTITY, n int, filling text)")
+                await connection.execute(create.format(self._table))
                 if not large:
                     await self._insert_rows(connection, BALLAST_ROWS_SMALL)
                     return

@@ -196,10 +196,9 @@ def _assess_data_loss(
     lost = [t for a in replaced for t in a.client_transactions]
     # Under a quorum these are normally commits in flight, so the RPO is unknown rather than missed.
     local = [t for a in replaced if not was_synchronous(a, get_quorums_by_epoch(events)) for t in a.client_transactions]
+    committed_at = [t.committed_at for t in local]
     loss_window_ms = (
-        0
-        if assessment.nothing_lost
-        else slo_impact.compute_loss_window_ms([t.committed_at for t in local], history.began_at_ms)
+        0 if assessment.nothing_lost else slo_impact.compute_loss_window_ms(committed_at, history.began_at_ms)
     )
     return slo_impact.DataLoss(assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms)
 

@@ -164,11 +164,8 @@ def _find_symptom_causes(history: FailoverHistory, events: Sequence[Event]) -> I
         evidence.setdefault(symptom_kind, {})[text] = None
     for symptom_kind, (description, hint) in _CAUSES_BY_SYMPTOM.items():
         if symptom_kind in evidence:
-            yield PossibleCause(
-                description,
-                tuple(evidence[symptom_kind])[:_MAX_EVIDENCE],
-                hint.format(new=history.new_primary or "a standby"),
-            )
+            advice = hint.format(new=history.new_primary or "a standby")
+            yield PossibleCause(description, tuple(evidence[symptom_kind])[:_MAX_EVIDENCE], advice)
 
 
 def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iterator[tuple[str, str]]:
@@ -198,11 +195,9 @@ _PRESSURES = (
 )
 
 
-def _find_load_causes(health_events: Sequence[Event]) -> Iterator[PossibleCause]:
+def _find_load_causes(checks: Sequence[Event]) -> Iterator[PossibleCause]:
     for name, limit, description, hint in _PRESSURES:
-        matching = [
-            (e, reading) for e in health_events for reading in _get_readings(e) if _get_metric(reading, name) >= limit
-        ]
+        matching = [(e, reading) for e in checks for reading in _get_readings(e) if _get_metric(reading, name) >= limit]
         if matching:
             event, reading = max(matching, key=lambda pair: _get_metric(pair[1], name))
             yield PossibleCause(description, (f"{event.source}: {reading.get('message')}",), hint)

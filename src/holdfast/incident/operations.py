@@ -49,11 +49,7 @@ class IncidentLog:
 
     def get_events(self, incident: Incident) -> Sequence[Event]:
         """Return all events from the start of the incident until the start of the next one."""
-        return next(
-            incident_events
-            for history, incident_events in split_by_failover(self.events)
-            if history == incident.history
-        )
+        return next(events for history, events in split_by_failover(self.events) if history == incident.history)
 
     def get_contiguous_events(self, incident: Incident) -> Sequence[Event]:
         """Return the incident's events with hash chain gaps filled, so that an export can be verified on its own."""

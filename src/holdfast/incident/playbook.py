@@ -163,10 +163,8 @@ class CaptureEvidence:
 
     @property
     def message(self) -> str:
-        missing_text = f"; missing: {self.missing}" if self.missing else ""
-        return (
-            f"{pluralize(self.files, 'file')}, {format_count(self.size_bytes)} bytes, in {self.directory}{missing_text}"
-        )
+        suffix = f"; missing: {self.missing}" if self.missing else ""
+        return f"{pluralize(self.files, 'file')}, {format_count(self.size_bytes)} bytes, in {self.directory}{suffix}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,14 +185,12 @@ class VerificationEvidence:
             lost = "unknown whether acknowledged commits were lost: see `holdfast lost show`"
         elif not self.nothing_lost:
             lost = f"{pluralize(self.transactions, 'transaction')} lost, {pluralize(self.rows, 'row')} salvaged"
-        wal_text = (
+        wal = (
             f"; {format_count(self.lost_bytes)} bytes of WAL after {self.divergence_lsn}"
             if self.divergence_lsn is not None
             else ""
         )
-        return "; ".join(
-            (lost + wal_text, *(self.compared or ("data not compared: run `holdfast check consistency`",)))
-        )
+        return "; ".join((lost + wal, *(self.compared or ("data not compared: run `holdfast check consistency`",))))
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,10 +274,9 @@ class PlaybookContext:
     def find_events(self, *kinds: str, source: str | None = None) -> list[Event]:
         """Return the incident's events of the given kinds since the election began."""
         opened_ms = self.history.began_at_ms + (self.history.opened_ms or 0)
+        since_ms = opened_ms - 1
         return [
-            e
-            for e in self.incident_events
-            if e.kind in kinds and e.time_ms >= opened_ms - 1 and source in (None, e.source)
+            e for e in self.incident_events if e.kind in kinds and e.time_ms >= since_ms and source in (None, e.source)
         ]
 
     def get_offset_ms(self, event: Event) -> int:
@@ -341,11 +336,8 @@ def _evaluate_isolation(
     if ended_ms is None:
         return StepStatus(step, StepState.RUNNING, history.opened_ms)
     detached = tuple(s for s in _list_sources(context.find_events("election.joined")) if s != history.old_primary)
-    stops = [
-        e
-        for e in context.incident_events
-        if e.kind in ("postgres.stopped", "postgres.killed") and e.source == history.old_primary
-    ]
+    kinds = ("postgres.stopped", "postgres.killed")
+    stops = [e for e in context.incident_events if e.kind in kinds and e.source == history.old_primary]
     fences = [e for e in context.find_events("fence.done") if e.detail.get("node") == history.old_primary]
     evidence = IsolationEvidence(
         detached,
@@ -361,8 +353,8 @@ def _describe_isolation(
     context: PlaybookContext, old_primary: str | None
 ) -> tuple[str | None, str | None, tuple[str, ...], str | None]:
     """Return the ``blocked``, ``command``, ``failed`` and ``lifted`` fields of `IsolationEvidence`."""
-    isolation_events = context.find_events("isolation.started", "isolation.lifted", source=old_primary)
-    begun = [e for e in isolation_events if e.kind == "isolation.started"]
+    events = context.find_events("isolation.started", "isolation.lifted", source=old_primary)
+    begun = [e for e in events if e.kind == "isolation.started"]
     measures = dict.fromkeys(m for e in begun for m in str(e.detail.get("measures")).split(", "))
     blocked = f"{begun[-1].detail.get('blocked')} (by {', '.join(measures)})" if begun else None
     commands = [e for e in context.find_events("isolation.command") if e.detail.get("node") == old_primary]
@@ -370,11 +362,7 @@ def _describe_isolation(
     failures = context.find_events("isolation.failed", source=old_primary)
     failed = dict.fromkeys(f"{e.detail.get('measure')} ({e.detail.get('reason')})" for e in failures)
     lift_outcomes = [str(e.detail.get("outcome")) for e in commands if e.detail.get("operation") == "lift"]
-    lifted = (
-        [str(isolation_events[-1].detail.get("reason"))]
-        if isolation_events and isolation_events[-1].kind == "isolation.lifted"
-        else []
-    )
+    lifted = [str(events[-1].detail.get("reason"))] if events and events[-1].kind == "isolation.lifted" else []
     lifted += [f"network isolation, {lift_outcomes[-1]}"] if lift_outcomes else []
     return blocked, begin_outcomes[-1] if begin_outcomes else None, tuple(failed), ", ".join(lifted) or None
 
@@ -401,21 +389,13 @@ def _evaluate_capture(
     history = context.history
     if history.switchover:
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.PLANNED)
-    capture_events = context.find_events(
-        "capture.done", "capture.partial", "capture.failed", source=history.old_primary
-    )
-    if capture_events:
-        last, ended_ms = capture_events[-1], context.get_offset_ms(capture_events[-1])
+    captures = context.find_events("capture.done", "capture.partial", "capture.failed", source=history.old_primary)
+    if captures:
+        last, ended_ms = captures[-1], context.get_offset_ms(captures[-1])
         began_ms = max(statuses["I"].began_ms or 0, ended_ms - _get_int_detail(last, "duration_ms"))
         if last.kind == "capture.failed":
-            return StepStatus(
-                step,
-                StepState.NOT_DONE,
-                None,
-                ended_ms,
-                skip_reason=SkipReason.FAILED,
-                note=str(last.detail.get("reason")),
-            )
+            reason = str(last.detail.get("reason"))
+            return StepStatus(step, StepState.NOT_DONE, None, ended_ms, skip_reason=SkipReason.FAILED, note=reason)
         detail = last.detail
         directory, missing = str(detail.get("directory")), str(detail.get("missing") or "")
         evidence = CaptureEvidence(directory, _get_int_detail(last, "files"), _get_int_detail(last, "bytes"), missing)
@@ -426,11 +406,8 @@ def _evaluate_capture(
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.SAME_LEADER)
     if waits_for:
         return StepStatus(step, StepState.WAITING, waits_for=waits_for)
-    agent_events = [
-        e
-        for e in context.find_events(*_AGENT_EVENT_KINDS, source=history.old_primary)
-        if e.time_ms > context.history.began_at_ms
-    ]
+    events = context.find_events(*_AGENT_EVENT_KINDS, source=history.old_primary)
+    agent_events = [e for e in events if e.time_ms > context.history.began_at_ms]
     if not agent_events:
         return StepStatus(step, StepState.WAITING, note=f"no events from {history.old_primary} since the failure")
     return StepStatus(step, StepState.RUNNING, context.get_offset_ms(agent_events[0]))

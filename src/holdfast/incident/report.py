@@ -171,10 +171,9 @@ def _build_step_rows(incident: Incident) -> list[_StepRow]:
         elapsed = "" if s.ended_ms is None or s.began_ms is None else format_duration(s.ended_ms - s.began_ms)
         state, message = (StepState.DONE, _REPORT_STEP_TEXT) if s.step.letter == "R" else (s.state, s.message)
         css_class = state.value.replace(" ", "-")
+        step = s.step
         rows.append(
-            _StepRow(
-                s.step.letter, s.step.name, s.step.description, state.value, css_class, left, width, elapsed, message
-            )
+            _StepRow(step.letter, step.name, step.description, state.value, css_class, left, width, elapsed, message)
         )
     return rows
 

@@ -77,12 +77,8 @@ def build_traffic_series(samples: Sequence[TrafficSample]) -> TrafficSeries | No
         shown[0].at_ms, step_ms, min(MAX_BUCKETS, int((shown[-1].at_ms - shown[0].at_ms) // step_ms) + 1)
     )
     for previous, current in pairs:
-        buckets.add(
-            previous.at_ms,
-            current.done - previous.done,
-            current.failed - previous.failed,
-            max(previous.held, current.held),
-        )
+        held = max(previous.held, current.held)
+        buckets.add(previous.at_ms, current.done - previous.done, current.failed - previous.failed, held)
     return buckets.to_series()
 
 

@@ -44,15 +44,13 @@ async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> Re
 
 async def apply_rebuild(cluster: ClusterClient, proposal: RebuildProposal) -> None:
     """Write the proposed cluster state. Raises `HoldfastError` if the state has changed since the proposal."""
-    keys, cluster_state = DcsKeys(cluster.name), proposal.recovery.cluster_state
+    keys, state = DcsKeys(cluster.name), proposal.recovery.cluster_state
     dcs = cluster.dcs()
     timestamp = dcs.clock.tick()
-    written = await dcs.compare_and_swap(keys.cluster_state, cluster_state.to_json(), proposal.revision)
+    written = await dcs.compare_and_swap(keys.cluster_state, state.to_json(), proposal.revision)
     if written is None:
         raise HoldfastError("the cluster state was changed concurrently: check `holdfast status` and try again")
     await dcs.delete(keys.planned_switchover)  # a restored backup may contain an obsolete one
     reason = "the cluster state was rebuilt from the agents: " + "; ".join(proposal.recovery.reasons)
     detail: dict[str, JsonValue] = {"reason": reason, **get_requester().detail}
-    await dcs.append_event(
-        Event(timestamp.ms, "commands", "epoch.opened", cluster_state.epoch, None, detail, timestamp)
-    )
+    await dcs.append_event(Event(timestamp.ms, "commands", "epoch.opened", state.epoch, None, detail, timestamp))

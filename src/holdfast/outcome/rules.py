@@ -141,11 +141,8 @@ class _OutcomeResolver:
 
     def find_assigning_epochs(self) -> tuple[int, ...]:
         """Return the epochs that are known to have assigned this XID."""
-        epochs = (
-            set()
-            if self._evidence.status is XactStatus.FUTURE
-            else {self._find_origin_epoch(self._evidence.current_epoch)}
-        )
+        evidence = self._evidence
+        epochs = set() if evidence.status is XactStatus.FUTURE else {self._find_origin_epoch(evidence.current_epoch)}
         for report in self._evidence.lost_reports:
             if self._is_before_divergence(report.timeline):
                 continue  # the same transaction exists in the current history
@@ -157,14 +154,9 @@ class _OutcomeResolver:
 
     def find_possible_epochs(self) -> tuple[int, ...]:
         """Return the epochs whose primary may have assigned this XID in divergent WAL that was not analyzed."""
-        served_epochs = {
-            e.epoch
-            for e in self._evidence.events
-            if e.kind == "epoch.serving" and e.epoch < self._evidence.current_epoch
-        }
-        return tuple(
-            sorted(e for e in served_epochs if self._may_have_assigned(e) and self._prove_wal_examined(e) is None)
-        )
+        evidence = self._evidence
+        served = {e.epoch for e in evidence.events if e.kind == "epoch.serving" and e.epoch < evidence.current_epoch}
+        return tuple(sorted(e for e in served if self._may_have_assigned(e) and self._prove_wal_examined(e) is None))
 
     def _may_have_assigned(self, epoch: int) -> bool:
         if epoch in self._lineage:
@@ -257,10 +249,8 @@ class _OutcomeResolver:
 
     def _resolve_lost(self, epoch: int, report: LostTransactionReport, lost: LostTransaction) -> OutcomeResult:
         state = "committed" if lost.prepared_gid is None else f"prepared as {lost.prepared_gid!r}"
-        client_text = f", by {lost.client.description}" if lost.client is not None else ""
-        text = (
-            f"{state} {lost.committed_at} in the WAL of {report.member.node} after {report.divergence_lsn}{client_text}"
-        )
+        client = f", by {lost.client.description}" if lost.client is not None else ""
+        text = f"{state} {lost.committed_at} in the WAL of {report.member.node} after {report.divergence_lsn}{client}"
         # For a partial transaction, the PREPARE may precede the WAL that was read.
         was_prepared = lost.in_doubt_gid is not None or lost.is_partial
         if was_prepared and self._is_before_divergence(report.timeline):
@@ -279,13 +269,8 @@ class _OutcomeResolver:
             return self.build_answer(
                 rule, epoch, *evidence, self._describe_xact_status(), "the commit quorum then confirmed the WAL"
             )
-        return self.build_answer(
-            "unknown.unconfirmed",
-            epoch,
-            *evidence,
-            self._describe_xact_status(),
-            "the commit quorum did not confirm in time",
-        )
+        reason = "the commit quorum did not confirm in time"
+        return self.build_answer("unknown.unconfirmed", epoch, *evidence, self._describe_xact_status(), reason)
 
     def _get_full_xids(self, report: LostTransactionReport, lost: LostTransaction) -> list[int]:
         boundary = self._get_xid_boundary(report.timeline)

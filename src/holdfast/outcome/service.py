@@ -71,14 +71,11 @@ class OutcomeService:
             raise HoldfastError("timed out reading WAL. Retry the lookup") from None
 
     async def _resolve_application_token(self, lookup: outcome.AppTokenQuery) -> outcome.OutcomeResult:
-        current_epoch = await self._read_leader_epoch()
-        starts, history = (
-            await read_epoch_starts(self._instance),
-            await read_timeline_history(self._instance, current_epoch),
-        )
+        epoch = await self._read_leader_epoch()
+        starts, history = (await read_epoch_starts(self._instance), await read_timeline_history(self._instance, epoch))
         end_lsn = await read_flush_lsn(self._instance)
         start_lsns = {start.epoch: start.divergence_lsn for start in starts}
-        wal_ranges = application_token_rules.plan_app_token_scan(lookup, current_epoch, history, end_lsn, start_lsns)
+        wal_ranges = application_token_rules.plan_app_token_scan(lookup, epoch, history, end_lsn, start_lsns)
         matches = {s.timeline: await find_application_token(self._instance, s, lookup.token) for s in wal_ranges}
         events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
         lost_reports, unreachable = await self._fetch_lost_reports()
@@ -90,12 +87,12 @@ class OutcomeService:
         for occurrence in occurrences[-application_token_rules.MAX_RESOLVED_TRANSACTIONS :]:
             evidence = replace(await self._collect_evidence(occurrence.xid), events=events)
             results.append(decide_outcome(occurrence.xid, occurrence.epoch, evidence))
-        if await self._read_leader_epoch() != current_epoch:
+        if await self._read_leader_epoch() != epoch:
             raise HoldfastError("the primary changed during the lookup. Retry it")
         if results:
             return application_token_rules.decide_matched(lookup.token, occurrences, results)
         base_evidence = OutcomeEvidence(
-            current_epoch, outcome.XactStatus.FUTURE, False, starts, history, lost_reports, unreachable, events
+            epoch, outcome.XactStatus.FUTURE, False, starts, history, lost_reports, unreachable, events
         )
         return application_token_rules.decide_absent(lookup, matches, base_evidence, end_lsn)
 
@@ -130,17 +127,14 @@ class OutcomeService:
             await asyncio.wait({self._confirm_task})
 
     async def _collect_evidence(self, xid: int) -> OutcomeEvidence:
-        current_epoch = await self._read_leader_epoch()
+        epoch = await self._read_leader_epoch()
         status = await read_transaction_status(self._instance, xid)
-        starts, history = (
-            await read_epoch_starts(self._instance),
-            await read_timeline_history(self._instance, current_epoch),
-        )
-        is_confirmed = status is outcome.XactStatus.COMMITTED and await self._is_confirmed(current_epoch)
+        starts, history = (await read_epoch_starts(self._instance), await read_timeline_history(self._instance, epoch))
+        is_confirmed = status is outcome.XactStatus.COMMITTED and await self._is_confirmed(epoch)
         lost_reports, unreachable = await self._fetch_lost_reports()
-        if await self._read_leader_epoch() != current_epoch:  # checked last, to cover all reads above
+        if await self._read_leader_epoch() != epoch:  # checked last, to cover all reads above
             raise HoldfastError("the primary changed during the lookup. Retry it")
-        return OutcomeEvidence(current_epoch, status, is_confirmed, starts, history, lost_reports, unreachable)
+        return OutcomeEvidence(epoch, status, is_confirmed, starts, history, lost_reports, unreachable)
 
     async def _read_leader_epoch(self) -> int:
         entry = await self._dcs.get(self._keys.cluster_state)

@@ -75,11 +75,8 @@ async def _open_wal_range(instance: Instance, wal_range: WalRange) -> AsyncItera
     ((segment_bytes,),) = await instance.get_session("outcome").fetch(_SEGMENT_SIZE_QUERY)
     directory = await asyncio.to_thread(_link_segments, instance, wal_range, segment_bytes)
     try:
-        yield (
-            directory,
-            await asyncio.to_thread(_find_contiguous_start, directory, wal_range, segment_bytes),
-            segment_bytes,
-        )
+        start_lsn = await asyncio.to_thread(_find_contiguous_start, directory, wal_range, segment_bytes)
+        yield (directory, start_lsn, segment_bytes)
     finally:
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 

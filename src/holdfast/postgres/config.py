@@ -295,12 +295,8 @@ class ConfigWriter:
     def _build_conninfo(self, runtime: RuntimeConfig) -> str:
         if runtime.upstream is None:
             return ""
-        return build_upstream_conninfo(
-            runtime.upstream,
-            runtime.application_name or f"{self._node}_unnamed",
-            self._layout.passfile,
-            options=_WALSENDER_OPTIONS,
-        )
+        name = runtime.application_name or f"{self._node}_unnamed"
+        return build_upstream_conninfo(runtime.upstream, name, self._layout.passfile, options=_WALSENDER_OPTIONS)
 
     def _ensure_include(self) -> None:
         path = self._layout.data_dir / "postgresql.conf"

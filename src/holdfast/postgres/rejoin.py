@@ -82,42 +82,40 @@ async def rewind(
     instance.require_stopped()
     layout = instance.layout
     progress("waiting for a checkpoint on the source", None)
-    source_state = await inspect_source(instance, source)
+    state = await inspect_source(instance, source)
     local_identifier = layout.read_system_identifier()
-    if source_state.system_identifier != local_identifier:
+    if state.system_identifier != local_identifier:
         raise ConfigurationError(
             f"postgres.data_dir = {str(layout.data_dir)!r} belongs to another cluster (system identifier "
-            f"{local_identifier}; {source.node} has {source_state.system_identifier}): "
+            f"{local_identifier}; {source.node} has {state.system_identifier}): "
             "move it away, or correct [cluster]"
         )
-    if instance.promoted_externally and local_end.timeline <= source_state.timeline:
+    if instance.promoted_externally and local_end.timeline <= state.timeline:
         raise PostgresError(
             f"the standby was promoted outside Holdfast and wrote WAL on timeline {local_end.timeline}, "
             "which pg_rewind cannot distinguish from the cluster's: a clone is needed"
         )
-    await asyncio.to_thread(_require_same_promotion, instance, source_state, local_end)
-    if is_on_history(local_end, source_state.timeline, source_state.history):
+    await asyncio.to_thread(_require_same_promotion, instance, state, local_end)
+    if is_on_history(local_end, state.timeline, state.history):
         progress("nothing to rewind", 1.0)
         return None
     await instance.kill_orphans()
     async with instance.prevent_postmaster_start() as killed_pids, _authorize_source(instance, source) as conninfo:
-        report = await before_rewind(instance, local_end, source_state, conninfo, progress) if before_rewind else None
+        report = await before_rewind(instance, local_end, state, conninfo, progress) if before_rewind else None
         try:
             result = await _run_rewind(instance, source, conninfo, local_end, progress)
         except OSError as error:
             raise PostgresError(f"could not protect files from pg_rewind, a clone is needed: {error}") from error
     if killed_pids:
         raise PostgresError("PostgreSQL was started outside Holdfast during the rewind: a clone is needed")
-    await verify_rewound(instance, result, source_state, local_end)
+    await verify_rewound(instance, result, state, local_end)
     progress("streaming WAL to reach a consistent state", None)
     while not await _reach_consistency(instance, source):
         _log.info("restarting the rewound server with the parameters that its WAL requires", node=instance.node)
     layout.remove_incarnation()
     remove_durably(layout.incomplete_marker)
     progress("rewound", 1.0)
-    _log.info(
-        "rewound", node=instance.node, source=source.node, timeline=source_state.timeline, local_end=str(local_end.lsn)
-    )
+    _log.info("rewound", node=instance.node, source=source.node, timeline=state.timeline, local_end=str(local_end.lsn))
     return report
 
 

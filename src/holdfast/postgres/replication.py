@@ -252,11 +252,8 @@ async def read_flush_lsn(instance: Instance) -> Lsn:
 
 
 async def write_heartbeat(instance: Instance, epoch: int, deadline_ms: float | None) -> None:
-    await commit_with_fallback(
-        instance.get_session("heartbeat", settings=NO_LOCK_WAIT),
-        HEARTBEAT_SQL.format(row=LOCAL_ROW, epoch=epoch),
-        deadline_ms=deadline_ms,
-    )
+    session = instance.get_session("heartbeat", settings=NO_LOCK_WAIT)
+    await commit_with_fallback(session, HEARTBEAT_SQL.format(row=LOCAL_ROW, epoch=epoch), deadline_ms=deadline_ms)
 
 
 async def count_active_transactions(instance: Instance) -> int:

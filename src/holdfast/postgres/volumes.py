@@ -107,13 +107,8 @@ def is_empty(directory: Path) -> bool:
 
 def is_data_directory(layout: InstanceLayout) -> bool:
     """Return whether the data directory is empty or has ever been a server's."""
-    indicators = (
-        layout.agent_dir / _VOLUMES_FILE,
-        layout.incomplete_marker,
-        layout.data_dir / "PG_VERSION",
-        layout.wal_dir,
-    )
-    return is_empty(layout.data_dir) or any(map(os.path.lexists, indicators))
+    paths = (layout.agent_dir / _VOLUMES_FILE, layout.incomplete_marker, layout.data_dir / "PG_VERSION", layout.wal_dir)
+    return is_empty(layout.data_dir) or any(map(os.path.lexists, paths))
 
 
 def require_exclusive(layout: InstanceLayout, target: Volumes, owned: Collection[Path], major: int) -> None:

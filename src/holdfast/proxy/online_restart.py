@@ -122,16 +122,14 @@ class TakeoverChannel:
         data, descriptors = b"", list[int]()
         while len(data) < size:
             try:
-                more, received_descriptors, _, _ = socket.recv_fds(
-                    self._sock, size - len(data), DESCRIPTORS_PER_MESSAGE_MAX
-                )
+                more, received, _, _ = socket.recv_fds(self._sock, size - len(data), DESCRIPTORS_PER_MESSAGE_MAX)
             except BlockingIOError:
                 await self._wait_ready(asyncio.get_running_loop().add_reader, asyncio.get_running_loop().remove_reader)
                 continue
             if not more:
                 raise ConnectionResetError("the other proxy has exited")
             data += more
-            descriptors += received_descriptors
+            descriptors += received
         return data, descriptors
 
     async def _wait_ready(self, add_watcher: Callable[..., None], remove_watcher: Callable[..., object]) -> None:
@@ -197,11 +195,8 @@ class TakeoverServer:
             except OSError as error:
                 attempts += 1
                 if attempts == 10:
-                    log.warning(
-                        "proxy.takeover_bind_failed",
-                        reason=str(error),
-                        fix="find the process that holds the socket name with ss -xlp",
-                    )
+                    fix = "find the process that holds the socket name with ss -xlp"
+                    log.warning("proxy.takeover_bind_failed", reason=str(error), fix=fix)
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def _transfer_to(self, channel: TakeoverChannel) -> None:

@@ -306,24 +306,22 @@ class Proxy:
         """
         if self._watch_task is None or self._read_lease_task is None:
             raise RuntimeError("start the proxy first")
-        stopped = asyncio.ensure_future(stopping.wait())
+        stop = asyncio.ensure_future(stopping.wait())
         synced = asyncio.ensure_future(self.dcs_synced.wait())
         try:
             limit_s = self.settings.timeouts.dcs_startup_timeout_ms / 1000
-            await asyncio.wait(
-                (stopped, synced, self._watch_task), timeout=limit_s, return_when=asyncio.FIRST_COMPLETED
-            )
-            if not (stopped.done() or synced.done() or self._watch_task.done()):
+            await asyncio.wait((stop, synced, self._watch_task), timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+            if not (stop.done() or synced.done() or self._watch_task.done()):
                 dcs_endpoints = ", ".join(self.settings.dcs.endpoints)
                 raise HostEnvironmentError(
                     f"dcs.endpoints: could not reach etcd at {dcs_endpoints}: start etcd or correct the setting"
                 )
-            await asyncio.wait((stopped, self._watch_task, self._read_lease_task), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((stop, self._watch_task, self._read_lease_task), return_when=asyncio.FIRST_COMPLETED)
             for task in (self._watch_task, self._read_lease_task):
                 if task.done():
                     task.result()
         finally:
-            stopped.cancel()
+            stop.cancel()
             synced.cancel()
 
     async def _watch_dcs(self) -> None:
@@ -472,14 +470,12 @@ class Proxy:
             connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
             server.pending_cancels += 1
             server.cancelled_s = math.inf
-            is_delivered = False
+            delivered = False
             try:
-                is_delivered = await send_cancel(
-                    server.target, server.process_id, server.cancel_key, connect_timeout_ms
-                )
+                delivered = await send_cancel(server.target, server.process_id, server.cancel_key, connect_timeout_ms)
             finally:
                 server.pending_cancels -= 1
-                server.has_unconfirmed_cancel |= not is_delivered
+                server.has_unconfirmed_cancel |= not delivered
                 if not (server.pending_cancels or server.has_unconfirmed_cancel):
                     server.cancelled_s = time.monotonic()
                 session.release_pooled_server()

@@ -19,14 +19,9 @@ _BACKQUOTED = re.compile(r"`([^`]+)`")
 
 def compile_template(source: str) -> Template:
     """Compile a template with the filters ``duration`` (milliseconds), ``day``, ``clock`` and ``code``."""
-    environment = Environment(loader=DictLoader({"page": source}), autoescape=True, undefined=StrictUndefined)
-    environment.filters |= {
-        "duration": format_duration,
-        "day": format_date,
-        "clock": format_time,
-        "code": format_code_spans,
-    }
-    return environment.get_template("page")
+    env = Environment(loader=DictLoader({"page": source}), autoescape=True, undefined=StrictUndefined)
+    env.filters |= {"duration": format_duration, "day": format_date, "clock": format_time, "code": format_code_spans}
+    return env.get_template("page")
 
 
 def read_resource(package: str, *path: str) -> str:

@@ -106,23 +106,21 @@ class Supervisor:
         if self._tied:
             os.set_blocking(sys.stdin.fileno(), False)
             loop.add_reader(sys.stdin.fileno(), self._on_stdin)
-        orphans = find_by_command(spec.command for spec in self._plan.processes)
+        found = find_by_command(spec.command for spec in self._plan.processes)
         for spec in self._plan.processes:  # record all orphans before the state is first written
-            if spec.command in orphans:
-                self._state.processes[spec.name] = ProcessState(orphans[spec.command], adopted=True)
-        monitors = [
-            asyncio.create_task(self._monitor_process(s.name, orphans.get(s.command))) for s in self._plan.processes
-        ]
-        for monitor in monitors:
+            if spec.command in found:
+                self._state.processes[spec.name] = ProcessState(found[spec.command], adopted=True)
+        tasks = [asyncio.create_task(self._monitor_process(s.name, found.get(s.command))) for s in self._plan.processes]
+        for monitor in tasks:
             monitor.add_done_callback(self._on_monitor_done)
         background_tasks = [asyncio.create_task(work()) for work in (self._log_started, self._rotate_logs)]
         try:
             await self._stop.wait()
         finally:
             self._state.stopping = True
-            for task in (*monitors, *background_tasks):
+            for task in (*tasks, *background_tasks):
                 task.cancel()
-            await asyncio.gather(*monitors, *background_tasks, return_exceptions=True)
+            await asyncio.gather(*tasks, *background_tasks, return_exceptions=True)
             with contextlib.suppress(OSError):
                 self._write_state()
             await self._shut_down()
@@ -341,10 +339,8 @@ async def _kill_postgres(data_dir: Path, log: Callable[..., Any]) -> None:
 
 
 def _build_environment(spec: ProcessSpec) -> dict[str, str]:
-    excluded_prefix = spec.excluded_env_prefix
-    return {
-        name: value for name, value in os.environ.items() if not (excluded_prefix and name.startswith(excluded_prefix))
-    }
+    excluded = spec.excluded_env_prefix
+    return {name: value for name, value in os.environ.items() if not (excluded and name.startswith(excluded))}
 
 
 def _get_group_id(user: str | None) -> int | None:

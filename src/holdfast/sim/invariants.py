@@ -105,11 +105,8 @@ class InvariantChecker:
                 f"{server.host} acknowledges write {record.write_id}, begun in epoch {record.timeline}, while epoch "
                 f"{newest} is serving",
             )
-        if (
-            not server.sync_standbys_defined
-            and self.cluster_state is not None
-            and self.cluster_state.committed.quorum.num_sync == 0
-        ):
+        state = self.cluster_state
+        if not server.sync_standbys_defined and state is not None and state.committed.quorum.num_sync == 0:
             self.async_acknowledged_count += 1
             return  # the policy allows this write to be lost
         self.acknowledged_writes.append(record)

@@ -51,28 +51,26 @@ class RecoveryChecker:
         policy allows asynchronous commits.
         """
         world = self._world
-        cluster_state: ClusterState | None = world.checks.cluster_state
+        state: ClusterState | None = world.checks.cluster_state
         alive = {name: host for name, host in world.hosts.items() if not host.destroyed or name in returning}
         voters = [name for name, machine in world.machines.items() if not machine.destroyed or name in returning]
         min_nodes = 1 if world.dcs.read_policy().allows_async_commit else 2
-        if cluster_state is None:
+        if state is None:
             return self._bootstrap and "n1" in alive and len(alive) >= min_nodes
         if world.checks.restored:
             return False
-        required = cluster_state.committed.quorum.members | {cluster_state.committed.leader}
+        required = state.committed.quorum.members | {state.committed.leader}
         present = {member for host in alive.values() if (member := host.member()) is not None}
         present |= {m for m in required if m.node in returning}
-        if cluster_state.epoch == 1 and cluster_state.candidate is not None:
-            return (cluster_state.candidate in present or cluster_state.candidate.node in returning) and len(
-                alive
-            ) >= min_nodes
+        if state.epoch == 1 and state.candidate is not None:
+            return (state.candidate in present or state.candidate.node in returning) and len(alive) >= min_nodes
         eligible = present & required
-        reelected = cluster_state.candidate if cluster_state.candidate == cluster_state.committed.leader else None
-        if cluster_state.leader in eligible or reelected in eligible:
+        reelected = state.candidate if state.candidate == state.committed.leader else None
+        if state.leader in eligible or reelected in eligible:
             return len(alive) >= min_nodes  # the leader has all writes, and other nodes can be cloned from it
-        if len(voters) <= len(cluster_state.voters) // 2:
+        if len(voters) <= len(state.voters) // 2:
             return False  # no majority can declare the leader failed
-        return has_enough_participants(cluster_state.committed, eligible) and len(eligible) >= min_nodes
+        return has_enough_participants(state.committed, eligible) and len(eligible) >= min_nodes
 
     def check_status_report(self) -> str | None:
         """Return what is wrong with the status of an unrecoverable cluster, or None if it is accurate.

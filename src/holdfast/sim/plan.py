@@ -240,15 +240,8 @@ def _rejoin_during_dcs_outage(rng: random.Random, names: list[str], at_ms: int) 
     dcs_fault = rng.choice(("partition", "drop-responses", "late-writes"))
     faults.append(Fault(at_ms, dcs_fault, ("n1", "dcs") if dcs_fault == "partition" else ("0.7",), 2500))
     if rng.random() < 0.6:
-        faults.extend(
-            _make_faults(
-                rng,
-                _weighted_choice(rng, _NODE_LOSS_WEIGHTS),
-                rng.choice(names),
-                names,
-                at_ms + rng.randrange(100, 1500),
-            )
-        )
+        kind = _weighted_choice(rng, _NODE_LOSS_WEIGHTS)
+        faults.extend(_make_faults(rng, kind, rng.choice(names), names, at_ms + rng.randrange(100, 1500)))
     return faults
 
 
@@ -263,15 +256,8 @@ def _leader_resumes(rng: random.Random, names: list[str], at_ms: int) -> list[Fa
     """Resume a frozen or isolated leader while it is being replaced."""
     faults = [Fault(at_ms, rng.choice(("freeze-host", "isolate")), ("n1",), rng.randrange(1700, 3200))]
     if rng.random() < 0.5:
-        faults.extend(
-            _make_faults(
-                rng,
-                _weighted_choice(rng, _NODE_LOSS_WEIGHTS),
-                rng.choice(names[1:]),
-                names,
-                at_ms + rng.randrange(3500),
-            )
-        )
+        kind = _weighted_choice(rng, _NODE_LOSS_WEIGHTS)
+        faults.extend(_make_faults(rng, kind, rng.choice(names[1:]), names, at_ms + rng.randrange(3500)))
     return faults
 
 
@@ -283,15 +269,8 @@ def _standby_reconnects(rng: random.Random, names: list[str], at_ms: int) -> lis
         at_ms += rng.randrange(50, 900)
         faults.append(Fault(at_ms, "break-stream", (reconnecting,)))
     if rng.random() < 0.5:
-        faults.extend(
-            _make_faults(
-                rng,
-                _weighted_choice(rng, _NODE_LOSS_WEIGHTS),
-                rng.choice(("n1", reconnecting)),
-                names,
-                at_ms + _random_gap_ms(rng),
-            )
-        )
+        kind = _weighted_choice(rng, _NODE_LOSS_WEIGHTS)
+        faults.extend(_make_faults(rng, kind, rng.choice(("n1", reconnecting)), names, at_ms + _random_gap_ms(rng)))
     return faults
 
 
@@ -346,15 +325,8 @@ def _asynchronous_policy(rng: random.Random, names: list[str], at_ms: int) -> li
         faults.append(Fault(at_ms, "policy", (rng.choice(("durability=asynchronous", "durability=degrading")),)))
     for _ in range(rng.choice((1, 1, 2, 3))):
         at_ms += rng.choice((0, 30, 100, 300, 2000)) + rng.randrange(100)
-        kind = rng.choice(
-            (
-                "isolate",
-                "isolate",
-                "freeze-host",
-                _weighted_choice(rng, _NODE_LOSS_WEIGHTS),
-                _weighted_choice(rng, _FAULT_WEIGHTS),
-            )
-        )
+        weighted = _weighted_choice(rng, _NODE_LOSS_WEIGHTS), _weighted_choice(rng, _FAULT_WEIGHTS)
+        kind = rng.choice(("isolate", "isolate", "freeze-host", *weighted))
         faults.extend(_make_faults(rng, kind, rng.choice(("n1", "n1", *names)), names, at_ms))
     return faults
 

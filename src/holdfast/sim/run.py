@@ -145,12 +145,9 @@ class _Simulation:
             world.env.add_trace("checks", "cluster is healthy")
             world.loop.stopping = True
         elif not self._recovery_checker.is_recoverable():
-            report_problem = (
-                self._recovery_checker.check_status_report()
-                if quiet_ms >= _UNRECOVERABLE_WATCH_MS
-                else "still observing"
-            )
-            if report_problem is None:
+            checker = self._recovery_checker
+            problem = checker.check_status_report() if quiet_ms >= _UNRECOVERABLE_WATCH_MS else "still observing"
+            if problem is None:
                 world.env.add_trace(
                     "checks", "cluster is unrecoverable; no invariant was violated", {"missing": missing}
                 )
@@ -160,7 +157,7 @@ class _Simulation:
                 world.loop.stopping = True
             elif quiet_ms >= BLOCKER_REPORT_BOUND_MS:
                 raise InvariantViolation(
-                    BLOCKER_NOT_REPORTED, f"{report_problem}, {BLOCKER_REPORT_BOUND_MS // 1000} s after the last fault"
+                    BLOCKER_NOT_REPORTED, f"{problem}, {BLOCKER_REPORT_BOUND_MS // 1000} s after the last fault"
                 )
         elif quiet_ms >= LIVENESS_BOUND_MS:
             raise InvariantViolation(LIVENESS, f"{missing}, {LIVENESS_BOUND_MS // 1000} s after the last fault")

@@ -311,20 +311,18 @@ class SimulatedServer:
         postgres, directory = self.postgres, self.postgres.directory
         if postgres.running or directory is None or not directory.complete:
             raise PostgresError("only a complete and stopped directory can be rewound")
-        source_directory = await self._get_source_directory(source)
-        source_position = source_directory.flushed_position()
+        source_dir = await self._get_source_directory(source)
+        source_position = source_dir.flushed_position()
         if local_end.timeline == source_position.timeline and local_end.lsn > source_position.lsn:
             raise PostgresError("could not rewind: local WAL is ahead of the source, so a clone is needed")
-        if is_on_history(
-            local_end, source_position.timeline, source_directory.history_before(source_position.timeline)
-        ):
+        if is_on_history(local_end, source_position.timeline, source_dir.history_before(source_position.timeline)):
             return
         postgres.checks.on_wal_discarded(postgres.host, directory)
         directory.complete = False
         await self._sleep(*_REWIND_MS)
-        source_directory = await self._get_source_directory(source)
-        directory.truncate(directory.common_prefix_length(source_directory))
-        for record in source_directory.wal[len(directory.wal) : source_directory.flushed_count]:
+        source_dir = await self._get_source_directory(source)
+        directory.truncate(directory.common_prefix_length(source_dir))
+        for record in source_dir.wal[len(directory.wal) : source_dir.flushed_count]:
             directory.append(record)
         directory.flushed_count = len(directory.wal)
         directory.slots = set()

@@ -13,11 +13,8 @@ def quorum_to_names(quorum: Quorum | None) -> SyncStandbyNames:
     """Return the setting for a quorum, or the barrier for None."""
     if quorum is None:
         return BARRIER
-    return (
-        (quorum.num_sync, frozenset(m.application_name for m in quorum.members))
-        if quorum.num_sync
-        else NO_SYNC_STANDBYS
-    )
+    members = frozenset(m.application_name for m in quorum.members)
+    return (quorum.num_sync, members) if quorum.num_sync else NO_SYNC_STANDBYS
 
 
 def format_names(names: SyncStandbyNames) -> str:

@@ -120,21 +120,15 @@ class World:
         members = (host.member() for host in self.hosts.values() if not host.destroyed)
         return frozenset(member for member in members if member is not None)
 
-    def _on_cluster_state_changed(self, cluster_state: ClusterState) -> None:
-        phase, committed = cluster_state.phase, cluster_state.committed
-        leader = cluster_state.candidate if phase is EpochPhase.PROMOTING else cluster_state.leader
-        if (
-            phase is EpochPhase.SERVING
-            and cluster_state.epoch > 1
-            and cluster_state.epoch in self.checks.serving_since_s
-        ):
-            self.failovers += self.checks.serving_since_s[cluster_state.epoch] == self.loop.time()
+    def _on_cluster_state_changed(self, state: ClusterState) -> None:
+        phase, committed = state.phase, state.committed
+        leader = state.candidate if phase is EpochPhase.PROMOTING else state.leader
+        if phase is EpochPhase.SERVING and state.epoch > 1 and state.epoch in self.checks.serving_since_s:
+            self.failovers += self.checks.serving_since_s[state.epoch] == self.loop.time()
         detail: dict[str, JsonValue] = {"quorum": str(committed.quorum)}
-        if cluster_state.switchover_target is not None:
-            detail["switchover_target"] = cluster_state.switchover_target
-        self.env.add_trace(
-            DCS_HOST, f"state: epoch {cluster_state.epoch} {phase.value} {leader or ''}".rstrip(), detail
-        )
+        if state.switchover_target is not None:
+            detail["switchover_target"] = state.switchover_target
+        self.env.add_trace(DCS_HOST, f"state: epoch {state.epoch} {phase.value} {leader or ''}".rstrip(), detail)
 
     def _on_network_change(self, source: str, target: str) -> None:
         cut_id = self.network.get_cut_id(source, target)

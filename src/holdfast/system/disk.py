@@ -123,9 +123,7 @@ def read_completed_writes(device: int) -> int | None:
 def read_pressure() -> ResourcePressure | None:
     """Return pressure stall information, or None if the kernel has none."""
     try:
-        averages = [
-            _parse_some_avg10(Path("/proc/pressure", resource).read_text()) for resource in ("cpu", "io", "memory")
-        ]
+        averages = [_parse_some_avg10(Path("/proc/pressure", name).read_text()) for name in ("cpu", "io", "memory")]
     except (OSError, ValueError, IndexError):
         return None
     return ResourcePressure(*averages)

@@ -211,7 +211,7 @@ class NodeIsolation:
         all_disabled = all(entry.active is False for entry in self._methods)
         return self._saved_state is not None and self._loss.lost_epoch is None and all_disabled
 
-    async def _reconcile(self, due: list[IsolationMethodState], epoch: int, lift_reason: str) -> None:
+    async def _reconcile(self, due: list[IsolationMethodState], epoch: int, reason: str) -> None:
         target_level, resumed, self._resumed = self._target_level, self._resumed, False
         enabled: list[str] = []
         disabled: list[str] = []
@@ -238,13 +238,9 @@ class NodeIsolation:
             )
         if disabled:
             duration_ms = None if self._since_ms is None else monotonic_ms() - self._since_ms
+            measures = ", ".join(disabled)
             self._event_log.record(
-                "isolation.lifted",
-                epoch,
-                None,
-                measures=", ".join(disabled),
-                reason=lift_reason,
-                duration_ms=duration_ms,
+                "isolation.lifted", epoch, None, measures=measures, reason=reason, duration_ms=duration_ms
             )
         if self._is_finished():
             self._since_ms = None

@@ -150,13 +150,11 @@ class Watchdog:
         device.disarm()
 
     def _update_device(self, device: WatchdogDevice) -> None:
-        loop_alive = (
-            self._last_iteration_ms is not None and monotonic_ms() - self._last_iteration_ms < self._timeout_ms // 2
-        )
+        alive = self._last_iteration_ms is not None and monotonic_ms() - self._last_iteration_ms < self._timeout_ms // 2
         try:
             if not self._runs_primary():
                 self._disarm(device)
-            elif loop_alive or self._in_startup_grace:
+            elif alive or self._in_startup_grace:
                 device.keep_alive()
             else:
                 log.error("watchdog.keepalive_withheld", reason="the HA loop is stalled")

@@ -195,16 +195,13 @@ class LossVerifier:
             kinds=dict(sorted(Counter(t.kind for t in missing if t.key in listed).items())),
         )
 
-    def _add_problems(self, comparison: LossComparison, known: int) -> None:
-        if comparison.matched != known:
+    def _add_problems(self, result: LossComparison, known: int) -> None:
+        if result.matched != known:
             self.problems.append(
-                f"{known - comparison.matched} lost transactions are not reported: "
-                f"{comparison.unlisted[:_MAX_DIFFERENCES]}"
+                f"{known - result.matched} lost transactions are not reported: {result.unlisted[:_MAX_DIFFERENCES]}"
             )
-        if comparison.wrong_rows:
-            self.problems.append(
-                f"{comparison.wrong_rows} salvaged rows are wrong: " + "; ".join(comparison.differences)
-            )
+        if result.wrong_rows:
+            self.problems.append(f"{result.wrong_rows} salvaged rows are wrong: " + "; ".join(result.differences))
 
     def _ledger_transactions(self) -> dict[TransactionKey, LedgerTransaction]:
         return {t.key: t for client in self._workload.ledger_clients for t in client.transactions if t.xid}
@@ -226,12 +223,8 @@ class LossVerifier:
             return []
         cursor = await connection.execute(sql.SQL("SELECT client, sequence FROM {}").format(table))
         last_sequence: dict[int, int] = dict(await cursor.fetchall())
-        return [
-            t
-            for c in self._workload.ledger_clients
-            for t in c.transactions
-            if t.sequence > last_sequence[t.client] and t.xid
-        ]
+        clients = self._workload.ledger_clients
+        return [t for c in clients for t in c.transactions if t.sequence > last_sequence[t.client] and t.xid]
 
     async def _restore_rows(
         self,

@@ -56,12 +56,10 @@ class StartLongReaders(DrillAction):
     async def verify(self, context: DrillContext) -> str:
         await asyncio.sleep(1.0)
         query = "SELECT pg_wal_lsn_diff(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::bigint"
-        lag_bytes = {
-            node: await query_value(await context.cluster.direct_dsn(node), query) for node in context.standbys
-        }
-        if not any(isinstance(lag, int) and lag > 0 for lag in lag_bytes.values()):
+        lags = {node: await query_value(await context.cluster.direct_dsn(node), query) for node in context.standbys}
+        if not any(isinstance(lag, int) and lag > 0 for lag in lags.values()):
             raise FaultInjectionError("replay is not blocked by the readers")
-        return "bytes received and not replayed: " + ", ".join(f"{node} {lag}" for node, lag in lag_bytes.items())
+        return "bytes received and not replayed: " + ", ".join(f"{node} {lag}" for node, lag in lags.items())
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,11 +97,7 @@ class FreeDisk(DrillAction):
 
 def _get_mount_points(context: DrillContext) -> list[Path]:
     mount_points = context.saved.get("mount points")
-    return (
-        [mount_point for mount_point in mount_points if isinstance(mount_point, Path)]
-        if isinstance(mount_points, list)
-        else []
-    )
+    return [path for path in mount_points if isinstance(path, Path)] if isinstance(mount_points, list) else []
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,11 +110,8 @@ class LinkDelayProcess:
     def __init__(self, links: Sequence[TapLink], jitter_ms: float, seed: int) -> None:
         descriptors = [end for link in links for end in (link.host, link.switch)]
         arguments = [str(jitter_ms), str(seed), *map(str, descriptors)]
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", "holdfast.drill.hosts.delay_link", *arguments],
-            stdin=subprocess.PIPE,
-            pass_fds=descriptors,
-        )
+        command = [sys.executable, "-m", "holdfast.drill.hosts.delay_link", *arguments]
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=descriptors)
 
     def set_jitter(self, jitter_ms: float) -> None:
         assert self._process.stdin is not None

@@ -78,11 +78,8 @@ def classify_error(error: psycopg.Error) -> WriteOutcome:
     severity = error.diag.severity_nonlocalized or error.diag.severity
     if severity in ("FATAL", "PANIC"):
         return WriteOutcome.ERROR if sqlstate in REJECTED_FATAL_SQLSTATES else WriteOutcome.UNKNOWN
-    return (
-        WriteOutcome.ERROR
-        if sqlstate in ABORTED_SQLSTATES or sqlstate[:2] in ABORTED_SQLSTATE_CLASSES
-        else WriteOutcome.UNKNOWN
-    )
+    is_aborted = sqlstate in ABORTED_SQLSTATES or sqlstate[:2] in ABORTED_SQLSTATE_CLASSES
+    return WriteOutcome.ERROR if is_aborted else WriteOutcome.UNKNOWN
 
 
 async def connect(dsn: str, application_name: str, timeouts: DrillTimeouts) -> Connection:

@@ -221,10 +221,9 @@ class LedgerClient(WorkloadClient):
 
     async def _insert(self, connection: Connection, transaction: LedgerTransaction, row: dict[str, str | None]) -> None:
         written = {name: value for name, value in row.items() if name != "twice"}
+        insert = sql.SQL("INSERT INTO {} ({}) VALUES ({})")
         await connection.execute(
-            sql.SQL("INSERT INTO {} ({}) VALUES ({})").format(
-                self._context.table(ENTRIES_TABLE), _column_list(written), _value_list(written)
-            )
+            insert.format(self._context.table(ENTRIES_TABLE), _column_list(written), _value_list(written))
         )
         transaction.changes.append(ExpectedChange(ENTRIES_TABLE, None, row))
 
@@ -246,11 +245,8 @@ class LedgerClient(WorkloadClient):
 
     async def _insert_move(self, connection: Connection, transaction: LedgerTransaction) -> None:
         row: RowValues = {"client": str(self._number), "id": str(transaction.sequence), "kind": "moved"}
-        await connection.execute(
-            sql.SQL("INSERT INTO {} ({}) VALUES ({})").format(
-                self._context.table(MOVES_TABLE), _column_list(row), _value_list(row)
-            )
-        )
+        insert = sql.SQL("INSERT INTO {} ({}) VALUES ({})")
+        await connection.execute(insert.format(self._context.table(MOVES_TABLE), _column_list(row), _value_list(row)))
         transaction.changes.append(ExpectedChange(MOVES_TABLE, None, row))
 
     def _apply_changes(self, transaction: LedgerTransaction) -> None:

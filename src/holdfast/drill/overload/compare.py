@@ -126,12 +126,10 @@ class OverloadComparison:
 
     def find_problems(self) -> list[str]:
         """Return the violated pass criteria. A scenario that does no harm without protection is also a failure."""
-        tps_ratio, p99_ratio = self.ratios(self.protected)
+        ratio, p99_ratio = self.ratios(self.protected)
         problems = []
-        if tps_ratio < MIN_TPS_RATIO:
-            problems.append(
-                f"with protection on, critical clients kept {tps_ratio:.0%} of their throughput (minimum 90%)"
-            )
+        if ratio < MIN_TPS_RATIO:
+            problems.append(f"with protection on, critical clients kept {ratio:.0%} of their throughput (minimum 90%)")
         if p99_ratio > MAX_P99_RATIO:
             problems.append(f"with protection on, the p99 latency of critical clients was {p99_ratio:.1f} times normal")
         overall = self.protected.overall_stats
@@ -146,9 +144,9 @@ class OverloadComparison:
         if self.protected.servers is not None and self.protected.servers.is_full:
             problems.append(f"with protection on, {self.protected.servers}")
         problems += ramp_check.check_ramp(self.ramp) if self.ramp is not None else []
-        tps_ratio, p99_ratio = self.ratios(self.unprotected)
+        ratio, p99_ratio = self.ratios(self.unprotected)
         off = self.unprotected.overall_stats
-        if tps_ratio >= MIN_TPS_RATIO and p99_ratio <= MAX_P99_RATIO and not off.refused and not off.stale:
+        if ratio >= MIN_TPS_RATIO and p99_ratio <= MAX_P99_RATIO and not off.refused and not off.stale:
             problems.append("the scenario caused no overload with protection off, so the run is inconclusive")
         return problems
 
@@ -287,9 +285,7 @@ class OverloadMeasurement:
             f"protection {'on' if protected else 'off'}: {_format_stats(stats)}, {overall.refused} rejected, "
             f"{overall.failed} failed"
         )
-        context.record_evidence(
-            str(servers := compute_peak_load([sample for sample in samples if sample.at_ms >= started_ms]))
-        )
+        context.record_evidence(str(servers := compute_peak_load([s for s in samples if s.at_ms >= started_ms])))
         for name, group_results in other.items():
             context.record_evidence(f"{name}: {_format_outcomes(group_results)}")
         return OverloadTrial(
@@ -350,11 +346,8 @@ class OverloadMeasurement:
         await send_request(self.context.namespace_cluster, "/policy", changes)
 
     async def _reset_policy(self) -> None:
-        await send_request(
-            self.context.namespace_cluster,
-            "/policy",
-            {**build_policy_reset(self.scenario.protected_policy), **dict.fromkeys(UNPROTECTED_POLICY)},
-        )
+        reset = {**build_policy_reset(self.scenario.protected_policy), **dict.fromkeys(UNPROTECTED_POLICY)}
+        await send_request(self.context.namespace_cluster, "/policy", reset)
 
     async def _pin_primary(self) -> int:
         """Give the current primary's PostgreSQL a dedicated CPU and return its PID. Raises `FaultInjectionError`."""
@@ -415,7 +408,5 @@ def _format_outcomes(results: Sequence[StatementResult]) -> str:
     counts: dict[str, int] = {}
     for result in results:
         counts[result.error or "done"] = counts.get(result.error or "done", 0) + 1
-    return (
-        ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items(), key=lambda item: -item[1]))
-        or "nothing"
-    )
+    by_frequency = sorted(counts.items(), key=lambda item: -item[1])
+    return ", ".join(f"{count} {outcome}" for outcome, count in by_frequency) or "nothing"

@@ -137,11 +137,8 @@ class CompareReads(DrillAction):
         self, context: DrillContext, baseline: ClientStats, *, protected: bool
     ) -> compare.OverloadTrial:
         context.report_progress(f"{LAG_SCENARIO.description}, with protection {'on' if protected else 'off'}")
-        await send_request(
-            context.namespace_cluster,
-            "/policy",
-            dict(LAG_SCENARIO.protected_policy if protected else LAG_SCENARIO.unprotected_policy),
-        )
+        policy = dict(LAG_SCENARIO.protected_policy if protected else LAG_SCENARIO.unprotected_policy)
+        await send_request(context.namespace_cluster, "/policy", policy)
         node, epoch = await context.resolve_node(FaultTarget.STANDBY), (await context.read_cluster_state()).epoch
         await _wait_until_serving_reads(context, node)
         history = ReadRoutingHistory()
@@ -207,13 +204,8 @@ async def _wait_until_serving_reads(context: DrillContext, node: str) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(READMIT_TIMEOUT_S):
             while True:
-                sample = await _poll_standby(context, node)
-                if (
-                    sample is not None
-                    and sample[0].serves_reads
-                    and sample[1] is not None
-                    and sample[1] < MAX_LAG_MS / 2
-                ):
+                state = await _poll_standby(context, node)
+                if state is not None and state[0].serves_reads and state[1] is not None and state[1] < MAX_LAG_MS / 2:
                     return
                 await asyncio.sleep(POLL_INTERVAL_S)
     raise FaultInjectionError(f"{node} does not serve reads before the fault, so its exclusion cannot be tested")

@@ -65,11 +65,8 @@ async def sample_server_load(
                 )
                 async with connection:
                     while True:
-                        rows = await (
-                            await connection.execute(
-                                _ACTIVITY_QUERY, (list(application_names), ROLE_CHECK_SQL), prepare=True
-                            )
-                        ).fetchall()
+                        parameters = (list(application_names), ROLE_CHECK_SQL)
+                        rows = await (await connection.execute(_ACTIVITY_QUERY, parameters, prepare=True)).fetchall()
                         samples.append(ServerLoadSample(time.time() * 1000, node, *rows[0]))
                         await asyncio.sleep(interval_s)
             await asyncio.sleep(POLL_INTERVAL_S)

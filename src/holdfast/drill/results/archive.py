@@ -108,19 +108,15 @@ class DrillSummary:
 def summarize(entries: Iterable[ArchiveEntry]) -> list[DrillSummary]:
     """Return one summary per drill and settings hash, in order of first run."""
     groups: dict[tuple[str, str], list[ArchiveEntry]] = {}
-    not_run_counts: dict[str, int] = {}
+    not_run: dict[str, int] = {}
     for entry in entries:
         if entry.result is None:
-            not_run_counts[entry.drill] = not_run_counts.get(entry.drill, 0) + 1
+            not_run[entry.drill] = not_run.get(entry.drill, 0) + 1
         else:
             groups.setdefault((entry.drill, entry.result.settings), []).append(entry)
-    rows = [
-        _summarize_group(name, settings, group, not_run_counts.pop(name, 0))
-        for (name, settings), group in groups.items()
-    ]
+    rows = [_summarize_group(name, settings, group, not_run.pop(name, 0)) for (name, settings), group in groups.items()]
     return rows + [
-        DrillSummary(name, "", 0, 0, count, None, None, None, None, None, 0, 0, {})
-        for name, count in not_run_counts.items()
+        DrillSummary(name, "", 0, 0, count, None, None, None, None, None, 0, 0, {}) for name, count in not_run.items()
     ]
 
 
@@ -165,14 +161,9 @@ def format_cells(row: DrillSummary) -> tuple[str, ...]:
         return (row.drill, NOT_RUN, *("–",) * (len(HEADINGS) - 2))
     stalls = [format_duration(ms) for ms in (row.median_stall_ms, row.worst_stall_ms) if ms is not None]
     runs = f"{row.runs} (+{row.not_run} {NOT_RUN})" if row.not_run else str(row.runs)
-    counts = (
-        known(row.lost),
-        known(row.duplicated),
-        known(row.stale),
-        format_count(row.errors),
-        format_count(row.dropped),
-    )
-    return (row.drill, runs, str(row.passed), *stalls, *counts)
+    loss_cells = known(row.lost), known(row.duplicated), known(row.stale)
+    cells = (*loss_cells, format_count(row.errors), format_count(row.dropped))
+    return (row.drill, runs, str(row.passed), *stalls, *cells)
 
 
 def format_table(rows: Iterable[DrillSummary]) -> list[str]:

@@ -34,13 +34,8 @@ def format_headline(result: DrillResult) -> str:
     return f"{stall} No acknowledged writes were lost."
 
 
-def _format_restored_suffix(lost_stats: LostTransactionStats | None) -> str:
-    if (
-        lost_stats is None
-        or lost_stats.matched < lost_stats.known
-        or lost_stats.wrong_rows
-        or lost_stats.unrestored_rows
-    ):
+def _format_restored_suffix(lost: LostTransactionStats | None) -> str:
+    if lost is None or lost.matched < lost.known or lost.wrong_rows or lost.unrestored_rows:
         return ""
     return ", all of them reported and restored by the salvage script"
 
@@ -50,35 +45,33 @@ def format_summary(result: DrillResult) -> list[str]:
     if result.protected is not None and result.unprotected is not None:
         return _format_comparison_summary(result, result.protected.critical, result.unprotected.critical)
     at = f"at {result.fault_at:%H:%M:%S} UTC, while {connections.clients} clients were writing"
-    sentences = [f"The primary {result.old_primary} was killed {at}."]
+    parts = [f"The primary {result.old_primary} was killed {at}."]
     if result.fault:
-        sentences = [f"The fault was injected {at}: {result.fault}."]
+        parts = [f"The fault was injected {at}: {result.fault}."]
     if result.fault and result.new_primary == result.old_primary:
-        sentences.append(f"{result.old_primary} remained the primary.")
+        parts.append(f"{result.old_primary} remained the primary.")
     elif result.new_primary is None:
-        sentences.append("No other node was promoted during the drill.")
+        parts.append("No other node was promoted during the drill.")
     else:
-        sentences.append(
-            f"{result.new_primary} was promoted, and writes resumed after {format_duration(result.rto_ms)}."
-        )
+        parts.append(f"{result.new_primary} was promoted, and writes resumed after {format_duration(result.rto_ms)}.")
     if writes.lost == 0 and not writes.duplicated:
-        sentences.append(f"All {format_count(writes.acknowledged)} acknowledged writes are present exactly once.")
+        parts.append(f"All {format_count(writes.acknowledged)} acknowledged writes are present exactly once.")
     elif writes.lost:
-        sentences.append(
+        parts.append(
             f"Of {format_count(writes.acknowledged)} acknowledged writes, {format_count(writes.lost)} are missing."
         )
     if failed := writes.unknown + writes.errors:
-        sentences.append(
+        parts.append(
             f"{format_count(failed)} {'write was' if failed == 1 else 'writes were'} not acknowledged "
             f"({format_count(writes.unknown)} in doubt, {format_count(writes.errors)} failed)."
         )
     if connections.dropped_idle:
-        sentences.append(f"{connections.dropped_idle} of {connections.idle} idle sessions were dropped.")
+        parts.append(f"{connections.dropped_idle} of {connections.idle} idle sessions were dropped.")
     elif connections.idle:
-        sentences.append(f"All {connections.idle} idle sessions stayed connected.")
+        parts.append(f"All {connections.idle} idle sessions stayed connected.")
     if result.rejoin_ms is not None and result.new_primary != result.old_primary:
-        sentences.append(f"{result.old_primary} rejoined as a standby after {format_duration(result.rejoin_ms)}.")
-    return sentences
+        parts.append(f"{result.old_primary} rejoined as a standby after {format_duration(result.rejoin_ms)}.")
+    return parts
 
 
 def _format_comparison_summary(result: DrillResult, on: CriticalClientStats, off: CriticalClientStats) -> list[str]:

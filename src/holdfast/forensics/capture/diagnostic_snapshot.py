@@ -190,11 +190,8 @@ def _read_cgroup() -> JsonValue:
     line = next((line for line in (membership or "").splitlines() if line.startswith("0::")), None)
     if line is None:
         return {"groups": membership}
-    directory = Path("/sys/fs/cgroup") / line.removeprefix("0::").lstrip("/")
-    return {
-        "group": line,
-        **{name: text for name in _CGROUP_FILES if (text := _read_text(directory / name)) is not None},
-    }
+    cgroup = Path("/sys/fs/cgroup") / line.removeprefix("0::").lstrip("/")
+    return {"group": line, **{name: text for name in _CGROUP_FILES if (text := _read_text(cgroup / name)) is not None}}
 
 
 def _read_text(path: Path) -> str | None:

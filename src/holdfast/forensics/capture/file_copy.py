@@ -102,7 +102,7 @@ def capture_file(
 def _write_content(
     content: bytes,
     item: CaptureItem,
-    stored_path: str,
+    stored: str,
     target: Path,
     destination: CaptureTarget,
     method: str = "written",
@@ -111,16 +111,10 @@ def _write_content(
         plain = hashlib.sha256(content).hexdigest()
         reader = _BytesReader(content)
         _copy_stream(reader, writer, destination)
-    plain_sha256 = plain if destination.encryptor is not None else None
+    sha256 = plain if destination.encryptor is not None else None
+    plain_bytes = len(content)
     return CapturedFile(
-        item.path,
-        item.kind,
-        stored_path,
-        len(content),
-        writer.size_bytes,
-        writer.digest,
-        method,
-        plain_sha256=plain_sha256,
+        item.path, item.kind, stored, plain_bytes, writer.size_bytes, writer.digest, method, plain_sha256=sha256
     )
 
 
@@ -136,17 +130,15 @@ def _copy_file(
             captured = _write_content(content, item, stored_path, target, destination, "redacted")
             return _with_mtime(captured, reader.initial_stat)
         with _HashingWriter(target, destination) as writer:
-            reflinked = (
-                destination.encryptor is None and reader.is_entire_file and writer.try_reflink(reader.descriptor)
-            )
-            if reflinked:
+            cloned = destination.encryptor is None and reader.is_entire_file and writer.try_reflink(reader.descriptor)
+            if cloned:
                 writer.hash_contents()
             else:
                 _copy_stream(reader, writer, destination)
-        size_bytes = writer.size_bytes if reflinked else reader.read_bytes
+        size_bytes = writer.size_bytes if cloned else reader.read_bytes
         reader.require_unchanged(size_bytes)
     plain = reader.digest if destination.encryptor is not None else None
-    method = "shared" if reflinked else "copied"
+    method = "shared" if cloned else "copied"
     captured = CapturedFile(
         item.path, item.kind, stored_path, size_bytes, writer.size_bytes, writer.digest, method,
         offset=item.offset, plain_sha256=plain,

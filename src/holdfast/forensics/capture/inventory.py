@@ -81,15 +81,13 @@ def _collect_configuration(data_dir: Path, *, redact: bool) -> Iterator[CaptureS
         size_bytes = _get_file_size(path)
         if size_bytes is None or path.name in _CONTROL_FILES:
             continue
-        capture_path = f"data/{path.name}"
+        name = f"data/{path.name}"
         if _may_contain_private_key(path):
-            yield CaptureSource(
-                CaptureCandidate(capture_path, CaptureFileKind.CONFIGURATION, size_bytes, secret=True), path
-            )
+            yield CaptureSource(CaptureCandidate(name, CaptureFileKind.CONFIGURATION, size_bytes, secret=True), path)
         elif path.suffix == ".conf":
-            yield CaptureSource(CaptureCandidate(capture_path, CaptureFileKind.CONFIGURATION, size_bytes), path, redact)
+            yield CaptureSource(CaptureCandidate(name, CaptureFileKind.CONFIGURATION, size_bytes), path, redact)
         elif path.suffix in (".crt", ".crl"):
-            yield CaptureSource(CaptureCandidate(capture_path, CaptureFileKind.CONFIGURATION, size_bytes), path)
+            yield CaptureSource(CaptureCandidate(name, CaptureFileKind.CONFIGURATION, size_bytes), path)
 
 
 def _may_contain_private_key(path: Path) -> bool:

@@ -140,13 +140,9 @@ class CaptureCollector:
             return None
         divergence_lsn: Lsn | None = None
         if request.leader_history is not None and not is_on_history(request.end_of_wal, *request.leader_history):
-            local_history = await asyncio.to_thread(
-                read_history, self._instance.layout.wal_dir, request.end_of_wal.timeline
-            )
+            history = await asyncio.to_thread(read_history, self._instance.layout.wal_dir, request.end_of_wal.timeline)
             with contextlib.suppress(PostgresError):
-                divergence_lsn = find_divergence_point(
-                    request.end_of_wal, local_history or (), *request.leader_history
-                ).lsn
+                divergence_lsn = find_divergence_point(request.end_of_wal, history or (), *request.leader_history).lsn
         segment_bytes = control.segment_bytes if control is not None else _DEFAULT_SEGMENT_BYTES
         return CaptureWalRange(request.end_of_wal.timeline, request.end_of_wal.lsn, divergence_lsn, segment_bytes)
 

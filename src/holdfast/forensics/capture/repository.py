@@ -105,9 +105,7 @@ def list_uploaded_files(directory: Path, destination: str) -> set[str]:
 
 def _find_upload_destination(directory: Path) -> str | None:
     """Return the last destination that received the manifest, which is uploaded after all other files."""
-    return next(
-        (destination for destination, name in reversed(_read_upload_log(directory)) if name == MANIFEST_FILE), None
-    )
+    return next((target for target, name in reversed(_read_upload_log(directory)) if name == MANIFEST_FILE), None)
 
 
 def _read_upload_log(directory: Path) -> list[tuple[str, str]]:

@@ -114,10 +114,8 @@ def _find_exclusion_reason(candidate: CaptureCandidate, *, essentials_only: bool
 def _compute_remaining_space(limits: CaptureLimits, planned_bytes: int) -> tuple[int, OmissionReason]:
     """Return the remaining bytes and the omission reason for a file that exceeds them."""
     by_bytes = limits.max_bytes - planned_bytes
-    by_free_space = by_bytes if limits.shares_blocks else limits.free_bytes - planned_bytes
-    return (
-        (by_bytes, OmissionReason.SIZE_LIMIT) if by_bytes <= by_free_space else (by_free_space, OmissionReason.NO_SPACE)
-    )
+    by_space = by_bytes if limits.shares_blocks else limits.free_bytes - planned_bytes
+    return (by_bytes, OmissionReason.SIZE_LIMIT) if by_bytes <= by_space else (by_space, OmissionReason.NO_SPACE)
 
 
 def _make_omission(

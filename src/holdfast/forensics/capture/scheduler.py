@@ -96,7 +96,7 @@ class CaptureManager:
             self.in_progress = False
 
     async def _capture_with_retries(
-        self, trigger: CaptureTrigger, o: Observation, rule: str, report_progress: ProgressCallback
+        self, trigger: CaptureTrigger, o: Observation, rule: str, progress: ProgressCallback
     ) -> None:
         epoch = o.cluster_state.epoch if o.cluster_state is not None else o.promised_epoch
         essentials_only = self._essentials_only
@@ -119,26 +119,21 @@ class CaptureManager:
                 snapshot=self._volume_snapshot,
             )
             try:
-                captured = await self._collector.take_capture(request, report_progress)
+                captured = await self._collector.take_capture(request, progress)
             except (HostEnvironmentError, ConfigurationError, PostgresError, OSError) as error:
                 if monotonic_ms() + self._timeouts.capture_retry_interval_ms >= deadline_ms:
                     self._event_log.record("capture.failed", epoch, rule, reason=str(error))
                     break
                 log.warning("capture.retrying", node=self._node, error=str(error))
-                report_progress("waiting for the capture directory", None)
+                progress("waiting for the capture directory", None)
                 await asyncio.sleep(self._timeouts.capture_retry_interval_ms / 1000)
                 continue
             if captured is not None:
                 self._record_capture(captured, epoch, rule, monotonic_ms() - started_ms)
                 if self._uploader is not None and not essentials_only:
+                    uploader = self._uploader
                     upload = partial(
-                        self._upload_before_deadline,
-                        self._uploader,
-                        captured,
-                        epoch,
-                        rule,
-                        deadline_ms,
-                        report_progress,
+                        self._upload_before_deadline, uploader, captured, epoch, rule, deadline_ms, progress
                     )
                     await self._services.run_once(upload, "capture upload")
             break

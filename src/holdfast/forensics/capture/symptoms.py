@@ -194,11 +194,8 @@ def _extract_identifiers(query: JsonValue) -> set[str]:
 
 def _is_fully_scanned(table: JsonRow) -> bool:
     rows, scans = _get_number(table, "n_live_tup"), _get_number(table, "seq_scan")
-    return (
-        rows >= LARGE_TABLE_ROWS
-        and scans > 0
-        and _get_number(table, "seq_tup_read") / scans >= FULL_SCAN_FRACTION * rows
-    )
+    rows_read = _get_number(table, "seq_tup_read")
+    return rows >= LARGE_TABLE_ROWS and scans > 0 and rows_read / scans >= FULL_SCAN_FRACTION * rows
 
 
 def _detect_checkpoint_io(activity: Sequence[JsonRow], active: Sequence[JsonRow]) -> Detections:

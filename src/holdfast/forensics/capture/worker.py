@@ -246,12 +246,8 @@ class CaptureWorker:
         control = job.layout.data_dir / "global" / "pg_control"
         can_reflink = job.encryptor is None and supports_reflink(control, directory / "probe")
         available_bytes = max(0, get_free_bytes(directory) - job.reserved_space_bytes)
-        return rules.CaptureLimits(
-            settings.max_bytes - captured_bytes,
-            available_bytes,
-            settings.server_log_bytes - captured_log_bytes,
-            can_reflink,
-        )
+        log_bytes = settings.server_log_bytes - captured_log_bytes
+        return rules.CaptureLimits(settings.max_bytes - captured_bytes, available_bytes, log_bytes, can_reflink)
 
     def _build_final_manifest(self, capture: CaptureManifest) -> CaptureManifest:
         omitted = rules.group_omissions(self._omitted)

@@ -143,11 +143,8 @@ def find_unexamined_wal(
 
 def _find_switchovers(events: Sequence[Event]) -> set[int]:
     """Return the epochs served by a successor that the stopped primary named after seeing it flush all of its WAL."""
-    chosen = (
-        e
-        for e in events
-        if e.kind == "candidate.chosen" and e.detail.get("reason") == ChoiceReason.SWITCHOVER_TARGET.value
-    )
+    reason = ChoiceReason.SWITCHOVER_TARGET.value
+    chosen = (e for e in events if e.kind == "candidate.chosen" and e.detail.get("reason") == reason)
     return {e.epoch for e in chosen} & {e.epoch for e in events if e.kind == "epoch.serving"}
 
 

@@ -115,9 +115,7 @@ class FileLedger:
                 continue
             if len(fields) != len(names):
                 raise self._make_error(first_line, f"found {len(fields)} fields, but the header has {len(names)}")
-            values = {
-                column: None if fields[index] == self._null else fields[index] for column, index in indexes.items()
-            }
+            values = {column: None if fields[i] == self._null else fields[i] for column, i in indexes.items()}
             yield LedgerEntry(f"line {first_line}", values)
         if not names:
             raise self._make_error(1, "file is empty. The first line must name the columns")

@@ -156,12 +156,10 @@ class Reconciler:
         """Classify the lost rows and their entries, given the database's current rows for `lost_keys`."""
         yield from self._unmatched
         for key, group in self._keys.items():
-            lost, key_rows = [self._lost[n].change for n in group.lost_indexes], current_rows.get(key, ())
-            for entry, values in group.entries:
-                yield Classification(self._classify(values, lost, key_rows), key, entry, None)
-            rules = classify_lost_changes(
-                {values for _, values in group.entries}, lost, key_rows, is_unique=self._is_unique
-            )
+            lost, rows = [self._lost[n].change for n in group.lost_indexes], current_rows.get(key, ())
+            for entry, row in group.entries:
+                yield Classification(self._classify(row, lost, rows), key, entry, None)
+            rules = classify_lost_changes({row for _, row in group.entries}, lost, rows, is_unique=self._is_unique)
             for rule, index in zip(rules, group.lost_indexes, strict=True):
                 yield Classification(rule, key, None, index)
 

@@ -106,13 +106,11 @@ async def reconcile(
     lost = LostRowSource(drop_duplicate_reports(reports))
     table = request.table or _get_only_table(lost.tables)
     node = cluster_state.leader.node
-    database_names = await list_databases(cluster.superuser_dsn(node, "postgres"))
-    database = next(
-        (d for d in database_names if table.startswith(f"{format_name(d)}.") and table.count(".") >= 2), None
-    )
+    databases = await list_databases(cluster.superuser_dsn(node, "postgres"))
+    database = next((d for d in databases if table.startswith(f"{format_name(d)}.") and table.count(".") >= 2), None)
     if database is None:
         raise ConfigurationError(
-            f"--table {table}: expected DATABASE.SCHEMA.TABLE; available databases: {', '.join(database_names)}"
+            f"--table {table}: expected DATABASE.SCHEMA.TABLE; available databases: {', '.join(databases)}"
         )
     name = table.removeprefix(f"{format_name(database)}.")
     async with KeyedTable.open(cluster.superuser_dsn(node, database), name) as keyed_table:

@@ -132,9 +132,7 @@ class AdminCommands:
     async def wait_close(self, name: str | None) -> None:
         """Wait until the connections marked by RECONNECT are closed."""
         matches = self._build_filter(name)
-        await self._wait_until(
-            lambda: not any(server.is_outdated and matches(server) for server in self._get_servers())
-        )
+        await self._wait_until(lambda: not any(s.is_outdated and matches(s) for s in self._get_servers()))
 
     def kill(self, name: str) -> list[str]:
         """Terminate all sessions of a database and pause it."""

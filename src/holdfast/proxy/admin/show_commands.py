@@ -126,12 +126,7 @@ class ShowCommands:
         """Return the number of pooled connections that are being opened."""
         if self._proxy.databases.is_database_paused(database):
             return 0
-        pools = [
-            p
-            for endpoint in self._proxy.endpoints
-            for p in endpoint.pools
-            if (p.key.database, p.key.user) == (database, user)
-        ]
+        pools = [p for e in self._proxy.endpoints for p in e.pools if (p.key.database, p.key.user) == (database, user)]
         used = sum(session.pool in pools and session.server is not None for session in self._proxy.sessions.values())
         return max(0, sum(pool.open_count - len(pool.idle) for pool in pools) - used)
 

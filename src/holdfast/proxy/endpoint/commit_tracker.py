@@ -139,7 +139,7 @@ class CommitTracker(OptionalFeature):
             request_task.cancel()
 
     async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
-        queries = tuple(query for query, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))
+        queries = tuple(q for q, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))
         if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=ProxyTimeouts().outcome_request_timeout_ms / 1000)
             self._http_session = aiohttp.ClientSession(timeout=timeout)
@@ -150,9 +150,7 @@ class CommitTracker(OptionalFeature):
             self.routing.agent_token.record_response(response.status)
             if response.status == 401:  # retrying cannot help, so the clients are not kept waiting
                 reason = "the agent rejected the proxy's token"
-                return tuple(
-                    TokenResult(query.token, TransactionOutcome.UNKNOWN, "unauthorized", reason) for query in queries
-                )
+                return tuple(TokenResult(q.token, TransactionOutcome.UNKNOWN, "unauthorized", reason) for q in queries)
             if response.status == 200:
                 return parse_token_results(raw)
             log.debug("outcome.lookup_failed", node=target.node, status=response.status, body=raw[:200])

@@ -79,11 +79,8 @@ class DatabaseRegistry:
 
     def export_admin_state(self) -> dict[str, list[str]]:
         """Return the paused and disabled databases for an online restart. An empty name stands for all databases."""
-        paused = [""] * self.is_paused + [database.name for database in self._by_name.values() if database.is_paused]
-        return {
-            "paused": paused,
-            "disabled": [database.name for database in self._by_name.values() if database.is_disabled],
-        }
+        paused = [""] * self.is_paused + [db.name for db in self._by_name.values() if db.is_paused]
+        return {"paused": paused, "disabled": [db.name for db in self._by_name.values() if db.is_disabled]}
 
     def import_admin_state(self, admin_state: Mapping[str, list[str]]) -> None:
         self.is_paused = "" in admin_state["paused"]

@@ -327,10 +327,8 @@ class HazardsBuilder:
 
     def build(self) -> Hazards:
         """Propagate each risk to the objects that use its source."""
-        warning_suppressors = (
-            Hazards(self._propagate([*self._warning_suppressors])) if self._warning_suppressors else None
-        )
-        return Hazards(self._propagate(self._pending + self._warning_suppressors), self._settings, warning_suppressors)
+        suppressors = Hazards(self._propagate([*self._warning_suppressors])) if self._warning_suppressors else None
+        return Hazards(self._propagate(self._pending + self._warning_suppressors), self._settings, suppressors)
 
     def _propagate(self, pending: list[tuple[bytes, StateChangeRisk]]) -> dict[bytes, StateChangeRisk]:
         risks: dict[bytes, StateChangeRisk] = {}

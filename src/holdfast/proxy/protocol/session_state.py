@@ -190,12 +190,8 @@ class SessionState(SessionStateBase):
 
     def find_executed(self, sql: bytes) -> list[bytes]:
         """Return the texts of the prepared statements that ``sql`` runs with EXECUTE."""
-        statements = [
-            item
-            for text in split_statement_texts(sql)
-            if mentions_execute(extract_code(text))
-            for item in split_statements(text)
-        ]
+        texts = split_statement_texts(sql)
+        statements = [item for text in texts if mentions_execute(extract_code(text)) for item in split_statements(text)]
         return [item.text.encode("latin-1") for statement in statements for item in self._iter_executed(statement)]
 
     def reconcile(self, rows: Sequence[Sequence[bytes]], login: StartupMessage) -> None:

@@ -175,9 +175,7 @@ class StandbyPools:
             pool.expire()
         self._pools = {key: pool for key, pool in self._pools.items() if pool.open_count}
         now_s = self._clock()
-        self._backoffs = {
-            key: backoff for key, backoff in self._backoffs.items() if now_s < backoff.until_s + MAX_BACKOFF_S
-        }
+        self._backoffs = {key: entry for key, entry in self._backoffs.items() if now_s < entry.until_s + MAX_BACKOFF_S}
 
     def close(self) -> None:
         for task in self._open_tasks:

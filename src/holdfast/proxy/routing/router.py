@@ -135,28 +135,23 @@ class Routing(Versioned):
         except StoredStateError as error:
             log.error("dcs.unreadable", key=entry.key, error=str(error))
 
-    def _apply_cluster_state(self, cluster_state: ClusterState) -> None:
+    def _apply_cluster_state(self, new: ClusterState) -> None:
         old = self.cluster_state
-        if old is not None and old.cluster_id != cluster_state.cluster_id:
+        if old is not None and old.cluster_id != new.cluster_id:
             log.error(
                 "cluster_state.cluster_id_mismatch", fix="restart the proxy if the cluster was recreated deliberately"
             )
             return
-        if old is not None and cluster_state.epoch < old.epoch:
-            log.error("cluster_state.epoch_regressed", epoch=cluster_state.epoch, seen=old.epoch)
+        if old is not None and new.epoch < old.epoch:
+            log.error("cluster_state.epoch_regressed", epoch=new.epoch, seen=old.epoch)
             return
-        self.cluster_state = cluster_state
+        self.cluster_state = new
         if old is None or (old.epoch, old.phase, old.switchover_target) != (
-            cluster_state.epoch,
-            cluster_state.phase,
-            cluster_state.switchover_target,
+            new.epoch,
+            new.phase,
+            new.switchover_target,
         ):
-            log.info(
-                "cluster_state.changed",
-                epoch=cluster_state.epoch,
-                phase=cluster_state.phase,
-                switchover_target=cluster_state.switchover_target,
-            )
+            log.info("cluster_state.changed", epoch=new.epoch, phase=new.phase, switchover_target=new.switchover_target)
 
     def _apply_delete(self, key: str) -> None:
         if key == self._keys.cluster_state:

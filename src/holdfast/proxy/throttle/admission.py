@@ -108,12 +108,8 @@ class Admission(AdmissionBase):
         hint = f"Available classes: {', '.join(sorted(self._classes))}."
         if not self.allows_class_comments:
             hint = "Enable allow_client_class in the policy to let clients choose a class."
-        return m.ErrorReport(
-            "WARNING",
-            "01000",
-            f'{TRAFFIC_CLASS} "{requested_class}" is ignored: using class {assigned_class}',
-            hint=hint,
-        )
+        message = f'{TRAFFIC_CLASS} "{requested_class}" is ignored: using class {assigned_class}'
+        return m.ErrorReport("WARNING", "01000", message, hint=hint)
 
     def queue_timeout_ms(self, traffic_class: str) -> int:
         return self._classes.get(traffic_class, self._classes[DEFAULT_CLASS]).queue_timeout_ms

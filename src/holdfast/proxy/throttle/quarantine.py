@@ -239,17 +239,15 @@ class Quarantine(OptionalFeature):
 
     def _admit_waiters(self, entry: _QuarantineEntry) -> None:
         while entry.queue and (entry.probation.has_capacity or entry.query.state is QuarantineState.REFUSED):
-            quarantine_permit = entry.queue.popleft()
-            if quarantine_permit.future is None or quarantine_permit.future.done():
+            permit = entry.queue.popleft()
+            if permit.future is None or permit.future.done():
                 continue
             if entry.query.state is QuarantineState.REFUSED:
                 entry.refused += 1
-                _resolve_waiter(
-                    quarantine_permit, _build_blocked_error(entry.query, self._policy.quarantine_duration_s)
-                )
+                _resolve_waiter(permit, _build_blocked_error(entry.query, self._policy.quarantine_duration_s))
             else:
-                _admit(quarantine_permit, entry, is_executed=quarantine_permit.is_executed)
-                _resolve_waiter(quarantine_permit, None)
+                _admit(permit, entry, is_executed=permit.is_executed)
+                _resolve_waiter(permit, None)
 
     def record_lost_statement(self, target: ServerTarget, pid: int, permit: Permit) -> None:
         """Remember the statement that backend ``pid`` was executing when its connection was lost."""

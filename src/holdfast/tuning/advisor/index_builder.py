@@ -109,9 +109,7 @@ class IndexBuilder:
     async def drop(self, index: InvalidIndex) -> None:
         """Drop an index concurrently. Raises `BuildYieldedError`."""
         name = sql.Identifier(index.schema, index.name)
-        await self._execute_monitored(
-            sql.SQL("DROP INDEX CONCURRENTLY IF EXISTS {}").format(name), lambda progress: None
-        )
+        await self._execute_monitored(sql.SQL("DROP INDEX CONCURRENTLY IF EXISTS {}").format(name), lambda _: None)
 
     async def _clean_up(self, index: InvalidIndex) -> None:
         """Drop the index over a new connection, even if the build finished just before it was cancelled."""

@@ -87,11 +87,8 @@ def propose_index(database: str, plan: Mapping[str, Any], tables: Collection[Tab
         if not key or is_covered(table, names):
             continue
         cost_after = total - min(scan.cost, total) + _estimate_cost(selectivity * table.rows, table) * scan.loops
-        proposals.append(
-            IndexProposal(
-                database, table.schema, table.name, names, total, cost_after, _estimate_size_bytes(table, key)
-            )
-        )
+        size_bytes = _estimate_size_bytes(table, key)
+        proposals.append(IndexProposal(database, table.schema, table.name, names, total, cost_after, size_bytes))
     best = min(proposals, key=lambda proposal: proposal.cost_after, default=None)
     return best if best is not None and best.cost_ratio >= GAIN_MIN else None
 
@@ -122,23 +119,19 @@ def _choose_key(scan: SeqScan, table: TableStats) -> tuple[list[ColumnStats], fl
     ranges = [c.column for c in usable if c.kind is PredicateKind.RANGE and c.column not in selectivities]
     filter_selectivity = min(1.0, scan.rows / table.rows)
     key: list[ColumnStats] = []
-    key_selectivity = 1.0
+    selectivity = 1.0
     for name in sorted(selectivities, key=lambda name: selectivities[name]):
-        if (
-            len(key) < COLUMNS_MAX
-            and (not key or key_selectivity * table.rows > TARGET_ROWS)
-            and selectivities[name] < 1
-        ):
+        if len(key) < COLUMNS_MAX and (not key or selectivity * table.rows > TARGET_ROWS) and selectivities[name] < 1:
             key.append(columns[name])
-            key_selectivity *= selectivities[name]
-    if ranges and len(key) < COLUMNS_MAX and key_selectivity * table.rows > TARGET_ROWS:
+            selectivity *= selectivities[name]
+    if ranges and len(key) < COLUMNS_MAX and selectivity * table.rows > TARGET_ROWS:
         key.append(columns[ranges[0]])
         # The plan's row estimate gives the range's selectivity only if the filter has no other terms.
         covers_filter = (
             len(usable) == len(scan_filter.predicates) and not scan_filter.unindexable_count and len(set(ranges)) == 1
         )
-        key_selectivity = filter_selectivity if covers_filter else key_selectivity / 3
-    return key, max(key_selectivity, filter_selectivity)
+        selectivity = filter_selectivity if covers_filter else selectivity / 3
+    return key, max(selectivity, filter_selectivity)
 
 
 def _is_indexable(column: ColumnStats) -> bool:

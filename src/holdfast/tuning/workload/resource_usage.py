@@ -41,9 +41,7 @@ class ResourceUsageTracker:
                 "temporary files", scan, self._instance.timeouts.agent_statement_timeout_ms
             )
         active = [session.id for session in sessions if session.is_active]
-        self._cpu_times = {
-            statement: self._cpu_times.get(statement) or _StatementCpuTime(statement[0]) for statement in active
-        }
+        self._cpu_times = {key: self._cpu_times.get(key) or _StatementCpuTime(key[0]) for key in active}
         measured = []
         for session in sessions:
             pid = session.id[0]

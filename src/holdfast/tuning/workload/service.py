@@ -51,17 +51,15 @@ class ClassLimitEnforcer:
             sessions = await self._resource_usage.measure(sessions)
         now_ms = monotonic_ms()
         present = {session.id for session in sessions}
-        self._cancelled_at_ms = {
-            statement: at_ms for statement, at_ms in self._cancelled_at_ms.items() if statement in present
-        }
-        cancelled_ms = {statement: now_ms - at_ms for statement, at_ms in self._cancelled_at_ms.items()}
+        self._cancelled_at_ms = {key: at_ms for key, at_ms in self._cancelled_at_ms.items() if key in present}
+        cancelled_ms = {key: now_ms - at_ms for key, at_ms in self._cancelled_at_ms.items()}
         grace_ms = self._timeouts.cancel_grace_ms
         for violation in find_violations(sessions, policy.get_traffic_classes(), cancelled_ms, grace_ms):
-            statement = violation.session.id
-            if not await stop_statement(self._instance, statement, terminate=violation.should_terminate):
+            key = violation.session.id
+            if not await stop_statement(self._instance, key, terminate=violation.should_terminate):
                 continue
             if not violation.should_terminate:
-                self._cancelled_at_ms[statement] = now_ms
+                self._cancelled_at_ms[key] = now_ms
             self._record_violation(violation)
             self._on_stopped(violation)
 

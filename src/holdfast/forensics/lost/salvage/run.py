@@ -74,11 +74,8 @@ async def salvage(
     duration_ms = round((time.monotonic() - started_at) * 1000)
     notes = tuple(job.collect_notes())
     summary = SalvageResult(not notes, job.rows, dict(sorted(job.files.items())), notes, duration_ms)
-    return replace(
-        report,
-        transactions=tuple(_with_relation_names(t, job.reader.names) for t in report.transactions),
-        salvage=summary,
-    )
+    transactions = tuple(_with_relation_names(t, job.reader.names) for t in report.transactions)
+    return replace(report, transactions=transactions, salvage=summary)
 
 
 def _with_relation_names(transaction: LostTransaction, names: dict[str, str]) -> LostTransaction:
