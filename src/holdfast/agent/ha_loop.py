@@ -210,7 +210,7 @@ class Agent:
         if coordination is not None:
             opened = await self._execute_actions(coordination.actions, coordination.rule.id, o)
             acted |= opened
-            self._log_coordination(coordination, o)
+            self._log_coordination(coordination)
             if opened and any(isinstance(action, a.OpenEpoch) for action in coordination.actions):
                 self._fencing.on_epoch_opened(o)
         has_barrier = decision.observed_state in (ObservedState.WRITABLE, ObservedState.BARRIER_WRITTEN)
@@ -463,7 +463,7 @@ class Agent:
         elif status in (ServerStatus.STOPPED, ServerStatus.ABSENT):
             self._hooks.set_role("stopped", self.epoch)
 
-    def _log_coordination(self, coordination: CoordinationDecision, o: Observation) -> None:
+    def _log_coordination(self, coordination: CoordinationDecision) -> None:
         if coordination.actions:
             log.info("rule", rule=coordination.rule.id, phase=coordination.phase, trigger=coordination.trigger)
 

@@ -8,8 +8,6 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 
-import structlog
-
 from holdfast.agent.probes import PeerClient, SessionProbe
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.health_evidence import SqlProbeState
@@ -18,8 +16,6 @@ from holdfast.model.cluster_state import Member, NodeRecord
 from holdfast.model.errors import StoredStateError
 from holdfast.model.server_view import ServerStatus
 from holdfast.system.clock import monotonic_ms
-
-log = structlog.get_logger(__name__)
 
 
 class PeerMonitor:

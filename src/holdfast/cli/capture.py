@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+import json
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,7 @@ import click
 
 from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.output import directory_option, echo, format_timestamp, json_option, print_json
 from holdfast.model.formatting import format_count, format_duration, pluralize
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
             missing_text = f", {pluralize(len(entry.missing_items), 'item')} missing" if entry.missing_items else ""
             sent = f", sent to {entry.sent_to}" if entry.sent_to is not None else ""
             echo(
-                f"{_format_timestamp(entry.started_at_ms)}  {entry.node:8} epoch {entry.epoch:<5} "
+                f"{format_timestamp(entry.started_at_ms)}  {entry.node:8} epoch {entry.epoch:<5} "
                 f"{entry.state.value:11} {_format_size(len(entry.files), entry.size_bytes)}{missing_text}{sent}"
             )
         if not captures:
@@ -64,7 +65,6 @@ def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
 @json_option
 def show(node: str | None, epoch: int | None, path: Path | None, directory: Path, as_json: bool) -> None:
     """Show the contents and omissions of the newest matching capture."""
-    import json
 
     entry = _select_capture(directory, node, epoch, path)
     if as_json:
@@ -88,7 +88,6 @@ def verify(
     Run this on the host that stores the capture. No key is needed for an encrypted capture. Exit with status 1 if a
     file is missing, damaged or unexpected.
     """
-    from dataclasses import asdict
 
     from holdfast.forensics.capture.repository import verify_capture as compare
 
@@ -153,7 +152,7 @@ def _select_capture(directory: Path, node: str | None, epoch: int | None, path: 
 def _print_capture(entry: CaptureManifest) -> None:
     echo(f"{entry.node}, epoch {entry.epoch}, before a {entry.trigger}: {entry.state}")
     ended = "" if entry.ended_at_ms is None else f", took {format_duration(entry.ended_at_ms - entry.started_at_ms)}"
-    echo(f"  started {_format_timestamp(entry.started_at_ms)}{ended}" + "".join(f"; {note}" for note in entry.notes))
+    echo(f"  started {format_timestamp(entry.started_at_ms)}{ended}" + "".join(f"; {note}" for note in entry.notes))
     if entry.end_of_wal is not None:
         divergence_text = "" if entry.divergence_lsn is None else f", divergence point {entry.divergence_lsn}"
         echo(f"  end of WAL {entry.end_of_wal.lsn} on timeline {entry.end_of_wal.timeline}{divergence_text}")
@@ -195,7 +194,3 @@ def _summarize_capture(entry: CaptureManifest) -> dict[str, object]:
 
 def _format_size(files: int, size_bytes: int) -> str:
     return f"{pluralize(files, 'file')}, {format_count(size_bytes)} bytes"
-
-
-def _format_timestamp(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -18,6 +18,7 @@ from holdfast.cli.drill_options import (
 )
 from holdfast.cli.exit_status import EXIT_FAILED, run_async
 from holdfast.cli.output import StepPrinter, emit_result, expand_commands, json_option, print_json
+from holdfast.model.formatting import format_duration
 
 if TYPE_CHECKING:
     from holdfast.drill.results.archive import ArchiveEntry
@@ -190,7 +191,6 @@ def history(as_json: bool, report_dir: Path, as_table: bool) -> None:
     Runs are comparable only if they have the same settings hash.
     """
     from holdfast.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
-    from holdfast.model.formatting import format_duration
 
     entries = DrillArchive(report_dir / HISTORY_FILE).read_entries()
     if as_json:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.output import StepPrinter, emit_result, json_option, output_option
+from holdfast.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from holdfast.drill.results.result import DrillResult
@@ -95,7 +96,6 @@ async def run_on_temporary_cluster(
 
 async def run_on_existing_cluster(drill_args: DrillArguments, directory: Path) -> bool:
     """Run primary-crash on the running cluster in ``directory``, and return whether it passed."""
-    from holdfast.model.errors import ConfigurationError
     from holdfast.sandbox.cluster import LocalCluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
@@ -141,7 +141,6 @@ async def _run_drill(drill_args: DrillArguments, cluster: LocalCluster, steps: S
 
 def check_output_paths(drill_args: DrillArguments) -> None:
     """Fail before the drill starts if its results could not be written."""
-    from holdfast.model.errors import ConfigurationError
 
     if drill_args.output is not None:
         parent = drill_args.output.absolute().parent

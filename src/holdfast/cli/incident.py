@@ -6,7 +6,6 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,7 +14,10 @@ import click
 from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.lost import print_clients
-from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
+from holdfast.cli.output import directory_option, echo, expand_commands, format_timestamp, json_option, print_json
+from holdfast.cli.playbook import render_steps
+from holdfast.cli.rules import print_timeline
+from holdfast.model.formatting import format_duration
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -85,7 +87,7 @@ def list_incidents(directory: Path, as_json: bool) -> None:
         echo("No failover or switchover has been recorded.")
     for selected in incident_log.incidents:
         stall = "-" if selected.stall_ms is None else f"{selected.stall_ms} ms"
-        started = _format_timestamp(selected.history.began_at_ms)
+        started = format_timestamp(selected.history.began_at_ms)
         echo(f"{selected.number:>5}  {started}  {stall:>9}  {selected.summary[0]}")
     _warn_if_dcs_unavailable(incident_log)
 
@@ -237,7 +239,7 @@ def _print_chain(chain: ChainReport) -> None:
         event_text = (
             ""
             if chain_break.event is None
-            else f" ({chain_break.event.kind}, {_format_timestamp(chain_break.event.time_ms)})"
+            else f" ({chain_break.event.kind}, {format_timestamp(chain_break.event.time_ms)})"
         )
         echo(f"  {chain_break.kind.value}: {range_text}{event_text} {chain_break.message}")
 
@@ -264,7 +266,6 @@ async def _follow(cluster: ClusterClient, number: int | None) -> None:
 
 
 def _print_steps(selected: Incident) -> None:
-    from holdfast.cli.playbook import render_steps
 
     for line in render_steps(selected.steps, time.time() * 1000 - selected.history.began_at_ms):
         echo(expand_commands(f"  {line}"))
@@ -293,10 +294,6 @@ def _warn_if_dcs_unavailable(incident_log: IncidentLog) -> None:
         echo("\nThe DCS is unavailable: showing only the recent events of responding agents.")
 
 
-def _format_timestamp(at_ms: float) -> str:
-    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
-
-
 def _summarize_incident(selected: Incident) -> dict[str, object]:
     return {
         "number": selected.number,
@@ -323,11 +320,9 @@ def _serialize_incident(selected: Incident, objectives: ServiceObjectives) -> di
 
 
 def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
-    from holdfast.cli.rules import print_timeline
     from holdfast.incident.analysis import describe_against_objectives
-    from holdfast.model.formatting import format_duration
 
-    echo(f"Incident {selected.number}, {_format_timestamp(selected.history.began_at_ms)}\n")
+    echo(f"Incident {selected.number}, {format_timestamp(selected.history.began_at_ms)}\n")
     for line in (*selected.summary, *describe_against_objectives(objectives, selected)):
         echo(f"  {line}")
     echo("\nSteps")

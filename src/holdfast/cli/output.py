@@ -7,6 +7,7 @@ import os
 import re
 import shlex
 import time
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -128,3 +129,7 @@ def emit_result(json_text: str, *, as_json: bool, output: Path | None) -> None:
             output.write_text(json_text)
         except OSError as error:
             raise click.UsageError(f"--output {output}: cannot be written ({error.strerror}).") from error
+
+
+def format_timestamp(at_ms: float) -> str:
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

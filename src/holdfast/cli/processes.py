@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +11,8 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from holdfast.cli.exit_status import TerminatedError, run_async
+from holdfast.model.errors import ConfigurationError
+from holdfast.system.clock import BootTimeLoop
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -25,7 +28,6 @@ _config_option = click.option(
 
 def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
     from holdfast.config.settings import parse_settings
-    from holdfast.model.errors import ConfigurationError
 
     try:
         text = path.read_text()
@@ -42,7 +44,6 @@ def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
 def agent(config: Path, bootstrap: bool) -> None:
     """Run the agent that manages one PostgreSQL server."""
     from holdfast.config.settings import NodeSettings
-    from holdfast.system.clock import BootTimeLoop
     from holdfast.system.logging_setup import configure_process_logs
 
     settings = _load_settings(config, NodeSettings)
@@ -67,7 +68,6 @@ async def _run_agent(settings: NodeSettings, *, bootstrap: bool) -> None:
 def witness(config: Path) -> None:
     """Run a witness: a voter without PostgreSQL, such as the third voter of a two-node cluster."""
     from holdfast.config.settings import WitnessSettings
-    from holdfast.system.clock import BootTimeLoop
     from holdfast.system.logging_setup import configure_process_logs
 
     settings = _load_settings(config, WitnessSettings)
@@ -126,7 +126,6 @@ async def _run_proxy(settings: ProxySettings, read_settings: Callable[[], ProxyS
 @click.option("--remove", is_flag=True, help="Remove the directory on exit, unless detached.")
 def supervise(directory: Path, tied: bool, remove: bool) -> None:
     """Supervise the processes of a local cluster."""
-    import asyncio
 
     from holdfast.sandbox.supervisor import AlreadySupervisedError, Supervisor
 

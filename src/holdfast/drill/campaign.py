@@ -121,10 +121,7 @@ class Campaign:
 
     def estimate_s(self, archive: Sequence[ArchiveEntry]) -> float:
         """Estimate the remaining time from each drill's last run, or from its delays if it has never run."""
-        durations_s: dict[str, float] = {}
-        for entry in archive:
-            if entry.result is not None:
-                durations_s[entry.drill] = entry.result.duration_ms / 1000 + OVERHEAD_S / 2
+        durations_s = {e.drill: e.result.duration_ms / 1000 + OVERHEAD_S / 2 for e in archive if e.result is not None}
         return sum(durations_s.get(run.drill.name, run.drill.min_duration_s + OVERHEAD_S) for run in self.remaining)
 
 

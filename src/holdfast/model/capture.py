@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from pydantic import JsonValue, TypeAdapter, ValidationError
+from pydantic import TypeAdapter, ValidationError
 
 from holdfast.model.json_record import JsonRecord, get_adapter
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
@@ -207,5 +207,4 @@ def file_from_json(raw: bytes) -> CapturedFile | None:
         return None
 
 
-DiagnosticSnapshot = Mapping[str, JsonValue]
 _FILE = TypeAdapter(CapturedFile)

@@ -98,9 +98,7 @@ class CommitWaitMonitor:
         """Process new log entries, and return whether the log was up to date."""
         instance, is_log_current, is_backlog = self._instance, False, not self._offsets
         with contextlib.suppress(PostgresError, OSError, psutil.Error):
-            offsets, prefixes, logged_names, is_log_current = await instance.disk.call(
-                "commit waits", self._read_log, instance.timeouts.agent_statement_timeout_ms
-            )
+            offsets, prefixes, logged_names, is_log_current = await instance.run_disk_io("commit waits", self._read_log)
             self._offsets = offsets
             self._prefixes = (self._prefixes + prefixes)[-_MAX_PREFIXES:]
             for value in logged_names:

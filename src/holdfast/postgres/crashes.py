@@ -60,9 +60,7 @@ class CrashMonitor:
     async def _read_log(self, mark: ServerLogCursor | None) -> str:
         with suppress(DiskTimeoutError):
             if mark is not None:
-                return await self._instance.disk.call(
-                    "crash log", mark.read_text, self._instance.timeouts.agent_statement_timeout_ms
-                )
+                return await self._instance.run_disk_io("crash log", mark.read_text)
         return ""
 
     async def _sample_until_exit(self, postmaster: Postmaster) -> BackendEvidence | None:

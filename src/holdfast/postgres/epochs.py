@@ -90,7 +90,7 @@ async def _read_timeline_starts(instance: Instance, timeline: int) -> dict[int, 
         history = instance.primary_history[1]
     else:
         find = partial(read_history, instance.layout.wal_dir, timeline)
-        stored = await instance.disk.call("history", find, instance.timeouts.agent_statement_timeout_ms)
+        stored = await instance.run_disk_io("history", find)
         history = stored or ()
     timelines = [*(switch.timeline for switch in history), timeline]
     return dict(zip(timelines, [Lsn(0), *(switch.switch_lsn for switch in history)], strict=True))

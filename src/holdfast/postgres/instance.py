@@ -9,11 +9,11 @@ import pwd
 import shutil
 import signal
 import socket
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypeVar
 
 import structlog
 
@@ -40,6 +40,8 @@ from holdfast.postgres.wal.timelines import list_timelines, remove_histories_abo
 from holdfast.system.account import resolve_os_user
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 from holdfast.system.files import remove_durably, write_durably
+
+T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.002
@@ -155,7 +157,7 @@ class Instance:
         if self.running:
             return True
         try:
-            state = await self.disk.call("adoption", self._inspect_postmaster, self.timeouts.agent_statement_timeout_ms)
+            state = await self.run_disk_io("adoption", self._inspect_postmaster)
         except (DiskTimeoutError, OSError):
             return False
         postmaster = None if state is None else Postmaster.find(self.layout.data_dir, self.exited)
@@ -183,10 +185,7 @@ class Instance:
             status = "" if pid_file is None else pid_file.status
             return status == "stopping" or (status in _STARTED_STATUSES and not self.configuration.socket.exists())
 
-        return (
-            await self.disk.call("socket", is_suspect, self.timeouts.agent_statement_timeout_ms)
-            and not await self._is_reachable()
-        )
+        return await self.run_disk_io("socket", is_suspect) and not await self._is_reachable()
 
     @contextlib.asynccontextmanager
     async def prevent_postmaster_start(self) -> AsyncIterator[list[int]]:
@@ -200,9 +199,7 @@ class Instance:
                     if pid_file and (postmaster := Postmaster.find(self.layout.data_dir, asyncio.Event())):
                         _log.warning("killing a postmaster on a data directory under repair", pid=postmaster.pid)
                         killed.append(postmaster.pid)
-                        await kill_server_processes(
-                            self.layout.data_dir, postmaster, self.timeouts.kill_timeout_ms, self.disk
-                        )
+                        await self.kill_processes(self.layout.data_dir, postmaster)
                 await asyncio.sleep(self.timeouts.loop_interval_ms / 1000)
 
         watcher = asyncio.create_task(watch())
@@ -232,8 +229,15 @@ class Instance:
         else:
             await self.kill()
 
+    async def run_disk_io(self, purpose: str, function: Callable[[], T]) -> T:
+        """Run ``function`` on a thread. Raises `DiskTimeoutError` after ``agent_statement_timeout_ms``."""
+        return await self.disk.call(purpose, function, self.timeouts.agent_statement_timeout_ms)
+
+    async def kill_processes(self, data_dir: Path, postmaster: Postmaster | None) -> None:
+        await kill_server_processes(data_dir, postmaster, self.timeouts.kill_timeout_ms, self.disk)
+
     async def kill(self) -> None:
-        await kill_server_processes(self.layout.data_dir, self.postmaster, self.timeouts.kill_timeout_ms, self.disk)
+        await self.kill_processes(self.layout.data_dir, self.postmaster)
         await self.close_sessions()
 
     async def kill_orphans(self) -> None:
@@ -244,9 +248,9 @@ class Instance:
             raise PostgresError(
                 f"a server is running in {self.layout.data_dir} (PID {postmaster.pid}): adopt or kill it first"
             )
-        await kill_server_processes(self.layout.data_dir, None, self.timeouts.kill_timeout_ms, self.disk)
+        await self.kill_processes(self.layout.data_dir, None)
         if await asyncio.to_thread(self.salvage_dir.exists):  # the agent was killed during a salvage
-            await kill_server_processes(self.salvage_dir / "data", None, self.timeouts.kill_timeout_ms, self.disk)
+            await self.kill_processes(self.salvage_dir / "data", None)
             await asyncio.to_thread(shutil.rmtree, self.salvage_dir, ignore_errors=True)
 
     async def remove_stale_staging(self) -> None:
@@ -310,9 +314,7 @@ class Instance:
             postmaster = self.require_postmaster()
             try:
                 write = self.configuration.write_hba
-                self._hba_reload_pending |= await self.disk.call(
-                    _SETTINGS_PURPOSE, write, self.timeouts.agent_statement_timeout_ms
-                )
+                self._hba_reload_pending |= await self.run_disk_io(_SETTINGS_PURPOSE, write)
             except OSError as error:
                 raise PostgresError(f"cannot write pg_hba.conf: {error}") from error
             if not self._hba_reload_pending:
@@ -336,9 +338,7 @@ class Instance:
         """See `ConfigWriter.restore_managed_hba`; reload afterwards. Raises PostgresError and OSError."""
         async with self._config_lock:
             postmaster = self.require_postmaster()
-            await self.disk.call(
-                _SETTINGS_PURPOSE, self.configuration.restore_managed_hba, self.timeouts.agent_statement_timeout_ms
-            )
+            await self.run_disk_io(_SETTINGS_PURPOSE, self.configuration.restore_managed_hba)
             postmaster.signal(signal.SIGHUP)
 
     async def _read_conf_load_time(self) -> object:
@@ -415,14 +415,12 @@ class Instance:
         if now >= self._prune_after:
             self._prune_after = now + self.timeouts.log_prune_interval_ms / 1000
             with contextlib.suppress(DiskTimeoutError, OSError):
-                await self.disk.call("logs", partial(prune_logs, self.layout), self.timeouts.agent_statement_timeout_ms)
+                await self.run_disk_io("logs", partial(prune_logs, self.layout))
 
     async def inspect_data_dir(self) -> bool:
         """Return whether the data directory is complete. If the disk does not respond, return the last result."""
         with contextlib.suppress(DiskTimeoutError):
-            self.system_identifier = await self.disk.call(
-                "directory", self._read_system_identifier, self.timeouts.agent_statement_timeout_ms
-            )
+            self.system_identifier = await self.run_disk_io("directory", self._read_system_identifier)
         return self.system_identifier is not None
 
     def _read_system_identifier(self) -> str | None:
@@ -450,9 +448,7 @@ class Instance:
         self.require_stopped()
         # The position is published, so a start by the operator or a service manager must not continue this WAL.
         with contextlib.suppress(DiskTimeoutError, OSError):
-            await self.disk.call(
-                _SETTINGS_PURPOSE, self.configuration.write_barrier, self.timeouts.agent_statement_timeout_ms
-            )
+            await self.run_disk_io(_SETTINGS_PURPOSE, self.configuration.write_barrier)
         return await WalEndFinder(self.installation, self.layout.data_dir, self.user).find_end()
 
     def require_stopped(self) -> None:

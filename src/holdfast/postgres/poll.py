@@ -138,7 +138,7 @@ async def find_wal_position(poll: ServerPoll, instance: Instance) -> tuple[WalPo
         if cached_timeline == timeline:
             return WalPosition(timeline, poll.flush_lsn), history
     find = partial(_read_wal_position, poll, instance.layout.wal_dir)
-    position, history = await instance.disk.call("wal", find, instance.timeouts.agent_statement_timeout_ms)
+    position, history = await instance.run_disk_io("wal", find)
     if timeline is not None:
         instance.primary_history = timeline, history
     return position, history

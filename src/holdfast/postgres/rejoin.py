@@ -25,7 +25,6 @@ from holdfast.postgres import foreign_files, volumes
 from holdfast.postgres.config import BARRIER, RuntimeConfig, build_upstream_conninfo
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import WORK_DIR, read_system_identifier
-from holdfast.postgres.process import kill_server_processes
 from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
@@ -227,11 +226,7 @@ async def _reach_consistency(instance: Instance, source: Upstream) -> bool:
         raise PostgresError("the rewound server did not become consistent, a clone is needed") from error
     finally:
         await session.close()
-        await asyncio.shield(
-            kill_server_processes(
-                instance.layout.data_dir, postmaster, instance.timeouts.kill_timeout_ms, instance.disk
-            )
-        )
+        await asyncio.shield(instance.kill_processes(instance.layout.data_dir, postmaster))
     return True
 
 
@@ -384,7 +379,7 @@ async def _install_base_backup(
         _require_same_cluster(instance, target_volumes.system_identifier)
         layout.set_incarnation(member.incarnation, layout.staging_dir)
         progress("installing the base backup", 1.0)
-        await kill_server_processes(layout.data_dir, None, instance.timeouts.kill_timeout_ms, instance.disk)
+        await instance.kill_processes(layout.data_dir, None)
         await run_in_thread(volumes.install_staged, layout, target_volumes, major, b"clone\n")
     finally:
         await run_in_thread(volumes.discard_staging, layout, target_volumes.paths)

@@ -320,7 +320,7 @@ def _require_standby(poll: ServerPoll) -> None:
 async def read_timeline_history(instance: Instance, timeline: int) -> TimelineHistory:
     """Read the local history file of ``timeline``. Raises PostgresError if there is none."""
     find = partial(read_history, instance.layout.wal_dir, timeline)
-    history = await instance.disk.call("history", find, instance.timeouts.agent_statement_timeout_ms)
+    history = await instance.run_disk_io("history", find)
     if history is None:
         raise PostgresError(f"there is no history file of timeline {timeline} in {instance.layout.wal_dir}")
     return history

@@ -48,9 +48,7 @@ class RoleManager:
         `ConfigurationError` if a password file is unreadable.
         """
         instance = self._instance
-        passwords = await instance.disk.call(
-            "passwords", self._read_passwords, instance.timeouts.agent_statement_timeout_ms
-        )
+        passwords = await instance.run_disk_io("passwords", self._read_passwords)
         instance.password = passwords[SUPERUSER]
         try:
             locked_out = await self._find_locked_out(passwords)

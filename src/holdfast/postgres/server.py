@@ -77,7 +77,7 @@ class Server:
         """Write the incarnation durably. Raises ValueError if it is malformed, and DiskTimeoutError."""
         instance = self.instance
         write = partial(instance.layout.set_incarnation, incarnation)
-        await instance.disk.call("incarnation", write, instance.timeouts.agent_statement_timeout_ms)
+        await instance.run_disk_io("incarnation", write)
 
     def get_system_identifier(self) -> str | None:
         """Return the system identifier as of the last poll, or None without a complete data directory."""
@@ -160,9 +160,7 @@ class Server:
         instance = self.instance
         with contextlib.suppress(PostgresError):
             if (cursor := instance.log_cursor) is not None:
-                return await instance.disk.call(
-                    "errors", cursor.find_server_error, instance.timeouts.agent_statement_timeout_ms
-                )
+                return await instance.run_disk_io("errors", cursor.find_server_error)
         return None
 
     def set_isolation(self, hba_rules: Collection[str] | None) -> None:

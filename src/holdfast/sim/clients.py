@@ -13,7 +13,7 @@ from holdfast.sim.dcs import SimulatedDcsClient
 from holdfast.sim.environment import CLUSTER
 from holdfast.sim.host import SimulatedHost
 from holdfast.sim.invariants import STALE_READ, InvariantViolation
-from holdfast.sim.loop import SimulatedProcess, wait_with_timeout
+from holdfast.sim.loop import SimulatedProcess, reject_future, resolve_future, wait_with_timeout
 from holdfast.sim.postgres import PendingCommit, SimulatedCommitResult, SimulatedPostgres
 from holdfast.sim.world import World
 
@@ -77,7 +77,7 @@ class SimulatedProxy:
         self, server: SimulatedPostgres, write_id: int, future: asyncio.Future[SimulatedCommitResult]
     ) -> None:
         def done(outcome: SimulatedCommitResult) -> None:
-            self.world.network.send(server.host, self.name, _resolve, future, outcome)
+            self.world.network.send(server.host, self.name, resolve_future, future, outcome)
 
         server.insert(write_id, synchronous=True, on_done=done)
 
@@ -106,7 +106,7 @@ class SimulatedProxy:
     def _serve_read(self, server: SimulatedPostgres, newest: int, future: asyncio.Future[bool]) -> None:
         directory = server.directory
         visible = newest == 0 or (directory is not None and newest in directory.writes)
-        self.world.network.send(server.host, self.name, _resolve, future, visible)
+        self.world.network.send(server.host, self.name, resolve_future, future, visible)
 
     async def _wait_for_primary(self) -> ServerTarget:
         while True:
@@ -150,7 +150,8 @@ class SimulatedProxy:
         if is_primary and directory is not None and directory.timeline == epoch:
             serve(server, write_id, future)
         else:
-            self.world.network.send(server.host, self.name, _reject, future)
+            refusal = ConnectionError("not the primary of that epoch")
+            self.world.network.send(server.host, self.name, reject_future, future, refusal)
 
 
 class SimulatedReadLease(ReadLease):
@@ -181,7 +182,7 @@ class SimulatedReadLease(ReadLease):
             world.env.call_when_thawed(process, self._on_request, host, future)
         else:
             response = (agent.build_report().cluster_epoch, agent.fresh_for_ms())
-            world.network.send(host.name, "p1", _resolve, future, response)
+            world.network.send(host.name, "p1", resolve_future, future, response)
 
 
 class DirectClient:
@@ -208,13 +209,3 @@ class DirectClient:
             commit: PendingCommit = server.insert(write_id, synchronous=True)
             if self.world.random.random() < _CANCEL_PROBABILITY:
                 server.schedule(self.world.random.uniform(*_CANCEL_AFTER_MS), server.cancel, commit)
-
-
-def _resolve(future: asyncio.Future[object], result: object) -> None:
-    if not future.done():
-        future.set_result(result)
-
-
-def _reject(future: asyncio.Future[object]) -> None:
-    if not future.done():
-        future.set_exception(ConnectionError("not the primary of that epoch"))

@@ -20,7 +20,7 @@ from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.event import Event
 from holdfast.model.lease import LeaseRecord
 from holdfast.sim.invariants import InvariantChecker
-from holdfast.sim.loop import SimulatedLoop, wait_with_timeout
+from holdfast.sim.loop import SimulatedLoop, reject_future, resolve_future, wait_with_timeout
 from holdfast.sim.network import OrderedChannel, SimulatedNetwork
 
 T = TypeVar("T")
@@ -260,7 +260,9 @@ class SimulatedDcsClient:
     def _on_request(self, operation: Callable[[], T], future: asyncio.Future[T], is_write: bool) -> None:
         service = self._service
         if service.refuses_connections:
-            service.network.send(DCS_HOST, self._host, _reject, future)
+            service.network.send(
+                DCS_HOST, self._host, reject_future, future, DcsUnavailableError("the DCS refuses connections")
+            )
             return
         if service.is_unresponsive:
             if is_write:
@@ -272,10 +274,10 @@ class SimulatedDcsClient:
         try:
             result = service.apply(operation)
         except DcsUnavailableError as error:
-            service.network.send(DCS_HOST, self._host, _reject, future, str(error))
+            service.network.send(DCS_HOST, self._host, reject_future, future, DcsUnavailableError(str(error)))
             return
         if not (service.response_loss_rate and service.random.random() < service.response_loss_rate):
-            service.network.send(DCS_HOST, self._host, _resolve, future, result)
+            service.network.send(DCS_HOST, self._host, resolve_future, future, result)
 
     async def get(self, key: str) -> DcsEntry | None:
         return await self._call(lambda: run_sync(self._inner.get(key)))
@@ -341,13 +343,3 @@ class SimulatedDcsClient:
     def disconnect(self) -> None:
         for watch in self._watches:
             self._service.remove_watch(watch)
-
-
-def _resolve(future: asyncio.Future[T], result: T) -> None:
-    if not future.done():
-        future.set_result(result)
-
-
-def _reject(future: asyncio.Future[Any], message: str = "the DCS refuses connections") -> None:
-    if not future.done():
-        future.set_exception(DcsUnavailableError(message))

@@ -24,7 +24,7 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 from holdfast.sim.dcs import SimulatedDcsClient
 from holdfast.sim.environment import CLUSTER, Environment
-from holdfast.sim.loop import wait_with_timeout
+from holdfast.sim.loop import reject_future, resolve_future, wait_with_timeout
 from holdfast.sim.machine import SimulatedMachine, VoterProcess
 from holdfast.sim.postgres import SimulatedPostgres
 from holdfast.sim.server import SimulatedCollector
@@ -216,14 +216,14 @@ class SimulatedPeerClient:
         process, voter = target.process, target.voter
         if process is None or voter is None:
             refusal = ConnectionRefusedError("connection refused")
-            self._host.env.network.send(target.name, self._host.name, _reject, future, refusal)
+            self._host.env.network.send(target.name, self._host.name, reject_future, future, refusal)
         elif process.frozen:
             self._host.env.call_when_thawed(process, self._on_request, target, future)
         elif voter.has_polled():
-            self._host.env.network.send(target.name, self._host.name, _resolve, future, voter.build_report())
+            self._host.env.network.send(target.name, self._host.name, resolve_future, future, voter.build_report())
         else:
             not_ready = OSError("the agent has not polled its server yet")
-            self._host.env.network.send(target.name, self._host.name, _reject, future, not_ready)
+            self._host.env.network.send(target.name, self._host.name, reject_future, future, not_ready)
 
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
         env = self._host.env
@@ -251,7 +251,7 @@ class SimulatedPeerClient:
         self, target: SimulatedMachine, voter: VoterProcess, leader: Member, epoch: int, future: asyncio.Future[bool]
     ) -> None:
         granted = voter.grant_lease(leader, epoch, self._lease_ms)
-        self._host.env.network.send(target.name, self._host.name, _resolve, future, granted)
+        self._host.env.network.send(target.name, self._host.name, resolve_future, future, granted)
 
     async def close(self) -> None: ...
 
@@ -287,21 +287,11 @@ class SimulatedSqlProbe:
             return
         if not postgres.running:
             refusal = ConnectionRefusedError("connection refused")
-            network.send(target.name, self._host.name, _reject, future, refusal)
+            network.send(target.name, self._host.name, reject_future, future, refusal)
         else:
             postgres.schedule(0, self._respond, target, future)
 
     def _respond(self, target: SimulatedMachine, future: asyncio.Future[bool]) -> None:
         status = self._host.env.servers[target.name].status
         ready = status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
-        self._host.env.network.send(target.name, self._host.name, _resolve, future, ready)
-
-
-def _resolve(future: asyncio.Future[object], result: object) -> None:
-    if not future.done():
-        future.set_result(result)
-
-
-def _reject(future: asyncio.Future[object], error: Exception) -> None:
-    if not future.done():
-        future.set_exception(error)
+        self._host.env.network.send(target.name, self._host.name, resolve_future, future, ready)

@@ -76,8 +76,6 @@ class InvariantChecker:
         self.servers: Mapping[str, ObservedServer] = {}
         self.acknowledged_writes: list[SimulatedWalRecord] = []
         self.last_acknowledged_start_s = -1.0
-        self.async_acknowledged_count = 0
-        """Writes acknowledged under asynchronous replication, which a failover may lose."""
         self.cluster_state: ClusterState | None = None
         self.is_state_stale = False
         """True from a DCS restore until the cluster state is next updated."""
@@ -107,7 +105,6 @@ class InvariantChecker:
             )
         state = self.cluster_state
         if not server.sync_standbys_defined and state is not None and state.committed.quorum.num_sync == 0:
-            self.async_acknowledged_count += 1
             return  # the policy allows this write to be lost
         self.acknowledged_writes.append(record)
         if record.timeline not in self.serving_since_s:

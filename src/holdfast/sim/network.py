@@ -34,9 +34,6 @@ class SimulatedNetwork:
         self.on_change: list[Callable[[str, str], None]] = []
         """Listeners called when a direction is cut or healed."""
 
-    def is_cut(self, source: str, target: str) -> bool:
-        return (source, target) in self._cut_links
-
     def is_partitioned(self, a: str, b: str) -> bool:
         """Return True if either direction is cut."""
         return (a, b) in self._cut_links or (b, a) in self._cut_links
@@ -91,10 +88,6 @@ class SimulatedNetwork:
             else:
                 channel.send(callback, *args)
         self._notify_listeners(source, target)
-
-    def heal_all(self) -> None:
-        for source, target in list(self._cut_links):
-            self.heal(source, target)
 
     def _notify_listeners(self, source: str, target: str) -> None:
         for listener in self.on_change:

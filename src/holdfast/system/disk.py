@@ -17,7 +17,6 @@ import psutil
 
 from holdfast.model.errors import HoldfastError, PostgresError
 from holdfast.model.node_health import DiskSpace, ResourcePressure
-from holdfast.system.files import sync_directory
 
 T = TypeVar("T")
 _PROBE_FILE = "storage-probe"
@@ -90,11 +89,6 @@ def write_probe(side_dir: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
-
-
-def remove_probe(side_dir: Path) -> None:
-    (side_dir / _PROBE_FILE).unlink(missing_ok=True)
-    sync_directory(side_dir)
 
 
 def read_disk_space(directory: Path) -> DiskSpace | None:

@@ -15,7 +15,6 @@ import psycopg
 from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.load.client import Connection, connect
 
-COMMITTED_NO_RESULT_SQLSTATE = "VC001"
 TABLE = "holdfast_commit_check"
 
 

@@ -21,7 +21,6 @@ from holdfast.forensics.lost.types import RowValues
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, LostTransactionReport
 from holdfast.sandbox.cluster import LocalCluster
 
-WRITES_TABLE = "writes"
 _UNDECIDED = f"ROLLBACK; {IN_DOUBT_COMMENT}"
 _PRIMARY_KEYS = {PROGRESS_TABLE: ("client",), ENTRIES_TABLE: ("id",), MOVES_TABLE: ("client", "id")}
 _MAX_DIFFERENCES = 20

@@ -7,7 +7,6 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-import aiohttp
 import psycopg
 
 from holdfast.drill.errors import FaultInjectionError
@@ -78,14 +77,6 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float,
         if time.monotonic() >= deadline:
             return False
         await asyncio.sleep(interval_s)
-
-
-async def is_agent_responding(session: aiohttp.ClientSession, url: str) -> bool:
-    try:
-        async with session.get(f"{url}/node", timeout=aiohttp.ClientTimeout(total=PROBE_TIMEOUT_S)) as response:
-            return response.status == 200
-    except (aiohttp.ClientError, TimeoutError, OSError):
-        return False
 
 
 async def query_value(dsn: str, query: str, timeout_s: float = 5.0) -> object:

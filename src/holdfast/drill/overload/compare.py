@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -405,8 +406,6 @@ def _format_stats(stats: ClientStats) -> str:
 
 
 def _format_outcomes(results: Sequence[StatementResult]) -> str:
-    counts: dict[str, int] = {}
-    for result in results:
-        counts[result.error or "done"] = counts.get(result.error or "done", 0) + 1
+    counts = Counter(result.error or "done" for result in results)
     by_frequency = sorted(counts.items(), key=lambda item: -item[1])
     return ", ".join(f"{count} {outcome}" for outcome, count in by_frequency) or "nothing"

@@ -57,7 +57,7 @@ class CaptureCollector:
         instance, snapshot = self._instance, await self._take_snapshot(reason)
         try:
             write = partial(self._write_snapshot, serialize_snapshot(snapshot))
-            await instance.disk.call("snapshot", write, instance.timeouts.agent_statement_timeout_ms)
+            await instance.run_disk_io("snapshot", write)
         except (OSError, PostgresError) as error:
             raise HostEnvironmentError(f"could not write to capture.directory {self.directory}: {error}") from error
         return snapshot

@@ -57,7 +57,7 @@ class DeadlockLogReader:
         pg_stat_database.deadlocks cannot serve as a trigger, because it is updated only when the victim's transaction
         ends.
         """
-        log = await self._instance.disk.call("log", self._read_log, self._instance.timeouts.agent_statement_timeout_ms)
+        log = await self._instance.run_disk_io("log", self._read_log)
         deadlocks = parse_deadlocks(log)
         if deadlocks and deadlocks[0] == self._last_deadlock:  # logged during the previous read, so seen twice
             del deadlocks[0]

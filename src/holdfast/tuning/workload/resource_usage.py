@@ -37,9 +37,7 @@ class ResourceUsageTracker:
         scan = partial(measure_temp_files, self._instance.layout.data_dir)
         temp_sizes: Mapping[int, int] = {}
         with suppress(DiskTimeoutError, OSError):  # the other limits matter most when the disk is overloaded
-            temp_sizes = await self._instance.disk.call(
-                "temporary files", scan, self._instance.timeouts.agent_statement_timeout_ms
-            )
+            temp_sizes = await self._instance.run_disk_io("temporary files", scan)
         active = [session.id for session in sessions if session.is_active]
         self._cpu_times = {key: self._cpu_times.get(key) or _StatementCpuTime(key[0]) for key in active}
         measured = []

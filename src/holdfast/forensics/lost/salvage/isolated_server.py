@@ -21,7 +21,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.postgres.config import MAX_SOCKET_PATH_BYTES
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
-from holdfast.postgres.process import Postmaster, kill_server_processes
+from holdfast.postgres.process import Postmaster
 from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.session import connect
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
@@ -148,9 +148,7 @@ class IsolatedCopy:
         postmaster = self._postmaster
         pids = [] if postmaster is None else [postmaster.pid, *(child.pid for child in postmaster.list_children())]
         shared = find_mapped_shared_memory(*pids) | find_orphaned_shared_memory(self._data_dir)
-        await kill_server_processes(
-            self._data_dir, postmaster, self._instance.timeouts.kill_timeout_ms, self._instance.disk
-        )
+        await self._instance.kill_processes(self._data_dir, postmaster)
         self._postmaster = None
         remove_shared_memory(shared)
         for directory in (self._work_dir, self._socket_dir):
