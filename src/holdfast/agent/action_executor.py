@@ -36,6 +36,7 @@ from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisF
 from holdfast.model.lsn import WalPosition
 from holdfast.model.server_view import Upstream
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
@@ -91,9 +92,7 @@ class ActionExecutor(Coordinator):
 
     async def cancel_job(self) -> None:
         """Cancel the running job and wait for it. An interrupted job leaves the data directory marked incomplete."""
-        if self._job is not None:
-            self._job.cancel()
-            await asyncio.gather(self._job, return_exceptions=True)
+        await cancel_and_wait(self._job)
 
     def _start_job(
         self, action: a.Action, work: Coroutine[None, None, None], *, rebuilding: bool, completes: bool = True
@@ -359,23 +358,15 @@ class ActionExecutor(Coordinator):
         self._in_doubt_swap = None
 
     async def _create_cluster_state(self, action: a.CreateClusterState, rule: str, o: Observation) -> bool:
-        system_identifier = self._server.get_system_identifier()
-        if o.member is None or o.cluster_id is None or system_identifier is None:
+        system_id = self._server.get_system_identifier()
+        if o.member is None or o.cluster_id is None or system_id is None:
             raise PostgresError("could not read the new data directory")
         witnesses = self._settings.cluster.witnesses
         voters = (*(self._settings.cluster.nodes or (self._node,)), *witnesses)
-        initial_configuration = LeaderConfiguration(o.member, 0, NO_QUORUM)
+        initial = LeaderConfiguration(o.member, 0, NO_QUORUM)
         name = self._settings.cluster.name
         new_state = ClusterState(
-            name,
-            o.cluster_id,
-            system_identifier,
-            1,
-            EpochPhase.PROMOTING,
-            o.member,
-            voters,
-            initial_configuration,
-            witnesses=witnesses,
+            name, o.cluster_id, system_id, 1, EpochPhase.PROMOTING, o.member, voters, initial, witnesses=witnesses
         )
         timestamp = self._event_log.take_timestamp()
         revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), ABSENT_REVISION)

@@ -137,7 +137,7 @@ class DcsCache:
         renewed_ms = self.lease_renewed_ms or monotonic_ms()
         self._lease_expires_ms = max(self._lease_expires_ms, renewed_ms + lease.duration_ms)
         remaining_ms = self._lease_expires_ms - renewed_ms
-        self.lease, self.lease_revision = (replace(lease, duration_ms=remaining_ms), entry.revision)
+        self.lease, self.lease_revision = replace(lease, duration_ms=remaining_ms), entry.revision
 
     def clear_lease(self) -> None:
         self.lease, self.lease_revision = None, ABSENT_REVISION

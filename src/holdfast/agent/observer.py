@@ -263,10 +263,12 @@ class Observer:
         elif poll.server.status is ServerStatus.STANDBY:
             leader = find_leader_or_candidate(poll.cluster_state)
             peer = poll.peers.get(leader.node) if leader is not None else None
-            leads = peer is not None and peer.seen_primary_ms is not None and peer.seen_primary_ms == peer.responded_ms
-            leads = leads and self._is_peer_responsive(peer, poll.now_ms)
+            is_primary = (
+                peer is not None and peer.seen_primary_ms is not None and peer.seen_primary_ms == peer.responded_ms
+            )
+            is_primary = is_primary and self._is_peer_responsive(peer, poll.now_ms)
             attached = (
-                leads
+                is_primary
                 and poll.server.upstream_host is not None
                 and poll.server.upstream_host == _find_leader_address(poll)
             )

@@ -119,7 +119,7 @@ def show(
         run_with_cluster(directory, lambda cluster: _follow(cluster, number))
         return
     log = _read_incidents(directory)
-    selected, objectives = (log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability))
+    selected, objectives = log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability)
     if as_json:
         print_json({**_serialize_incident(selected, objectives), "source": "dcs" if log.from_dcs else "agents"})
         return
@@ -159,7 +159,7 @@ def report(
     if len(by_format) < len(outputs):
         raise click.UsageError("--output may be given only once for each format.")
     log = _read_incidents(directory)
-    selected, objectives = (log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability))
+    selected, objectives = log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability)
     lost_reports = log.get_lost_reports(selected)
     written = {}
     for kind, path in (by_format or {"html": Path(f"incident-{selected.number}.html")}).items():
@@ -230,18 +230,14 @@ def _print_chain(chain: ChainReport) -> None:
     span = "no entries" if chain.first is None else f"entries {chain.first} to {chain.last}"
     older = f", and {chain.unlinked} without a link" if chain.unlinked else ""
     echo(f"{chain.source}: {span}{older}: {'intact' if chain.is_intact else 'BROKEN'}")
-    for chain_break in chain.breaks:
+    for item in chain.breaks:
         range_text = (
-            f"entry {chain_break.first_number}"
-            if chain_break.first_number == chain_break.last_number
-            else f"entries {chain_break.first_number} to {chain_break.last_number}"
+            f"entry {item.first_number}"
+            if item.first_number == item.last_number
+            else f"entries {item.first_number} to {item.last_number}"
         )
-        event_text = (
-            ""
-            if chain_break.event is None
-            else f" ({chain_break.event.kind}, {format_timestamp(chain_break.event.time_ms)})"
-        )
-        echo(f"  {chain_break.kind.value}: {range_text}{event_text} {chain_break.message}")
+        event_text = "" if item.event is None else f" ({item.event.kind}, {format_timestamp(item.event.time_ms)})"
+        echo(f"  {item.kind.value}: {range_text}{event_text} {item.message}")
 
 
 async def _record_report(cluster: ClusterClient, number: int, files: list[str]) -> None:

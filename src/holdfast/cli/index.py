@@ -42,11 +42,7 @@ def list_indexes(directory: Path, as_json: bool) -> None:
             {**asdict(suggested), "cost_ratio": round(suggested.index.cost_ratio, 1)}
             for suggested in report.suggestions
         ]
-        invalid = [
-            {"database": database, **asdict(item)}
-            for database, items in report.invalid_indexes.items()
-            for item in items
-        ]
+        invalid = [{"database": db, **asdict(item)} for db, items in report.invalid_indexes.items() for item in items]
         print_json({"suggestions": suggestions, "invalid_indexes": invalid})
         return
     for suggestion in report.suggestions:

@@ -23,6 +23,7 @@ from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.system.tasks import cancel_and_wait
 
 JsonObject = dict[str, Any]
 
@@ -144,9 +145,7 @@ class EtcdGateway:
                         failures.append(failure)
                         self.rotate_endpoint(endpoint)
         finally:
-            for task in in_flight:
-                task.cancel()
-            await asyncio.gather(*in_flight, return_exceptions=True)
+            await cancel_and_wait(*in_flight)
         raise self._summarize_errors(failures)
 
     async def _call_endpoint(self, endpoint: str, path: str, body: JsonObject) -> EtcdResponse:

@@ -279,14 +279,10 @@ class Evaluator:
             ]
 
     def _compute_phases(self, events: Sequence[Event], acknowledged_at_ms: Sequence[float]) -> PhaseDurations:
-        return PhaseDurations(
-            **compute_phase_durations(
-                events,
-                began_at_ms=self.fault_at_ms,
-                epoch_before=self.epoch_before,
-                acknowledged_at_ms=acknowledged_at_ms,
-            )
+        durations = compute_phase_durations(
+            events, began_at_ms=self.fault_at_ms, epoch_before=self.epoch_before, acknowledged_at_ms=acknowledged_at_ms
         )
+        return PhaseDurations(**durations)
 
     def _build_result(
         self, events: Sequence[Event], effective_check: HistoryCheckResult, rows_checked: bool, failovers: int

@@ -19,6 +19,7 @@ from holdfast.dcs.interface import KeyPut, WatchEvent, WatchResync
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.event import ChainHead, Event
+from holdfast.system.tasks import cancel_and_wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,8 +102,7 @@ async def wait_for_events(cluster: ClusterClient, *, max_interval_s: float) -> A
                 async with asyncio.timeout(max_interval_s):
                     await changed.wait()
     finally:
-        watcher.cancel()
-        await asyncio.gather(watcher, return_exceptions=True)
+        await cancel_and_wait(watcher)
 
 
 def _parse_heads(records: Iterable[interface.DcsEntry], prefix: str) -> tuple[dict[str, ChainHead], tuple[str, ...]]:

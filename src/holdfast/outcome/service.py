@@ -72,7 +72,7 @@ class OutcomeService:
 
     async def _resolve_application_token(self, lookup: outcome.AppTokenQuery) -> outcome.OutcomeResult:
         epoch = await self._read_leader_epoch()
-        starts, history = (await read_epoch_starts(self._instance), await read_timeline_history(self._instance, epoch))
+        starts, history = await read_epoch_starts(self._instance), await read_timeline_history(self._instance, epoch)
         end_lsn = await read_flush_lsn(self._instance)
         start_lsns = {start.epoch: start.divergence_lsn for start in starts}
         wal_ranges = application_token_rules.plan_app_token_scan(lookup, epoch, history, end_lsn, start_lsns)
@@ -129,7 +129,7 @@ class OutcomeService:
     async def _collect_evidence(self, xid: int) -> OutcomeEvidence:
         epoch = await self._read_leader_epoch()
         status = await read_transaction_status(self._instance, xid)
-        starts, history = (await read_epoch_starts(self._instance), await read_timeline_history(self._instance, epoch))
+        starts, history = await read_epoch_starts(self._instance), await read_timeline_history(self._instance, epoch)
         is_confirmed = status is outcome.XactStatus.COMMITTED and await self._is_confirmed(epoch)
         lost_reports, unreachable = await self._fetch_lost_reports()
         if await self._read_leader_epoch() != epoch:  # checked last, to cover all reads above

@@ -76,7 +76,7 @@ async def _open_wal_range(instance: Instance, wal_range: WalRange) -> AsyncItera
     directory = await asyncio.to_thread(_link_segments, instance, wal_range, segment_bytes)
     try:
         start_lsn = await asyncio.to_thread(_find_contiguous_start, directory, wal_range, segment_bytes)
-        yield (directory, start_lsn, segment_bytes)
+        yield directory, start_lsn, segment_bytes
     finally:
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 

@@ -144,13 +144,8 @@ class Instance:
             raise HostEnvironmentError(f"cannot prepare {self.layout.data_dir} to start PostgreSQL: {error}") from error
         if standby:
             options = (*options, *await build_recovery_options(self.installation, self.layout.data_dir, self.user))
-        return Postmaster.spawn(
-            [self.installation.get_program_path("postgres"), "-D", str(self.layout.data_dir), *options],
-            self.layout.startup_log,
-            self.user,
-            self.layout.data_dir,
-            exited,
-        )
+        command = [self.installation.get_program_path("postgres"), "-D", str(self.layout.data_dir), *options]
+        return Postmaster.spawn(command, self.layout.startup_log, self.user, self.layout.data_dir, exited)
 
     async def adopt(self) -> bool:
         """Take over a running postmaster, and return whether there is one."""
@@ -289,11 +284,7 @@ class Instance:
                 previous_loaded_at = (await session.fetch(_RELOAD_STATE_QUERY, deadline_ms=deadline_ms))[0][0]
             self.runtime, self.is_config_applied = runtime, False
             try:
-                await self.disk.call(
-                    _SETTINGS_PURPOSE,
-                    partial(self.configuration.write, runtime),
-                    self.timeouts.agent_statement_timeout_ms,
-                )
+                await self.run_disk_io(_SETTINGS_PURPOSE, partial(self.configuration.write, runtime))
             except OSError as error:
                 raise PostgresError(f"cannot write PostgreSQL's settings: {error}") from error
             postmaster.signal(signal.SIGHUP)

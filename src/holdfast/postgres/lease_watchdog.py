@@ -113,11 +113,8 @@ class LeaseWatchdog:
 
     def _spawn(self) -> None:
         if self._process is None or self._process.poll() is not None:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", "holdfast.postgres.lease_watchdog", self._name],
-                stdin=subprocess.DEVNULL,
-                start_new_session=True,
-            )
+            command = [sys.executable, "-m", "holdfast.postgres.lease_watchdog", self._name]
+            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
 
 
 def main() -> int:

@@ -132,11 +132,8 @@ class Server:
         """Return the deadline and lease ID that a previous agent process set for the running server, if any."""
         instance = self.instance
         pid = instance.postmaster_pid
-        deadline = (
-            None
-            if pid is None
-            else await instance.lease_watchdog.read_deadline(pid, instance.timeouts.agent_statement_timeout_ms)
-        )
+        timeout_ms = instance.timeouts.agent_statement_timeout_ms
+        deadline = None if pid is None else await instance.lease_watchdog.read_deadline(pid, timeout_ms)
         return None if deadline is None else (deadline.deadline_ms - _get_boottime_offset_ms(), deadline.lease_id)
 
     async def disarm_watchdog(self) -> None:

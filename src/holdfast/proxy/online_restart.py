@@ -39,6 +39,7 @@ from holdfast.proxy.ports import ListenPorts, ListenSockets
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.snapshot import SessionSnapshot, detach_session
+from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
@@ -238,8 +239,7 @@ class TakeoverServer:
         finally:
             for sock, _ in self._in_transfer.values():
                 sock.close()
-            receive_task.cancel()
-            await asyncio.gather(receive_task, return_exceptions=True)
+            await cancel_and_wait(receive_task)
 
     def _close_admin_sessions(self) -> None:
         """Terminate console sessions, so that further admin commands reach the new proxy."""
@@ -323,9 +323,7 @@ class TakeoverClient:
 
     async def stop(self) -> None:
         """Stop the takeover. Sessions that have not been transferred stay with the old proxy."""
-        if self._takeover_task is not None:
-            self._takeover_task.cancel()
-            await asyncio.gather(self._takeover_task, return_exceptions=True)
+        await cancel_and_wait(self._takeover_task)
 
     def parse_user_keys(self) -> list[tuple[str, ScramKeys]]:
         """Return the SCRAM keys that the old proxy has learned from client logins."""

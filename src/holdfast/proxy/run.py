@@ -73,6 +73,7 @@ from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.services import OptionalServices, Service
 from holdfast.system.sockets import LISTEN_BACKLOG
+from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.unauthenticated import PendingConnections, read_file_limit
 
 log = structlog.get_logger(__name__)
@@ -256,9 +257,7 @@ class Proxy:
         if await _cancel_task(self._read_lease_task):
             await self._read_lease.close()
         self._watch_task = self._close_idle_task = self._health_report_task = self._read_lease_task = None
-        for task in self._service_tasks:
-            task.cancel()
-        await asyncio.gather(*self._service_tasks, return_exceptions=True)
+        await cancel_and_wait(*self._service_tasks)
         if self._service_tasks:
             self._impact.flush()
             await self._event_log.flush()
@@ -570,7 +569,5 @@ class Proxy:
 
 async def _cancel_task(task: asyncio.Task[None] | None) -> bool:
     """Cancel ``task`` and wait for it to end; return whether there was a task."""
-    if task is not None:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+    await cancel_and_wait(task)
     return task is not None

@@ -223,11 +223,8 @@ def _only_current_standby_lost(rng: random.Random, names: list[str], at_ms: int)
     if kind == "kill-agent":
         faults.append(Fault(at_ms + 5, "kill-postgres", (ahead,)))
     if rng.random() < 0.5:
-        faults.extend(
-            _make_faults(
-                rng, _weighted_choice(rng, _NODE_LOSS_WEIGHTS), "n1", names, at_ms + rng.choice((500, 3500, 4500))
-            )
-        )
+        loss = _weighted_choice(rng, _NODE_LOSS_WEIGHTS)
+        faults.extend(_make_faults(rng, loss, "n1", names, at_ms + rng.choice((500, 3500, 4500))))
     return faults
 
 

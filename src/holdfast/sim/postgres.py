@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
@@ -43,23 +44,15 @@ class SimulatedCommitResult(Enum):
     """The connection was lost, or the wait was canceled (success with a warning)."""
 
 
+@dataclass(eq=False, slots=True)
 class PendingCommit:
     """A commit that is waiting for the WAL flush or for standbys."""
 
-    __slots__ = ("index", "on_done", "record", "synchronous")
-
-    def __init__(
-        self,
-        record: SimulatedWalRecord,
-        index: int,
-        synchronous: bool,
-        on_done: Callable[[SimulatedCommitResult], None] | None,
-    ) -> None:
-        self.record = record
-        self.index = index
-        self.synchronous = synchronous
-        """True for ``synchronous_commit = on``."""
-        self.on_done = on_done
+    record: SimulatedWalRecord
+    index: int
+    synchronous: bool
+    """True for ``synchronous_commit = on``."""
+    on_done: Callable[[SimulatedCommitResult], None] | None
 
 
 class SimulatedPostgres:

@@ -332,14 +332,12 @@ class SimulatedServer:
     async def clone(self, source: Upstream, member: Member, progress: Callable[[str, float | None], None]) -> None:
         if self.postgres.running:
             raise PostgresError("could not clone: the server is running")
-        source_directory = await self._get_source_directory(source)
-        await self._copy(source_directory, source, member)
-        source_directory = await self._get_source_directory(source, expected=source_directory)
+        source_dir = await self._get_source_directory(source)
+        await self._copy(source_dir, source, member)
+        source_dir = await self._get_source_directory(source, expected=source_dir)
         self.postgres.checks.on_wal_discarded(self.postgres.host, self.postgres.directory)
         self.postgres.directory = SimulatedDataDirectory(
-            source_directory.system_identifier,
-            source_directory.wal[: source_directory.flushed_count],
-            member.incarnation,
+            source_dir.system_identifier, source_dir.wal[: source_dir.flushed_count], member.incarnation
         )
 
     async def _copy(self, source_directory: SimulatedDataDirectory, source: Upstream, member: Member) -> None:

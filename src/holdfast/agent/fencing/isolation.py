@@ -31,6 +31,7 @@ from holdfast.model.isolation import IsolationRecord
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import remove_durably, write_durably
+from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 _STATE_FILE = "isolation.json"
@@ -181,9 +182,7 @@ class NodeIsolation:
 
     async def close(self) -> None:
         """Remove firewall rules at agent shutdown. The state file is kept, so that isolation resumes at restart."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
         await self._network_fencing.close()
         for entry in self._methods[1:]:
             if entry.active is not False:

@@ -17,6 +17,7 @@ from holdfast.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.model.isolation import NetworkFenceRecord
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import run_command
+from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
@@ -65,9 +66,7 @@ class NetworkFencing:
 
     async def close(self) -> None:
         """Cancel the running command. The next leader, or this agent after a restart, resumes from the DCS records."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
 
     async def _reconcile(self, request: NetworkFenceRequest | None, epoch: int) -> None:
         try:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.faults.machines import postgres_address
-from holdfast.drill.hosts.namespaces import TrafficDirection
+from holdfast.drill.hosts.namespaces import NamespaceHost, TrafficDirection
 from holdfast.drill.hosts.probes import expect_connection_result, probe_connection, query_value, wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 
@@ -30,14 +30,7 @@ class PartitionHost(DrillAction):
         return f"loss of all packets {direction} the host of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        node = await context.resolve_node(self.role)
-        host = context.namespace_cluster.hosts[node]
-        context.save("cut", node)
-
-        async def restore() -> None:
-            await asyncio.to_thread(host.restore_network)
-
-        context.cleanups.append(restore)
+        host = await _prepare_link_fault(context, self.role)
         if self.direction is None:
             await asyncio.to_thread(host.disconnect)
         else:
@@ -154,14 +147,7 @@ class ThrottleLink(DrillAction):
         return f"throttling of the link of {self.role} to {self.kbit_per_s} kbit/s with a {self.queue_ms} ms queue"
 
     async def perform(self, context: DrillContext) -> None:
-        node = await context.resolve_node(self.role)
-        host = context.namespace_cluster.hosts[node]
-        context.save("cut", node)
-
-        async def restore() -> None:
-            await asyncio.to_thread(host.restore_network)
-
-        context.cleanups.append(restore)
+        host = await _prepare_link_fault(context, self.role)
         await asyncio.to_thread(host.throttle, self.kbit_per_s, self.queue_ms)
 
     async def verify(self, context: DrillContext) -> str:
@@ -192,3 +178,12 @@ class WaitUntilCaughtUp(DrillAction):
 
         if not await wait_until(caught_up, self.timeout_s, interval_s=0.2):
             context.record_problem(f"a standby had not caught up {self.timeout_s:g} s after the network was repaired")
+
+
+async def _prepare_link_fault(context: DrillContext, role: FaultTarget) -> NamespaceHost:
+    """Return the host of ``role``, and restore its network when the drill ends."""
+    node = await context.resolve_node(role)
+    host = context.namespace_cluster.hosts[node]
+    context.save("cut", node)
+    context.cleanups.append(lambda: asyncio.to_thread(host.restore_network))
+    return host

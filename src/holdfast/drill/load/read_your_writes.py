@@ -18,6 +18,7 @@ import psycopg
 from psycopg import sql
 
 from holdfast.drill.load.client_group import CLIENT_TIMEOUT, CONNECTION_LOST, STALE, StatementResult
+from holdfast.system.tasks import cancel_and_wait
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
@@ -96,9 +97,7 @@ class ReadYourWritesChecker:
 
     async def close(self) -> None:
         """Cancel all clients."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     @property
     def _is_finished(self) -> bool:

@@ -19,6 +19,7 @@ from holdfast.model.capture import CaptureManifest, CaptureRequest, CaptureTrigg
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import run_command
+from holdfast.system.tasks import cancel_and_wait
 
 ProgressCallback = Callable[[str, float | None], None]
 log = structlog.get_logger(__name__)
@@ -215,13 +216,9 @@ class CaptureManager:
         limit_s = min(settings.snapshot_timeout_s, max(0.1, (deadline_ms - started_ms) / 1000))
         outcome = await run_command(settings.snapshot_command, variables, limit_s, self._timeouts.kill_timeout_ms)
         self._volume_snapshot = VolumeSnapshotResult(outcome.ok, outcome.message, monotonic_ms() - started_ms)
+        duration_ms = self._volume_snapshot.duration_ms
         self._event_log.record(
-            "snapshot.done",
-            epoch,
-            rule,
-            ok=outcome.ok,
-            outcome=outcome.message,
-            duration_ms=self._volume_snapshot.duration_ms,
+            "snapshot.done", epoch, rule, ok=outcome.ok, outcome=outcome.message, duration_ms=duration_ms
         )
 
     def _record_capture(self, captured: CaptureManifest, epoch: int, rule: str, duration_ms: int) -> None:
@@ -263,9 +260,7 @@ class CaptureManager:
 
     async def close(self) -> None:
         tasks = [*self._diagnostics_tasks, *([self._upload_task] if self._upload_task is not None else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
     async def _collect_diagnostics(self, reason: str, epoch: int) -> None:
         try:

@@ -30,6 +30,7 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
@@ -87,9 +88,7 @@ class CommitTracker(OptionalFeature):
         return outcome
 
     async def close(self) -> None:
-        if self._lookup_task is not None:
-            self._lookup_task.cancel()
-            await asyncio.gather(self._lookup_task, return_exceptions=True)
+        await cancel_and_wait(self._lookup_task)
         if self._http_session is not None:
             await self._http_session.close()
             self._http_session = None

@@ -23,6 +23,7 @@ from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.sql.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
+from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
@@ -124,9 +125,7 @@ class CommitVerifier:
 
     async def close(self) -> None:
         """Abandon pending verifications and close the connection to the agent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
         if self._http_session is not None:
             await self._http_session.close()
             self._http_session = None
