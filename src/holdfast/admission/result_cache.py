@@ -61,8 +61,7 @@ class ResultCache:
         return CachedResult(entry.data, max(0.0, now_s - entry.stored_s))
 
     def remove(self, key: Hashable) -> None:
-        entry = self._entries.pop(key, None)
-        if entry is not None:
+        if (entry := self._entries.pop(key, None)) is not None:
             self.size_bytes -= entry.size_bytes
 
     def _evict(self) -> None:

@@ -174,8 +174,7 @@ class ClusterControl:
                 entry = await self._dcs.get(self._keys.policy)
                 before = Policy.from_json(entry.value) if entry is not None else DEFAULT_POLICY
                 after = before.with_changes(changes)
-                problems = validate_policy(after, cluster_state.data_nodes)
-                if problems:
+                if problems := validate_policy(after, cluster_state.data_nodes):
                     return False, "; ".join(problems)
                 if after == before:
                     return True, _format_pause_message("already", changes) or "the policy already has these values"

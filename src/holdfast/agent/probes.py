@@ -100,8 +100,7 @@ class HttpPeerClient:
             raise OSError(str(error)) from error
 
     def _update_clock(self, response: aiohttp.ClientResponse) -> None:
-        header = response.headers.get(CLOCK_HEADER)
-        if header is not None:
+        if (header := response.headers.get(CLOCK_HEADER)) is not None:
             try:
                 self._on_peer_clock(HlcTimestamp.parse(header))
             except StoredStateError as error:

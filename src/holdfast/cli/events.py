@@ -27,8 +27,7 @@ def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None
     """Parse an age or an ISO 8601 time (UTC by default) into Unix milliseconds."""
     if value is None:
         return None
-    ago = re.fullmatch(r"(\d+)\s*(s|min|h|d)", value)
-    if ago is not None:
+    if (ago := re.fullmatch(r"(\d+)\s*(s|min|h|d)", value)) is not None:
         return (time.time() - int(ago[1]) * _UNITS_S[ago[2]]) * 1000
     try:
         parsed = datetime.fromisoformat(value)

@@ -134,8 +134,7 @@ def _select_report_with_rows(directory: Path, node: str | None, epoch: int | Non
     matching = [a for a in with_rows if node in (None, a.member.node) and epoch in (None, a.epoch)]
     matching = matching if node is not None else drop_duplicate_reports(matching)
     if len(matching) == 1:
-        other = find_duplicate_reports(reports).get(reports.index(matching[0]))
-        if other is not None:
+        if (other := find_duplicate_reports(reports).get(reports.index(matching[0]))) is not None:
             echo(f"{_format_duplicate_notice(other)}: reapply the rows from only one of them", err=True)
         return matching[0]
     choices = ", ".join(f"--node {a.member.node} --epoch {a.epoch}" for a in with_rows) or "none"

@@ -245,8 +245,7 @@ def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled
         ref = result.transactions[number]
         tables = ", ".join(ref.transaction.relations)
         echo(f"  {format_transaction_ref(ref)}, committed {ref.transaction.committed_at}: {tables}")
-        mixed = result.selection.other_actions.get(number, {})
-        if mixed:
+        if mixed := result.selection.other_actions.get(number, {}):
             others = ", ".join(f"{count} to {_format_action(action)}" for action, count in mixed.items())
             echo(f"    also contains other rows of {result.table}: {others}")
         for needed in result.selection.dependencies.get(number, ()):

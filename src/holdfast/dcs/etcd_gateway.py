@@ -251,8 +251,7 @@ class EtcdGateway:
         rejection = _parse_error(raw, status)
         if rejection.code in _INDETERMINATE_CODES:
             return _EndpointError(f"{endpoint}: {rejection.message}", maybe_delivered=True)
-        setup_error = self._find_auth_error(rejection)
-        if setup_error is not None:
+        if (setup_error := self._find_auth_error(rejection)) is not None:
             return _EndpointError(f"{endpoint}: {rejection.message}", maybe_delivered=False, setup_error=setup_error)
         return rejection
 

@@ -191,8 +191,7 @@ class MemoryBackend:
         return True
 
     def _end_lease(self, lease_id: int) -> None:
-        lease_state = self._leases.pop(lease_id, None)
-        if lease_state is not None:
+        if (lease_state := self._leases.pop(lease_id, None)) is not None:
             self._delete_keys([key for key in lease_state.keys if key in self._state.entries])
 
     def _schedule_expiry(self) -> None:

@@ -302,8 +302,7 @@ class DrillRunner:
         serving_ms = find_phase_end_times(self._events, epoch_before=self._evaluator.epoch_before).get("barrier")
         if self._first_write_reported or serving_ms is None:
             return
-        at_ms = self._workload.history.first_acknowledged_from(serving_ms)
-        if at_ms is not None:
+        if (at_ms := self._workload.history.first_acknowledged_from(serving_ms)) is not None:
             self._first_write_reported = True
             self._observer.on_first_write(at_ms)
 

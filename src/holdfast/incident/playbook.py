@@ -370,8 +370,7 @@ def _describe_isolation(
 def _evaluate_load_shed(
     context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
 ) -> StepStatus:
-    begun = context.find_events("ramp.started")
-    if begun:
+    if begun := context.find_events("ramp.started"):
         evidence = LoadShedEvidence(
             _list_sources(begun), _get_int_detail(begun[0], "limit"), _get_int_detail(begun[0], "percent")
         )

@@ -55,8 +55,7 @@ def parse_time(text: str, now: datetime, zone: tzinfo | None = None) -> datetime
 
     ``zone`` applies if the text has none, and defaults to the system's zone with its daylight saving rules.
     """
-    clock = _TIME_OF_DAY.match(text.strip())
-    if clock is not None:
+    if (clock := _TIME_OF_DAY.match(text.strip())) is not None:
         today = now.astimezone(zone).replace(hour=int(clock[1]), minute=int(clock[2]), second=0, microsecond=0)
         at = _localize(today, zone)
         return at if at > now else _localize(today + timedelta(days=1), zone)

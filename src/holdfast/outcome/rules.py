@@ -186,8 +186,7 @@ class _OutcomeResolver:
             return self.build_answer("unknown.no-record", epoch)  # the ID may be this epoch's or an earlier one's
         if epoch in self._lineage:
             epoch = self._find_origin_epoch(epoch)
-        listed = self._find_lost_transaction(epoch)
-        if listed is not None:
+        if (listed := self._find_lost_transaction(epoch)) is not None:
             return self._resolve_lost(epoch, *listed)
         if epoch == self._evidence.current_epoch:
             return self._resolve_from_status(epoch)

@@ -237,8 +237,7 @@ class Instance:
 
     async def kill_orphans(self) -> None:
         """Kill processes left by a dead postmaster or rewind. Raises `PostgresError` if a postmaster is running."""
-        postmaster = Postmaster.find(self.layout.data_dir, asyncio.Event())
-        if postmaster is not None:
+        if (postmaster := Postmaster.find(self.layout.data_dir, asyncio.Event())) is not None:
             postmaster.stop_watching()
             raise PostgresError(
                 f"a server is running in {self.layout.data_dir} (PID {postmaster.pid}): adopt or kill it first"

@@ -196,7 +196,6 @@ def _parse_lsn(text: str | None) -> Lsn | None:
 def _parse_replicas(rows: Any) -> tuple[Replica, ...]:
     replicas = []
     for name, state, flushed, priority in rows:
-        member = Member.parse(name)
-        if member is not None:
+        if (member := Member.parse(name)) is not None:
             replicas.append(Replica(member, state, _parse_lsn(flushed), bool(priority)))
     return tuple(replicas)

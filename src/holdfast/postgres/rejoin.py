@@ -441,6 +441,5 @@ async def _build_conninfo(instance: Instance, source: Upstream, application_name
 
 
 def _report_progress(progress: ProgressCallback, step: str, line: str) -> None:
-    match = _PERCENT.search(line)
-    if match is not None:
+    if (match := _PERCENT.search(line)) is not None:
         progress(step, min(int(match[1]), 100) / 100)

@@ -463,8 +463,7 @@ class Proxy:
             await self.predecessor.cancel(process_id, secret)
         if session is None or not hmac.compare_digest(session.cancel_key, secret):
             return
-        server = session.cancel()
-        if server is not None:
+        if (server := session.cancel()) is not None:
             session.endpoint.counters.cancels += 1
             connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
             server.pending_cancels += 1

@@ -51,8 +51,7 @@ def find_etcd(
     copied to ``copy_dir``. Raises `ConfigurationError` if a configured path does not work, and `HostEnvironmentError`
     if none is configured and none is found.
     """
-    configured = _get_configured_path(explicit)
-    if configured is not None:
+    if (configured := _get_configured_path(explicit)) is not None:
         path, source = configured
         try:
             return _probe_executable(path, source, os_user, copy_dir)

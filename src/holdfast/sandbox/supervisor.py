@@ -332,8 +332,7 @@ async def _stop_postgres(data_dir: Path, stop_ms: int, log: Callable[..., Any]) 
 
 
 async def _kill_postgres(data_dir: Path, log: Callable[..., Any]) -> None:
-    postmaster = find_postmaster(data_dir)
-    if postmaster is not None:
+    if (postmaster := find_postmaster(data_dir)) is not None:
         log("postgres.killed", data_dir=str(data_dir), processes=kill_postgres(data_dir))
         await wait_for_exit(postmaster)
 

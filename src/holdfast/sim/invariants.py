@@ -139,8 +139,7 @@ class InvariantChecker:
                 )
 
     def on_promoted(self, server: ObservedServer, timeline: int, first: SimulatedWalRecord) -> None:
-        previous = self._timelines.get(timeline)
-        if previous is not None:
+        if (previous := self._timelines.get(timeline)) is not None:
             raise InvariantViolation(
                 NOT_MONOTONIC, f"{server.host} begins timeline {timeline}, which {previous[0]} already began"
             )

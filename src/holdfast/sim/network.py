@@ -46,8 +46,7 @@ class SimulatedNetwork:
 
     def send(self, source: str, target: str, callback: Callable[..., object], *args: object) -> None:
         """Run `callback` when the message arrives."""
-        queued = self._cut_links.get((source, target))
-        if queued is not None:
+        if (queued := self._cut_links.get((source, target))) is not None:
             queued.append((None, callback, args))
         else:
             self._loop.schedule(self.sample_latency_ms(), callback, *args)

@@ -474,8 +474,7 @@ class SimulatedPostgres:
     def _list_replicas(self) -> tuple[Replica, ...]:
         replicas = []
         for sender in self.walsenders:
-            member = Member.parse(sender.name)
-            if member is not None:
+            if (member := Member.parse(sender.name)) is not None:
                 flushed = sender.flushed_lsn or None
                 state = "streaming" if sender.caught_up else "catchup"
                 replicas.append(Replica(member, state, flushed, sender.name in sender.sync_names[1]))

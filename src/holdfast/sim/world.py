@@ -131,8 +131,7 @@ class World:
         self.env.add_trace(DCS_HOST, f"state: epoch {state.epoch} {phase.value} {leader or ''}".rstrip(), detail)
 
     def _on_network_change(self, source: str, target: str) -> None:
-        cut_id = self.network.get_cut_id(source, target)
-        if cut_id is not None:
+        if (cut_id := self.network.get_cut_id(source, target)) is not None:
             self.loop.schedule(REPLICATION_TIMEOUT_MS, self._break_connections, source, target, cut_id)
 
     def _break_connections(self, source: str, target: str, cut_id: int) -> None:

@@ -25,7 +25,6 @@ def parse_traffic_class(text: bytes) -> str:
     if text.endswith(b"*/"):
         comments.append(text[text.rfind(b"/*") :])
     for comment in comments:
-        match = _CLASS_COMMENT.search(comment)
-        if match is not None:
+        if (match := _CLASS_COMMENT.search(comment)) is not None:
             return (match[1] or match[2]).decode()
     return ""

@@ -42,8 +42,7 @@ class KillHost(DrillAction):
 
     async def verify(self, context: DrillContext) -> str:
         node = str(context.saved["host"])
-        remaining = len(context.namespace_cluster.hosts[node].list_processes())
-        if remaining:
+        if remaining := len(context.namespace_cluster.hosts[node].list_processes()):
             raise FaultInjectionError(f"{remaining} processes still run on {node}")
         return f"{node}: no process; " + await expect_connection_result("refused", *postgres_address(context, node))
 

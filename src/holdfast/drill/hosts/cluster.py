@@ -228,8 +228,7 @@ class NamespaceCluster(LocalCluster):
         return self.hosts[name].freeze()
 
     def _reap(self, name: str) -> None:
-        supervisor = self._supervisors.pop(name, None)
-        if supervisor is not None:
+        if (supervisor := self._supervisors.pop(name, None)) is not None:
             supervisor.wait()
             if supervisor.stdin is not None:
                 with contextlib.suppress(OSError):

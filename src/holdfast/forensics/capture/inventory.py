@@ -67,8 +67,7 @@ def collect_sources(
 
 def _collect_named(data_dir: Path, names: tuple[str, ...], kind: CaptureFileKind) -> Iterator[CaptureSource]:
     for rank, name in enumerate(names):
-        size_bytes = _get_file_size(data_dir / name)
-        if size_bytes is not None:
+        if (size_bytes := _get_file_size(data_dir / name)) is not None:
             yield CaptureSource(CaptureCandidate(f"data/{name}", kind, size_bytes, rank), data_dir / name)
 
 
@@ -142,8 +141,7 @@ def _collect_server_logs(layout: InstanceLayout) -> Iterator[CaptureSource]:
     logs = [p for p in _list_entries(layout.log_dir) if p.suffix in (".log", ".csv", ".json")]
     by_mtime = sorted(((_get_mtime(p), p) for p in (layout.startup_log, *logs)), reverse=True)
     for rank, (_, path) in enumerate(by_mtime):
-        size_bytes = _get_file_size(path)
-        if size_bytes:
+        if size_bytes := _get_file_size(path):
             yield CaptureSource(
                 CaptureCandidate(f"server-log/{path.name}", CaptureFileKind.SERVER_LOG, size_bytes, rank), path
             )

@@ -169,8 +169,7 @@ def verify_capture(directory: Path) -> tuple[CaptureManifest, list[VerificationP
     known = set()
     for file in capture.files:
         known.add(file.stored_name)
-        message = _verify_file(directory / FILES_DIR / file.stored_name, file)
-        if message:
+        if message := _verify_file(directory / FILES_DIR / file.stored_name, file):
             problems.append(VerificationProblem(file.path, message))
     for path in sorted((directory / FILES_DIR).rglob("*")):
         name = str(path.relative_to(directory / FILES_DIR))

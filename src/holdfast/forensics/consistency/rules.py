@@ -124,8 +124,7 @@ def compare_snapshots(before: RowSnapshot, before_xmin: int, standby: RowSnapsho
         after_version = after.get(identity)
         if after_version is None:
             continue
-        standby_version = standby.get(identity)
-        if standby_version is not None:
+        if (standby_version := standby.get(identity)) is not None:
             if standby_version.digest != version.digest == after_version.digest:
                 difference.different[identity] = version
         elif after_version.xmax == 0 or xid_precedes(after_version.xmax, before_xmin):

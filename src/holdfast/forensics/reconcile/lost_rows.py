@@ -50,8 +50,7 @@ class LostRowSource:
             if report.salvage is None or (table is not None and table not in report.salvage.files):
                 continue
             for row in read_salvaged_rows(report, table):
-                index = self._indexes.get((id(report), row.xid))
-                if index is not None:
+                if (index := self._indexes.get((id(report), row.xid))) is not None:
                     yield index, row
 
     def find_common_columns(self, table: str, current_columns: Sequence[str]) -> tuple[str, ...]:

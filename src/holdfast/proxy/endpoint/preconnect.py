@@ -65,6 +65,5 @@ def drop_unused_connection(task: asyncio.Task[ServerConnection] | asyncio.Task[S
     """Drop the connection of a cancelled attempt that completed before the cancellation took effect."""
     if task.cancelled() or task.exception() is not None:
         return
-    server = task.result()
-    if server is not None:
+    if (server := task.result()) is not None:
         server.drop()

@@ -193,8 +193,7 @@ class UserRegistry:
         user = self._users.get(name) or self._queried_users.get(name)
         if user is None:
             raise KeysMissingError(f"proxy.users_file has no user {name!r}: add a line for it")
-        existing = user.keys.get((salt, iterations))
-        if existing is not None:
+        if (existing := user.keys.get((salt, iterations))) is not None:
             return existing
         if user.password is None and self.is_from_auth_query(name):
             raise KeysMissingError(f"the password of user {name!r} has changed since login: reconnect")

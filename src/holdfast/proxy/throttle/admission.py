@@ -140,8 +140,7 @@ class Admission(AdmissionBase):
 
         A caller that stops waiting for the future must call `withdraw`.
         """
-        refusal = self.limiter.enqueue(permit, _now_ms(), random.random())
-        if refusal is not None:
+        if (refusal := self.limiter.enqueue(permit, _now_ms(), random.random())) is not None:
             return build_rejection_error(refusal)
         future: AdmissionFuture = asyncio.get_running_loop().create_future()
         self._waiters[permit] = future

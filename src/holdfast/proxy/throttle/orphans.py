@@ -52,8 +52,7 @@ class OrphanedStatements:
     def reroute(self, get_drop_reason: Callable[[ServerConnection], str | None]) -> None:
         """Abort the connections that a routing change invalidates."""
         for orphan in list(self._orphans):
-            reason = get_drop_reason(orphan.server)
-            if reason is not None:
+            if (reason := get_drop_reason(orphan.server)) is not None:
                 orphan.server.abort(reason)
 
     def kill(self, database: str) -> None:

@@ -56,8 +56,7 @@ class IndexAdvisor:
         if violation.rule not in _TRIGGER_RULES or not session.is_active or not self._agent.serves_writes():
             return
         statement = fingerprint(session.query.encode(errors="replace"))
-        cancel_count = self._offenders.record_stop(statement.id, monotonic_ms())
-        if cancel_count is not None:
+        if (cancel_count := self._offenders.record_stop(statement.id, monotonic_ms())) is not None:
             self._pending.append(_PlanRequest(statement, session.user, session.database, session.query, cancel_count))
             self._has_pending.set()
 

@@ -64,8 +64,7 @@ class _StatementCpuTime:
 
     def sample_ms(self, workers: Iterable[int]) -> int:
         for pid in (self._pid, *workers):
-            cpu_ms = _read_cpu_ms(pid)
-            if cpu_ms is not None:
+            if (cpu_ms := _read_cpu_ms(pid)) is not None:
                 self._cpu_ms[pid] = cpu_ms
         return sum(self._cpu_ms.values()) - self._baseline_ms
 
@@ -83,8 +82,7 @@ def measure_temp_files(data_dir: Path) -> Mapping[int, int]:
     sizes: dict[int, int] = defaultdict(int)
     for temp_dir in (data_dir / "base" / "pgsql_tmp", *(data_dir / "pg_tblspc").glob("*/PG_*/pgsql_tmp")):
         for path in temp_dir.glob("pgsql_tmp*"):
-            match = _TEMP_FILE_PID.match(path.name)
-            if match is not None:
+            if (match := _TEMP_FILE_PID.match(path.name)) is not None:
                 sizes[int(match[1])] += _measure_size(path)
     return sizes
 

@@ -21,8 +21,7 @@ def extract_transactions(lines: Iterable[str], selected: Mapping[int, Iterable[s
     is_selected = in_preamble = False
     preamble: list[str] = []
     for line in lines:
-        header = _TRANSACTION_HEADER.match(line)
-        if header is not None:
+        if (header := _TRANSACTION_HEADER.match(line)) is not None:
             is_selected, in_preamble = int(header["xid"]) in selected, False
             if is_selected:
                 yield from preamble

@@ -128,8 +128,7 @@ def _is_off(text: str) -> bool:
 def _import_pool_modes(ini: PgBouncerIni, result: ImportResult) -> None:
     """Import the pool modes. A user's mode takes precedence over a database's."""
     modes = {}
-    wildcard_mode = ini.databases.get(_WILDCARD, {}).get("pool_mode")
-    if wildcard_mode is not None:
+    if (wildcard_mode := ini.databases.get(_WILDCARD, {}).get("pool_mode")) is not None:
         default_mode = result.proxy.get("pool_mode", _DEFAULT_MODE)
         modes = {f"@{name}": default_mode for name in ini.databases if name != _WILDCARD}
         result.proxy["pool_mode"] = _convert_pool_mode("[databases] *: pool_mode", wildcard_mode, result)
