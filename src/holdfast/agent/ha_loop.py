@@ -216,7 +216,8 @@ class Agent:
         has_barrier = decision.observed_state in (ObservedState.WRITABLE, ObservedState.BARRIER_WRITTEN)
         is_leader = decision.goal_state is GoalState.LEAD and has_barrier
         if is_leader and o.cluster_state is not None:
-            if (change := plan_membership_change(o, o.cluster_state)) is not None:
+            change = plan_membership_change(o, o.cluster_state)
+            if change is not None:
                 acted |= await self._execute_actions(change.actions, change.rule.value, o)
         self._manage_lease(decision, o)
         if acted:

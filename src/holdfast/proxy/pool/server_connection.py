@@ -412,9 +412,8 @@ async def _connect(reactor: Reactor, target: ServerTarget) -> socket.socket:
 
 async def _open_socket(target: ServerTarget) -> socket.socket:
     """Connect through the server's Unix socket if possible, otherwise over TCP. Raises `OSError`."""
-    if target.socket_dir:
-        if (sock := connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")) is not None:
-            return sock
+    if target.socket_dir and (sock := connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")) is not None:
+        return sock
     return await connect(target.host, target.port)
 
 
