@@ -164,7 +164,7 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
     cluster: LocalCluster,
 ) -> None:
     def suggested(events: tuple[Event, ...]) -> list[Event]:
-        return [e for e in events if e.kind == "run_index.suggested"]
+        return [e for e in events if e.kind == "index.suggested"]
 
     async with await connect(make_conninfo(cluster.write_dsn, application_name="reports")) as reports:
         await reports.execute("CREATE TABLE sold (id int, customer int, filler text)")
@@ -181,7 +181,7 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
     assert "4711" not in str(event)
     key = str(event.detail["statement_id"])
     (item,) = run_index_json(cluster, "list")["suggestions"]
-    assert (item["id"], item["cancel_count"], item["status"], item["run_index"]["columns"]) == (
+    assert (item["id"], item["cancel_count"], item["status"], item["index"]["columns"]) == (
         key, 2, "missing", ["customer"],
     )  # fmt: skip
     shown = run_index(cluster, "list").stdout
@@ -194,7 +194,7 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
 
 
 def run_index(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return holdfast("run_index", *arguments, "--dir", cluster.layout.root)
+    return holdfast("index", *arguments, "--dir", cluster.layout.root)
 
 
 def run_index_json(cluster: LocalCluster, *arguments: str) -> Any:

@@ -129,7 +129,7 @@ async def test_invalid_node_or_table_is_rejected(cluster: LocalCluster) -> None:
     for nodes, tables, arguments in (
         ((leader,), (), "is the primary"),
         (("n9",), (), "not a node of this cluster"),
-        ((), ("app.public.nothing",), "--table app.public.nothing: there is no such table"),
+        ((), ("app.public.nothing",), "--table app.public.nothing: no such table"),
     ):
         with pytest.raises(ConfigurationError, match=arguments):
             await compare_standbys(cluster, nodes, tables, FAST, check_indexes=False, progress=lambda _: None)

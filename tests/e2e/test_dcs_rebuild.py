@@ -49,12 +49,12 @@ async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(clu
 
     async def write() -> None:
         async with await connect(cluster.write_dsn) as connection:
-            await connection.execute("CREATE TABLE IF NOT EXISTS rebuild_dcs (id int)")
+            await connection.execute("CREATE TABLE IF NOT EXISTS recovered (id int)")
             for number in itertools.count():
                 if stop.is_set():
                     return
                 with contextlib.suppress(psycopg.Error):  # in-doubt writes do not count
-                    await connection.execute("INSERT INTO rebuild_dcs VALUES (%s)", (number,))
+                    await connection.execute("INSERT INTO recovered VALUES (%s)", (number,))
                     acknowledged.append(number)
 
     writing = asyncio.ensure_future(write())
@@ -80,7 +80,7 @@ async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(clu
             await writing
     await wait_until_healthy(cluster)
     async with await connect(cluster.write_dsn) as connection:
-        cursor = await connection.execute("SELECT id FROM rebuild_dcs")
+        cursor = await connection.execute("SELECT id FROM recovered")
         result = {row[0] for row in await cursor.fetchall()}
     assert result >= set(acknowledged)
 

@@ -66,7 +66,7 @@ def test_etcd_keeps_data_across_supervisor_restart(place: Path, servers: tuple[S
     port = file.ports.etcd_client
     for attempt in range(2):
         supervisor = supervised.start(ready=False)
-        until(lambda: is_etcd_healthy(port), "etcd is_etcd_healthy")
+        until(lambda: is_etcd_healthy(port), "etcd answers")
         if attempt == 0:
             put(port, "a2V5", "dmFsdWU=")
         assert get(port, "a2V5") == "dmFsdWU="
