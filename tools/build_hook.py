@@ -29,9 +29,7 @@ class CompileHook(BuildHookInterface):  # type: ignore[misc]
         try:
             extensions = compile_modules(root)
         except CompileError as error:
-            self.app.display_warning(
-                f"could not compile the proxy, so it will use about 2.5 times the CPU time: {error}"
-            )
+            self.app.display_warning(f"could not compile the proxy, so it will use several times the CPU time: {error}")
             return
         build_data["pure_python"] = False
         build_data["infer_tag"] = True

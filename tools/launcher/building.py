@@ -21,7 +21,7 @@ from tools.launcher.environment import (
     python_path,
 )
 
-_FALLBACK = "the proxy runs uncompiled, which takes about 2.5 times the CPU time"
+_FALLBACK = "the proxy runs uncompiled, which takes several times the CPU time"
 
 
 def has_compiler() -> bool:

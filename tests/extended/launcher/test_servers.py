@@ -16,7 +16,7 @@ from tools.launcher.installing import InstallError
 from tools.launcher.servers import fetch_from_conda, postgresql_packages, wrap_postgresql
 
 NO_COMPILER = (
-    "holdfast: the proxy runs uncompiled, which takes about 2.5 times the CPU time: no C compiler was found. "
+    "holdfast: the proxy runs uncompiled, which takes several times the CPU time: no C compiler was found. "
     "On Debian, install gcc and python3-dev\n"
 )
 RECORD_CALL = "import json, sys; open({log!r}, 'a').write(json.dumps(sys.argv[1:]) + '\\n')\n"

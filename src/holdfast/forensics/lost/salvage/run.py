@@ -70,7 +70,7 @@ async def salvage(
         await asyncio.shield(job.copy.close())
     if failure:
         _log.error("salvage.failed", node=instance.node, error=failure)
-        job.notes.append(f"{failure}. The WAL is kept in {report.evidence_dir}/pg_wal")
+        job.notes.append(f"{failure}. Any WAL that was copied is in {report.evidence_dir}/pg_wal")
     duration_ms = round((time.monotonic() - started_at) * 1000)
     notes = tuple(job.collect_notes())
     summary = SalvageResult(not notes, job.rows, dict(sorted(job.files.items())), notes, duration_ms)
