@@ -29,7 +29,7 @@ from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
 from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession, connect, is_rejection
-from holdfast.postgres.startup_errors import ParametersTooLowError, classify_log_error
+from holdfast.postgres.startup_errors import NO_SPACE, ParametersTooLowError, classify_log_error
 from holdfast.postgres.volumes import Volumes
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import format_history_name, parse_history, read_history
@@ -415,7 +415,7 @@ async def _run_basebackup(
     if result.status == 0:
         return
     fault = classify_log_error(result.combined_output)
-    if isinstance(fault, HostEnvironmentError) and "disk" in str(fault):
+    if fault is not None and NO_SPACE.search(result.combined_output):
         if layout.incomplete_marker.exists():  # free the space that a failed rewind left unusable
             await run_in_thread(volumes.discard_contents, layout, target_volumes, instance.installation.major)
         raise fault

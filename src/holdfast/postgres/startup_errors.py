@@ -27,9 +27,10 @@ class ParametersTooLowError(PostgresError):
     """Recovery met WAL that requires higher values of `holdfast.postgres.recovery_parameters`."""
 
 
+NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded")
 _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     (
-        re.compile(r"No space left on device|Disk quota exceeded"),
+        NO_SPACE,
         HostEnvironmentError,
         "the file system of postgres.data_dir is full: free some space",
     ),

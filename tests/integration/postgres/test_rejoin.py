@@ -191,7 +191,7 @@ async def test_clone_on_full_disk_removes_only_incomplete_data_directory(lab: La
     full.write_text("#!/bin/sh\necho 'pg_basebackup: error: could not write: No space left on device' >&2\nexit 1\n")
     full.chmod(0o755)
     old.instance.installation = replace(old.instance.installation, bin_dir=programs)
-    with pytest.raises(HostEnvironmentError, match="disk"):
+    with pytest.raises(HostEnvironmentError, match="is full"):
         await old.clone(lab.upstream("b"), Member("a", new_incarnation()), ignore_progress)
     assert (lab.data_dir("a") / "base").exists() is not is_half_done
 
