@@ -75,7 +75,7 @@ def configure(cluster: LocalCluster, node: str, directory: Path, port: int) -> N
         "[hooks]",
         f"on_role_change = ['sh', '-c', 'echo $HOLDFAST_NODE $HOLDFAST_FORMER_ROLE $HOLDFAST_ROLE >> {log}']",
         f'webhooks = [{{ url = "http://127.0.0.1:{port}/role", secret_file = "{directory / "secret"}" }}]',
-        "retry_s = 0.1",
+        "retry_delay_s = 0.1",
     ]
     config.write_text(config.read_text() + "\n".join(lines) + "\n")
 

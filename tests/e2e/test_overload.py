@@ -120,4 +120,4 @@ async def test_retried_crashing_statement_is_quarantined_after_one_failover(smal
         assert query.text == "copy (select ?) to program ?"
         assert (query.state, query.rule, query.sessions) == (QuarantineState.REFUSED, "quarantine.crashed", 1)
         assert "released" in await send_request(cluster, "/quarantine", {"query": query.id, "decision": "release"})
-        await send_request(cluster, "/policy", {"quarantine": "alone"})
+        await send_request(cluster, "/policy", {"quarantine": "probation"})

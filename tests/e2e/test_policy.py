@@ -185,7 +185,7 @@ async def test_degrading_cluster_writes_without_standbys_and_restores_quorum(
             alone = await read_cluster_state(policy_cluster)
             assert alone.committed.quorum.num_sync == 0
             assert {m.node for m in alone.committed.quorum.members} == set(standbys)
-            assert "only until a standby is back" in await send_request(
+            assert "asynchronous until a standby returns" in await send_request(
                 policy_cluster, "/policy", {"durability": "strict"}
             )
     restored = await wait_for_state(policy_cluster, lambda r: r.committed.quorum.num_sync == 1)

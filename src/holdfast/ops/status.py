@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import read_proxy_status
@@ -19,6 +20,7 @@ from holdfast.ha.sync_standbys import parse_effective_quorum
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.server_view import ServerStatus
@@ -117,26 +119,31 @@ class ClusterStatus:
         return asdict(self)
 
 
+class _DcsContents(NamedTuple):
+    cluster_state: ClusterState | None = None
+    records: Mapping[str, NodeRecord] = {}
+    policy: Policy = DEFAULT_POLICY
+    plan: PlannedSwitchover | None = None
+    lease: LeaseRecord | None = None
+    reachable: bool = True
+
+
+async def _read_dcs(cluster: ClusterClient) -> _DcsContents:
+    """Read the DCS. If it becomes unavailable, return what was read until then."""
+    read = _DcsContents(reachable=False)
+    with suppress(DcsUnavailableError):
+        read = read._replace(cluster_state=await cluster.read_cluster_state())
+        read = read._replace(records=await cluster.node_records())
+        policy, plan = await cluster.read_policy(), await read_scheduled_switchover(cluster)
+        read = read._replace(policy=policy, plan=plan, lease=await cluster.read_lease(), reachable=True)
+    return read
+
+
 async def read_status(cluster: ClusterClient) -> ClusterStatus:
     """Query the DCS, the agents and the proxy. An unavailable component is reported in the result, not raised."""
-    cluster_state: ClusterState | None = None
-    records: dict[str, NodeRecord] = {}
-    policy, plan, lease = DEFAULT_POLICY, None, None
-    reachable = True
-    supervised = cluster.is_supervised()
-    running = cluster.is_running()
+    supervised, running = cluster.is_supervised(), cluster.is_running()
     reports = await cluster.fetch_voter_reports()  # first, so that a slow agent cannot make the DCS data stale
-    try:
-        if running:
-            cluster_state = await cluster.read_cluster_state()
-            records = await cluster.node_records()
-            policy, plan, lease = (
-                await cluster.read_policy(),
-                await read_scheduled_switchover(cluster),
-                await cluster.read_lease(),
-            )
-    except DcsUnavailableError:
-        reachable = False
+    cluster_state, records, policy, plan, lease, reachable = await _read_dcs(cluster) if running else _DcsContents()
     description = cluster.description
     nodes = tuple(
         _build_node_status(n, records.get(n), cluster_state, reports, address.postgres_port)
@@ -144,8 +151,8 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     )
     leader = cluster_state.leader if cluster_state else None
     voters = cluster_state.voters if cluster_state else cluster.nodes
-    forecast_input = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
-    prediction = build_forecast(forecast_input) if forecast_input else None
+    snapshot = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
+    prediction = build_forecast(snapshot) if snapshot else None
     tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
     quorum = cluster_state.committed.quorum if cluster_state else None
     max_loss_bytes = policy.max_failover_lag_bytes if quorum and is_async(quorum) else None
@@ -165,7 +172,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         quorum=str(quorum) if quorum else None,
         paused=policy.paused,
         unreadable_nodes=tuple(name for name in cluster.nodes if not policy.is_readable(name)),
-        wait_reason=_describe_wait(forecast_input, reports, dcs_reachable=reachable) if running else None,
+        wait_reason=_describe_wait(snapshot, reports, dcs_reachable=reachable) if running else None,
         tolerates_primary=tolerated.survives_primary_loss,
         tolerates_standbys=tolerated.tolerated_standby_losses,
         tolerates=_summarize_tolerance(
@@ -173,18 +180,12 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         ),
         write_address=description.proxies[0].write_address,
         read_address=description.proxies[0].read_address,
-        healthy=supervised
-        and reachable
-        and not proxy_alarm
-        and forecast_input is not None
-        and is_healthy(forecast_input),
+        healthy=supervised and reachable and not proxy_alarm and snapshot is not None and is_healthy(snapshot),
         nodes=nodes,
         voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters) if running else (),
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
-        blockers=prediction.on_primary_loss.blockers
-        if prediction is not None and prediction.primary is not None
-        else (),
+        blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
         proxy_restrictions=restrictions,
         findings=findings if running else {},
         problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),

@@ -115,40 +115,11 @@ class Proxy:
         self.breakers = CircuitBreakers(
             settings.timeouts.server_connect_timeout_ms, self._record_breaker_event, self._refresh_routing
         )
-        timeouts = settings.timeouts
-        limits = PoolLimits.from_settings(settings)
-        self.replicas = ReadReplicaSet(
-            self._reactor, self.routing, users, timeouts.server_connect_timeout_ms, limits, self._refresh_routing
-        )
         self._quarantine_records = QuarantineRecords(dcs, keys, settings.timeouts)
-        admissions = {endpoint_kind: Admission(self._record_event) for endpoint_kind in EndpointKind}
-        self.quarantine = Quarantine(
-            admissions[EndpointKind.WRITE], self._quarantine_records.update, self._record_quarantine_event
-        )
-        databases = DatabaseRegistry()
-        self.endpoints = {
-            kind: Endpoint(
-                kind,
-                self._reactor,
-                self.routing,
-                users,
-                settings,
-                health_reporter.report_outcome,
-                self._read_lease.deadline,
-                admissions[kind],
-                self.breakers,
-                self.quarantine,
-                self.replicas,
-                databases,
-            )
-            for kind in EndpointKind
-        }
-        self.endpoints[EndpointKind.WRITE].opt_outs = DurabilityOptOuts(
-            lambda reason: self._record_event("durability.weakened", None, {"reason": reason})
-        )
+        self.databases = DatabaseRegistry()
+        self._create_endpoints(settings, health_reporter)
         self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact)
         self._dcs = dcs
-        self.databases = databases
         self.clients: set[ProxyClient] = set()
         self._sessions: dict[int, Session] = {}
         self.login_throttle = LoginThrottle()
@@ -169,7 +140,39 @@ class Proxy:
         self._switchover_announcement_key = keys.announced_switchover
         self._ramp_request_key = keys.ramp_request
         self.dcs_synced = asyncio.Event()
-        self.admin_console = AdminConsole(self._build_view(databases, read_settings or (lambda: self.settings)))
+        self.admin_console = AdminConsole(self._build_view(self.databases, read_settings or (lambda: self.settings)))
+
+    def _create_endpoints(self, settings: ProxySettings, health_reporter: HealthReporter) -> None:
+        """Create the state of both ports, and the standbys and the quarantine that they share."""
+        users, timeouts = self.users, settings.timeouts
+        limits = PoolLimits.from_settings(settings)
+        self.replicas = ReadReplicaSet(
+            self._reactor, self.routing, users, timeouts.server_connect_timeout_ms, limits, self._refresh_routing
+        )
+        admissions = {endpoint_kind: Admission(self._record_event) for endpoint_kind in EndpointKind}
+        self.quarantine = Quarantine(
+            admissions[EndpointKind.WRITE], self._quarantine_records.update, self._record_quarantine_event
+        )
+        self.endpoints = {
+            kind: Endpoint(
+                kind,
+                self._reactor,
+                self.routing,
+                users,
+                settings,
+                health_reporter.report_outcome,
+                self._read_lease.deadline,
+                admissions[kind],
+                self.breakers,
+                self.quarantine,
+                self.replicas,
+                self.databases,
+            )
+            for kind in EndpointKind
+        }
+        self.endpoints[EndpointKind.WRITE].opt_outs = DurabilityOptOuts(
+            lambda reason: self._record_event("durability.weakened", None, {"reason": reason})
+        )
 
     def _build_view(self, databases: DatabaseRegistry, read_settings: Callable[[], ProxySettings]) -> ProxyView:
         return ProxyView(

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import psycopg
 import pytest
-from throng import ClientSwarm
+from raw_clients import ClientSwarm
 
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.proxy.endpoint.endpoint import EndpointKind

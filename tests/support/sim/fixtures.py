@@ -15,5 +15,5 @@ def quiet() -> Iterator[None]:
     gc.disable()
     yield
     gc.enable()
-    gc.collect()
+    gc.collect(1)  # everything from the test is still young; a full collection takes longer than most tests
     structlog.reset_defaults()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from contextvars import Context
 from typing import Any, TypeVarTuple, Unpack
 
@@ -16,11 +17,11 @@ _Args = TypeVarTuple("_Args")
 class ReactorSelector(selectors.BaseSelector):
     """Selector that runs a `Reactor` until the event loop has work of its own."""
 
-    def __init__(self) -> None:
+    def __init__(self, reporter: _ExceptionReporter) -> None:
         self._selector = selectors.EpollSelector()
         self._reactor: Reactor | None = None
         self._is_selector_ready = False
-        self.report_exception: Callable[[Exception], None] = _reraise
+        self._reporter = reporter
 
     def attach_reactor(self, reactor: Reactor) -> bool:
         if self._reactor is not None:
@@ -50,10 +51,8 @@ class ReactorSelector(selectors.BaseSelector):
         if self._reactor is None:
             return self._selector.select(timeout)
         self._is_selector_ready = False
-        try:
+        with self._reporter:
             self._reactor.run_for(-1.0 if timeout is None else timeout)
-        except Exception as error:  # noqa: BLE001
-            self.report_exception(error)
         return self._selector.select(0) if self._is_selector_ready else []
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
@@ -72,26 +71,31 @@ class ReactorSelector(selectors.BaseSelector):
         self._selector.close()
 
 
-def _reraise(error: Exception) -> None:
-    raise error
+class _ExceptionReporter(AbstractContextManager[None]):
+    """Context that passes an exception to the event loop's exception handler, as asyncio does for callbacks."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        self._loop.call_exception_handler({"message": "exception in socket handler", "exception": error})
+        return True
 
 
 class ProxyLoop(asyncio.SelectorEventLoop):
     """A `ReactorHost` that interrupts its selector whenever a callback is scheduled."""
 
     def __init__(self) -> None:
-        self.reactor_selector = ReactorSelector()
+        self.reactor_selector = ReactorSelector(_ExceptionReporter(self))
         super().__init__(self.reactor_selector)
-        self.reactor_selector.report_exception = self._report_exception
 
     def attach_reactor(self, reactor: Reactor) -> bool:
         return self.reactor_selector.attach_reactor(reactor)
 
     def detach_reactor(self, reactor: Reactor) -> bool:
         return self.reactor_selector.detach_reactor(reactor)
-
-    def _report_exception(self, error: Exception) -> None:
-        self.call_exception_handler({"message": "exception in socket handler", "exception": error})
 
     def call_soon(
         self, callback: Callable[[Unpack[_Args]], object], *args: *_Args, context: Context | None = None
