@@ -9,7 +9,7 @@ from dataclasses import replace
 from math import inf
 
 from holdfast.drill.cluster import ClusterUnderTest
-from holdfast.drill.faults.machines import KillPostgres
+from holdfast.drill.faults.machines import CrashPostgres
 from holdfast.drill.observer import DrillObserver
 from holdfast.drill.options import DrillOptions
 from holdfast.drill.results.result import DrillResult
@@ -25,7 +25,7 @@ PRIMARY_CRASH = Drill(
     name=NAME,
     title=TITLE,
     proves="a primary whose PostgreSQL dies is replaced in about a second, and no acknowledged write is lost",
-    steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)),),
+    steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
     expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000),
     scenarios=("A1", "A3", "A12", "A16"),
 )

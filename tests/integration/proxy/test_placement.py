@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
-from holdfast.proxy.reads.freshness import WalPosition
+from holdfast.proxy.reads.freshness import EpochLsn
 from holdfast.proxy.routing.router import ServerTarget
 from tests.support.proxy.cluster import until
 from tests.support.proxy.differential import (
@@ -114,7 +114,7 @@ async def test_new_connection_stays_on_its_standby_if_all_have_the_token(trio: T
     balance, token = await write(trio, wait_ms=0)
     reader, endpoint = await connect_reader(trio), trio.proxy.endpoints[EndpointKind.READ]
     await reader.send(f"set holdfast.wait_for = '{token}'")
-    await until(lambda: len(endpoint.find_caught_up_targets(WalPosition.parse(token))) == len(trio.servers))
+    await until(lambda: len(endpoint.find_caught_up_targets(EpochLsn.parse(token))) == len(trio.servers))
     await trio.replace_connections()
     opened = endpoint.counters.servers_opened
     assert values(await reader.send(READ, "select pg_is_in_recovery()")) == [balance, "t"]

@@ -17,7 +17,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.registry import make_pool_key
-from holdfast.proxy.reads.freshness import StandbyEligibility, WalPosition
+from holdfast.proxy.reads.freshness import EpochLsn, StandbyEligibility
 from holdfast.proxy.reads.standbys import ReadReplica
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.fake_backend import Backend, Sink
@@ -133,9 +133,9 @@ class RoutedHarness(SessionHarness):
     def sampled(self, written: int = 100, replayed: int | None = None) -> None:
         """Record the WAL positions of both servers. By default, the standby has replayed everything."""
         replicas = self.endpoint.replicas
-        reached = WalPosition(1, Lsn(written))
+        reached = EpochLsn(1, Lsn(written))
         replicas.primary.record_sample(replicas.primary.begin_sample(), 0.0, reached, 0.0)
-        self.replica.sampler.position = reached if replayed is None else WalPosition(1, Lsn(replayed))
+        self.replica.sampler.position = reached if replayed is None else EpochLsn(1, Lsn(replayed))
         self.replica.lag_state = StandbyEligibility(is_eligible=True, lag_ms=0.0, was_evaluated=True)
 
     def ask(self, data: bytes) -> Backend | None:

@@ -14,12 +14,12 @@ from holdfast.proxy.reads.freshness import (
     INITIAL_GRACE_MS,
     SAMPLES_MAX,
     UNFLUSHED_MAX,
+    EpochLsn,
     PrimaryWalTracker,
     ReadCandidate,
     ReadRoutingLimits,
     StandbyEligibility,
     WalGeometry,
-    WalPosition,
     WriteMark,
     rank_standbys,
     update_eligibility,
@@ -32,55 +32,55 @@ def test_write_is_covered_only_by_a_sample_sent_after_its_response() -> None:
     primary = PrimaryWalTracker()
     under_way = primary.begin_sample()
     written = WriteMark(1, primary.last_sample_number)
-    primary.record_sample(under_way, 0.0, WalPosition(1, Lsn(100)), 1.0)
+    primary.record_sample(under_way, 0.0, EpochLsn(1, Lsn(100)), 1.0)
     assert primary.find_covering_position(written) is None
-    primary.record_sample(primary.begin_sample(), 2.0, WalPosition(1, Lsn(200)), 3.0)
-    primary.record_sample(primary.begin_sample(), 4.0, WalPosition(1, Lsn(300)), 5.0)
-    assert primary.find_covering_position(written) == WalPosition(1, Lsn(200))
+    primary.record_sample(primary.begin_sample(), 2.0, EpochLsn(1, Lsn(200)), 3.0)
+    primary.record_sample(primary.begin_sample(), 4.0, EpochLsn(1, Lsn(300)), 5.0)
+    assert primary.find_covering_position(written) == EpochLsn(1, Lsn(200))
 
 
 def test_sample_from_an_older_epoch_does_not_cover_a_newer_write() -> None:
     primary = PrimaryWalTracker()
     written = WriteMark(2, primary.last_sample_number)
-    primary.record_sample(primary.begin_sample(), 0.0, WalPosition(1, Lsn(900)), 1.0)
+    primary.record_sample(primary.begin_sample(), 0.0, EpochLsn(1, Lsn(900)), 1.0)
     assert primary.find_covering_position(written) is None
-    primary.record_sample(primary.begin_sample(), 2.0, WalPosition(2, Lsn(500)), 3.0)
-    assert primary.find_covering_position(written) == WalPosition(2, Lsn(500))
+    primary.record_sample(primary.begin_sample(), 2.0, EpochLsn(2, Lsn(500)), 3.0)
+    assert primary.find_covering_position(written) == EpochLsn(2, Lsn(500))
     # a late response from the old primary
-    primary.record_sample(primary.begin_sample(), 4.0, WalPosition(1, Lsn(999)), 5.0)
-    assert primary.latest == WalPosition(2, Lsn(500))
+    primary.record_sample(primary.begin_sample(), 4.0, EpochLsn(1, Lsn(999)), 5.0)
+    assert primary.latest == EpochLsn(2, Lsn(500))
 
 
 def test_evicted_sample_is_replaced_by_a_later_one() -> None:
     primary = PrimaryWalTracker()
     for n in range(2 * SAMPLES_MAX):
-        primary.record_sample(primary.begin_sample(), n, WalPosition(1, Lsn(n)), n)
-    assert primary.find_covering_position(WriteMark(1, 3)) == WalPosition(1, Lsn(SAMPLES_MAX))
+        primary.record_sample(primary.begin_sample(), n, EpochLsn(1, Lsn(n)), n)
+    assert primary.find_covering_position(WriteMark(1, 3)) == EpochLsn(1, Lsn(SAMPLES_MAX))
 
 
 def test_position_from_an_earlier_epoch_is_visible_once_the_next_epoch_is_replayed() -> None:
     primary = PrimaryWalTracker()
-    primary.record_sample(primary.begin_sample(), 0.0, WalPosition(7, Lsn(1000)), 1.0)
-    old = WalPosition(7, Lsn(1000))
-    assert primary.is_visible(old, WalPosition(7, Lsn(1000)))
-    assert not primary.is_visible(old, WalPosition(8, Lsn(5000)))  # nothing is known of epoch 8
-    primary.record_sample(primary.begin_sample(), 2.0, WalPosition(8, Lsn(600)), 3.0)
-    primary.record_sample(primary.begin_sample(), 4.0, WalPosition(8, Lsn(700)), 5.0)
-    assert not primary.is_visible(old, WalPosition(8, Lsn(599)))
-    assert primary.is_visible(old, WalPosition(8, Lsn(600)))  # later WAL of epoch 7 was lost
-    assert not primary.is_visible(WalPosition(9, Lsn(1)), WalPosition(8, Lsn(9000)))
-    assert not primary.is_visible(WalPosition(8, Lsn(650)), WalPosition(7, Lsn(9000)))
+    primary.record_sample(primary.begin_sample(), 0.0, EpochLsn(7, Lsn(1000)), 1.0)
+    old = EpochLsn(7, Lsn(1000))
+    assert primary.is_visible(old, EpochLsn(7, Lsn(1000)))
+    assert not primary.is_visible(old, EpochLsn(8, Lsn(5000)))  # nothing is known of epoch 8
+    primary.record_sample(primary.begin_sample(), 2.0, EpochLsn(8, Lsn(600)), 3.0)
+    primary.record_sample(primary.begin_sample(), 4.0, EpochLsn(8, Lsn(700)), 5.0)
+    assert not primary.is_visible(old, EpochLsn(8, Lsn(599)))
+    assert primary.is_visible(old, EpochLsn(8, Lsn(600)))  # later WAL of epoch 7 was lost
+    assert not primary.is_visible(EpochLsn(9, Lsn(1)), EpochLsn(8, Lsn(9000)))
+    assert not primary.is_visible(EpochLsn(8, Lsn(650)), EpochLsn(7, Lsn(9000)))
 
 
 def test_lag_is_the_age_of_the_newest_replayed_sample() -> None:
     primary = PrimaryWalTracker()
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(5))) is None
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(5))) is None
     for n in range(10):
-        primary.record_sample(primary.begin_sample(), 1000.0 * n, WalPosition(1, Lsn(100 + n)), 1000.0 * n + 1)
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(109))) == 0
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(106))) == 3001
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(99))) is None
-    assert primary.compute_lag_ms(WalPosition(2, Lsn(109))) is None
+        primary.record_sample(primary.begin_sample(), 1000.0 * n, EpochLsn(1, Lsn(100 + n)), 1000.0 * n + 1)
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(109))) == 0
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(106))) == 3001
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(99))) is None
+    assert primary.compute_lag_ms(EpochLsn(2, Lsn(109))) is None
 
 
 def test_unflushed_wal_does_not_count_as_lag() -> None:
@@ -89,49 +89,49 @@ def test_unflushed_wal_does_not_count_as_lag() -> None:
     for now_ms in range(0, 20_000, 250):
         flushed = 110 if now_ms > 5000 else 100  # 110 is within a record
         written = 130 if now_ms > 4000 else 120 if now_ms > 2000 else 100
-        primary.record_sample(primary.begin_sample(), now_ms, WalPosition(1, Lsn(written)), now_ms + 1, Lsn(flushed))
-        assert primary.compute_lag_ms(WalPosition(1, Lsn(100))) == 0
-    primary.record_sample(primary.begin_sample(), 20_000, WalPosition(1, Lsn(130)), 20_001, Lsn(130))
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(100))) == 251
-    primary.record_sample(primary.begin_sample(), 30_000, WalPosition(1, Lsn(130)), 30_001, Lsn(130))
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(120))) == 10_251
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(130))) == 0
+        primary.record_sample(primary.begin_sample(), now_ms, EpochLsn(1, Lsn(written)), now_ms + 1, Lsn(flushed))
+        assert primary.compute_lag_ms(EpochLsn(1, Lsn(100))) == 0
+    primary.record_sample(primary.begin_sample(), 20_000, EpochLsn(1, Lsn(130)), 20_001, Lsn(130))
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(100))) == 251
+    primary.record_sample(primary.begin_sample(), 30_000, EpochLsn(1, Lsn(130)), 30_001, Lsn(130))
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(120))) == 10_251
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(130))) == 0
 
 
 def test_lag_is_unknown_until_a_record_end_is_flushed() -> None:
     primary = PrimaryWalTracker()
-    primary.record_sample(primary.begin_sample(), 0, WalPosition(1, Lsn(120)), 1, Lsn(110))
-    assert not primary.can_measure_lag(WalPosition(1, Lsn(100)))
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(110))) == 0
-    primary.record_sample(primary.begin_sample(), 2, WalPosition(1, Lsn(120)), 3, Lsn(120))
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(120))) == 0
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(100))) is None
+    primary.record_sample(primary.begin_sample(), 0, EpochLsn(1, Lsn(120)), 1, Lsn(110))
+    assert not primary.can_measure_lag(EpochLsn(1, Lsn(100)))
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(110))) == 0
+    primary.record_sample(primary.begin_sample(), 2, EpochLsn(1, Lsn(120)), 3, Lsn(120))
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(120))) == 0
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(100))) is None
 
 
 def test_standby_gets_a_grace_period_for_the_first_sample() -> None:
     """On a busy cluster, the standby has not replayed the first sample when a proxy starts or an epoch begins."""
     primary = PrimaryWalTracker()
     for now_ms in range(0, INITIAL_GRACE_MS, 250):
-        primary.record_sample(primary.begin_sample(), now_ms, WalPosition(1, Lsn(120)), now_ms + 1)
-        assert not primary.can_measure_lag(WalPosition(1, Lsn(119)))
-        assert primary.can_measure_lag(WalPosition(1, Lsn(120)))
-    primary.record_sample(primary.begin_sample(), INITIAL_GRACE_MS, WalPosition(1, Lsn(120)), INITIAL_GRACE_MS + 1)
-    assert primary.can_measure_lag(WalPosition(1, Lsn(119)))
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(119))) is None
+        primary.record_sample(primary.begin_sample(), now_ms, EpochLsn(1, Lsn(120)), now_ms + 1)
+        assert not primary.can_measure_lag(EpochLsn(1, Lsn(119)))
+        assert primary.can_measure_lag(EpochLsn(1, Lsn(120)))
+    primary.record_sample(primary.begin_sample(), INITIAL_GRACE_MS, EpochLsn(1, Lsn(120)), INITIAL_GRACE_MS + 1)
+    assert primary.can_measure_lag(EpochLsn(1, Lsn(119)))
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(119))) is None
 
 
 def test_slow_flushes_do_not_hide_lag() -> None:
     """The unflushed positions exceed their limit, and the primary then loses its unflushed WAL."""
     primary = PrimaryWalTracker()
-    primary.record_sample(primary.begin_sample(), 0, WalPosition(1, Lsn(10)), 0, Lsn(10))
+    primary.record_sample(primary.begin_sample(), 0, EpochLsn(1, Lsn(10)), 0, Lsn(10))
     for n in range(2 * UNFLUSHED_MAX):
-        primary.record_sample(primary.begin_sample(), 1000, WalPosition(1, Lsn(100 + n)), 1000, Lsn(10))
-    primary.record_sample(primary.begin_sample(), 2000, WalPosition(1, Lsn(9000)), 2000, Lsn(500))
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(499))) == 1000
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(500))) == 0
-    primary.record_sample(primary.begin_sample(), 3000, WalPosition(1, Lsn(600)), 3000, Lsn(550))
-    primary.record_sample(primary.begin_sample(), 4000, WalPosition(1, Lsn(700)), 4000, Lsn(650))
-    assert primary.compute_lag_ms(WalPosition(1, Lsn(600))) == 0
+        primary.record_sample(primary.begin_sample(), 1000, EpochLsn(1, Lsn(100 + n)), 1000, Lsn(10))
+    primary.record_sample(primary.begin_sample(), 2000, EpochLsn(1, Lsn(9000)), 2000, Lsn(500))
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(499))) == 1000
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(500))) == 0
+    primary.record_sample(primary.begin_sample(), 3000, EpochLsn(1, Lsn(600)), 3000, Lsn(550))
+    primary.record_sample(primary.begin_sample(), 4000, EpochLsn(1, Lsn(700)), 4000, Lsn(650))
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(600))) == 0
 
 
 @pytest.mark.parametrize(
@@ -141,10 +141,10 @@ def test_slow_flushes_do_not_hide_lag() -> None:
 def test_header_of_an_unwritten_page_need_not_be_replayed(named: int, end: int) -> None:
     primary = PrimaryWalTracker()
     primary.geometry = WalGeometry(page_bytes=8192, segment_bytes=1 << 20)
-    before, at_end = WalPosition(1, Lsn(end - 1)), WalPosition(1, Lsn(end))
-    assert primary.is_visible(WalPosition(1, Lsn(named)), at_end)
-    assert not primary.is_visible(WalPosition(1, Lsn(named)), before)
-    primary.record_sample(primary.begin_sample(), 0, WalPosition(1, Lsn(named)), 1, Lsn(end))
+    before, at_end = EpochLsn(1, Lsn(end - 1)), EpochLsn(1, Lsn(end))
+    assert primary.is_visible(EpochLsn(1, Lsn(named)), at_end)
+    assert not primary.is_visible(EpochLsn(1, Lsn(named)), before)
+    primary.record_sample(primary.begin_sample(), 0, EpochLsn(1, Lsn(named)), 1, Lsn(end))
     assert primary.compute_lag_ms(at_end) == 0
     assert primary.compute_lag_ms(before) is None
 
@@ -159,7 +159,7 @@ def test_current_standby_has_no_lag_and_stalled_standby_accumulates_it(seed: int
     rng, primary = random.Random(seed), PrimaryWalTracker()
     ends, flushed, now_ms, stuck = [1000], 1000, 0.0, 1000
     stuck_since_ms: float | None = None
-    primary.record_sample(primary.begin_sample(), now_ms, WalPosition(1, Lsn(stuck)), now_ms)
+    primary.record_sample(primary.begin_sample(), now_ms, EpochLsn(1, Lsn(stuck)), now_ms)
     for _ in range(300):
         now_ms += 250
         if rng.random() < 0.5:
@@ -167,12 +167,12 @@ def test_current_standby_has_no_lag_and_stalled_standby_accumulates_it(seed: int
         if rng.random() < 0.3:
             flushed = rng.choice((ends[-1], max(flushed, ends[-1] - ends[-1] % PAGE)))
         shown = max((end for end in ends if end <= flushed), default=1000)
-        primary.record_sample(primary.begin_sample(), now_ms, WalPosition(1, Lsn(ends[-1])), now_ms, Lsn(flushed))
-        assert primary.compute_lag_ms(WalPosition(1, Lsn(shown))) == 0
+        primary.record_sample(primary.begin_sample(), now_ms, EpochLsn(1, Lsn(ends[-1])), now_ms, Lsn(flushed))
+        assert primary.compute_lag_ms(EpochLsn(1, Lsn(shown))) == 0
         if stuck_since_ms is None and flushed == ends[-1] > stuck:
             stuck_since_ms = now_ms
         if stuck_since_ms is not None:
-            lag_ms = primary.compute_lag_ms(WalPosition(1, Lsn(stuck)))
+            lag_ms = primary.compute_lag_ms(EpochLsn(1, Lsn(stuck)))
             assert lag_ms is not None
             assert lag_ms >= now_ms - stuck_since_ms
 
@@ -180,12 +180,12 @@ def test_current_standby_has_no_lag_and_stalled_standby_accumulates_it(seed: int
 @pytest.mark.parametrize("text", ["", "7", "7:", "x:0/1", "-1:0/1", "7:0/zz", "0/3000148", "7:0/1:0/2"])
 def test_malformed_token_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"invalid (WAL position|LSN)"):
-        WalPosition.parse(text)
+        EpochLsn.parse(text)
 
 
 @given(st.integers(0, 2**31), st.integers(0, 2**63))
 def test_token_round_trip(epoch: int, lsn: int) -> None:
-    assert WalPosition.parse(str(WalPosition(epoch, Lsn(lsn)))) == WalPosition(epoch, Lsn(lsn))
+    assert EpochLsn.parse(str(EpochLsn(epoch, Lsn(lsn)))) == EpochLsn(epoch, Lsn(lsn))
 
 
 @dataclass
@@ -202,7 +202,7 @@ class WalModel:
     """Epoch and replay position of each standby."""
     forks: dict[int, int] = field(default_factory=dict)
     """Divergence point of each epoch after the first."""
-    under_way: tuple[int, float, WalPosition | None] | None = None
+    under_way: tuple[int, float, EpochLsn | None] | None = None
     now_ms: float = 0.0
 
     def step(self) -> None:
@@ -218,7 +218,7 @@ class WalModel:
         if self.under_way is None:
             self.under_way = self.primary.begin_sample(), self.now_ms, None
         elif self.under_way[2] is None:
-            self.under_way = *self.under_way[:2], WalPosition(self.epoch, Lsn(self.log))
+            self.under_way = *self.under_way[:2], EpochLsn(self.epoch, Lsn(self.log))
         else:
             self.primary.record_sample(*self.under_way[:2], self.under_way[2], self.now_ms)
             self.under_way = None
@@ -261,7 +261,7 @@ def test_standby_is_used_only_with_all_writes_and_eventually_is_used(seed: int) 
             if needed is None:
                 continue
             for index, (follows, reached) in enumerate(model.replayed):
-                if model.primary.is_visible(needed, WalPosition(follows, Lsn(reached))):
+                if model.primary.is_visible(needed, EpochLsn(follows, Lsn(reached))):
                     used += 1
                     assert model.is_there(epoch, position, index)
     # Liveness: after one more sample, every fully replayed standby of the current epoch qualifies.
@@ -272,7 +272,7 @@ def test_standby_is_used_only_with_all_writes_and_eventually_is_used(seed: int) 
     for mark, _, _ in model.written[-5:]:
         needed = model.primary.find_covering_position(mark)
         assert needed is not None
-        assert model.primary.is_visible(needed, WalPosition(model.epoch, Lsn(model.log)))
+        assert model.primary.is_visible(needed, EpochLsn(model.epoch, Lsn(model.log)))
 
 
 def test_excluded_standby_returns_after_the_readmit_delay() -> None:

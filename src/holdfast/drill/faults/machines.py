@@ -331,7 +331,7 @@ class WaitForQuorumSize(DrillAction):
 
 
 @dataclass(frozen=True, slots=True)
-class KillPostgres(DrillAction):
+class CrashPostgres(DrillAction):
     """SIGKILL of all PostgreSQL processes of a node. The agent keeps running."""
 
     role: FaultTarget

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.drill.faults.machines import KillPostgres
+from holdfast.drill.faults.machines import CrashPostgres
 from holdfast.drill.load.client_group import ClientGroup
 from holdfast.drill.overload import dataset
 from holdfast.drill.overload.compare import CompareProtection, OverloadScenario
@@ -140,7 +140,7 @@ OVERLOAD_DRILLS = (
             "SIGKILL of the primary's PostgreSQL, with the new primary slowed for 6 s",
             (ClientGroup("visitors", dataset.PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
             CRITICAL_FIRST_POLICY,
-            faults=(ContendForCpu(6.0), KillPostgres(FaultTarget.LEADER)),
+            faults=(ContendForCpu(6.0), CrashPostgres(FaultTarget.LEADER)),
             max_failovers=1,
         ),
     ),
@@ -153,7 +153,7 @@ OVERLOAD_DRILLS = (
             "SIGKILL of the primary's PostgreSQL at peak load",
             (ClientGroup("visitors", dataset.PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
             CRITICAL_FIRST_POLICY,
-            faults=(KillPostgres(FaultTarget.LEADER),),
+            faults=(CrashPostgres(FaultTarget.LEADER),),
             max_failovers=1,
             is_peak=True,
         ),

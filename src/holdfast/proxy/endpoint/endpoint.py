@@ -52,7 +52,7 @@ from holdfast.proxy.pool.server_connection import (
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 from holdfast.proxy.protocol.prerequisites import build_import_probe
-from holdfast.proxy.reads.freshness import WalPosition
+from holdfast.proxy.reads.freshness import EpochLsn
 from holdfast.proxy.reads.stale_cache import StaleCache
 from holdfast.proxy.reads.standbys import ReadReplicaSet
 from holdfast.proxy.routing.route_cache import LeaseDeadline, RouteCache
@@ -221,7 +221,7 @@ class Endpoint:
         unhealthy = [target for target in ordered if target not in healthy]
         return healthy + ([primary] if primary is not None else []) + unhealthy
 
-    def find_caught_up_targets(self, position: WalPosition) -> list[ServerTarget]:
+    def find_caught_up_targets(self, position: EpochLsn) -> list[ServerTarget]:
         """Return the servers that are known to have a position, the best first."""
         return [target for target in self._list_targets() if self.replicas.has_replayed(target, position)]
 

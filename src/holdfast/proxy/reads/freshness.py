@@ -47,7 +47,7 @@ class WriteMark:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class WalPosition:
+class EpochLsn:
     """An LSN within an epoch, written as in a read-your-writes token: ``7:0/3000148``."""
 
     epoch: int
@@ -57,7 +57,7 @@ class WalPosition:
         return f"{self.epoch}:{self.lsn}"
 
     @classmethod
-    def parse(cls, text: str) -> WalPosition:
+    def parse(cls, text: str) -> EpochLsn:
         """Parse a token. Raises `ValueError`."""
         epoch, colon, lsn = text.strip().partition(":")
         if not (colon and epoch.isascii() and epoch.isdigit()):
@@ -88,12 +88,12 @@ class PrimaryWalTracker:
         self.last_sample_number = 0
         self.geometry: WalGeometry | None = None
         self._last_result_ms = 0.0
-        self._samples: deque[tuple[int, WalPosition]] = deque(maxlen=SAMPLES_MAX)
+        self._samples: deque[tuple[int, EpochLsn]] = deque(maxlen=SAMPLES_MAX)
         self._history: deque[tuple[float, Lsn]] = deque(maxlen=HISTORY_MAX)  # of the newest epoch
         self._unflushed: deque[Lsn] = deque()
         self._flushed = Lsn(0)
         self._sendable: Lsn | None = None  # the last known record end that is flushed
-        self._epoch_start: WalPosition | None = None
+        self._epoch_start: EpochLsn | None = None
 
     def begin_sample(self) -> int:
         """Return the number of a sample that is about to be sent."""
@@ -101,13 +101,13 @@ class PrimaryWalTracker:
         return self.last_sample_number
 
     def record_sample(
-        self, number: int, sent_ms: float, position: WalPosition, now_ms: float, flushed: Lsn | None = None
+        self, number: int, sent_ms: float, position: EpochLsn, now_ms: float, flushed: Lsn | None = None
     ) -> None:
         """Record the primary's insert LSN and flush LSN (None if equal).
 
         Samples from a superseded epoch are ignored.
         """
-        position = WalPosition(position.epoch, self._to_record_end(position.lsn))
+        position = EpochLsn(position.epoch, self._to_record_end(position.lsn))
         if self._epoch_start is None or position.epoch > self._epoch_start.epoch:
             self._epoch_start = position
             self._history.clear()
@@ -135,17 +135,17 @@ class PrimaryWalTracker:
         return lsn if self.geometry is None else self.geometry.to_record_end(lsn)
 
     @property
-    def latest(self) -> WalPosition | None:
+    def latest(self) -> EpochLsn | None:
         return self._samples[-1][1] if self._samples else None
 
-    def find_covering_position(self, mark: WriteMark) -> WalPosition | None:
+    def find_covering_position(self, mark: WriteMark) -> EpochLsn | None:
         """Return the earliest position known to include all writes before ``mark``, or None if there is none yet."""
         if not self._samples or self._samples[-1][0] <= mark.sample_number:
             return None
         after = itertools.takewhile(lambda sample: sample[0] > mark.sample_number, reversed(self._samples))
         return min((position for _, position in after if position.epoch >= mark.epoch), default=None)
 
-    def is_visible(self, required: WalPosition, replayed: WalPosition) -> bool:
+    def is_visible(self, required: EpochLsn, replayed: EpochLsn) -> bool:
         """Return whether a standby at ``replayed`` shows all changes up to ``required``."""
         if required.epoch == replayed.epoch:
             return replayed.lsn >= self._to_record_end(required.lsn)
@@ -153,7 +153,7 @@ class PrimaryWalTracker:
             return False
         return replayed.lsn >= self._epoch_start.lsn
 
-    def can_measure_lag(self, replayed: WalPosition) -> bool:
+    def can_measure_lag(self, replayed: EpochLsn) -> bool:
         newest = self.latest
         if newest is None or newest.epoch != replayed.epoch:
             return False
@@ -162,7 +162,7 @@ class PrimaryWalTracker:
         first_ms, first = self._history[0]
         return replayed.lsn >= first or self._last_result_ms - first_ms >= INITIAL_GRACE_MS
 
-    def compute_lag_ms(self, replayed: WalPosition) -> float | None:
+    def compute_lag_ms(self, replayed: EpochLsn) -> float | None:
         """Return the age of the newest flushed position that a standby has replayed, or 0 if it is caught up.
 
         Return None if the standby is behind the whole history or lag cannot be measured yet. The value does not grow

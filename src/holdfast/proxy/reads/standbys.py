@@ -80,7 +80,7 @@ class _LsnSampler:
         self.replicas = replicas
         self.connected_tick = 0
         self.confirmed_tick = 0
-        self.position: freshness.WalPosition | None = None
+        self.position: freshness.EpochLsn | None = None
         """A standby's replay position, or None if it is unknown for the current incarnation."""
         self.was_requested = False
         """True if the last sample was taken on demand."""
@@ -136,7 +136,7 @@ class _LsnSampler:
         replicas.counters.samples += 1
         rows = await connection.query(_PRIMARY_LSN_SQL if target.is_primary else _REPLAY_LSN_SQL)
         values = [b"" if value is None else value for value in rows[0]]
-        position = freshness.WalPosition(target.epoch, Lsn.parse(values[0].decode()))
+        position = freshness.EpochLsn(target.epoch, Lsn.parse(values[0].decode()))
         if target.is_primary:
             flushed = Lsn.parse(values[1].decode())
             replicas.primary.geometry = freshness.WalGeometry(page_bytes=int(values[2]), segment_bytes=int(values[3]))
@@ -358,7 +358,7 @@ class ReadReplicaSet:
         ]
         return [members[index] for index in freshness.rank_standbys(choices, self.bounds, self._round_robin_index)]
 
-    def has_replayed_all(self, replica: ReadReplica, required_positions: Iterable[freshness.WalPosition]) -> bool:
+    def has_replayed_all(self, replica: ReadReplica, required_positions: Iterable[freshness.EpochLsn]) -> bool:
         """Return whether a standby is known to have replayed all the positions; if not, start fast polling."""
         position = replica.sampler.position
         if position is not None and all(self.primary.is_visible(required, position) for required in required_positions):
@@ -382,7 +382,7 @@ class ReadReplicaSet:
         choices = [freshness.ReadCandidate(self._count_connections(t), *known.get(t.node, (0.0,))) for t in targets]
         return [targets[index] for index in freshness.rank_standbys(choices, self.bounds, round_robin_index)]
 
-    def has_replayed(self, target: ServerTarget, position: freshness.WalPosition, after_tick: int = 0) -> bool:
+    def has_replayed(self, target: ServerTarget, position: freshness.EpochLsn, after_tick: int = 0) -> bool:
         """Return whether a server is known to have a position; if not, ask it again.
 
         A restarted standby may have less than before, so only a sample taken after ``after_tick`` counts.

@@ -24,7 +24,7 @@ from holdfast.proxy.protocol.prerequisites import (
     read_prerequisites,
 )
 from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
-from holdfast.proxy.reads.freshness import WalPosition
+from holdfast.proxy.reads.freshness import EpochLsn
 from holdfast.proxy.routing.router import ServerTarget
 from holdfast.proxy.session.fast_path import FastPath
 
@@ -60,7 +60,7 @@ class Placement:
     def __init__(self, session: FastPath, requester: ServerRequester) -> None:
         self._session = session
         self._requester = requester
-        self._token: WalPosition | None = None  # the highest that the session has set, or is setting
+        self._token: EpochLsn | None = None  # the highest that the session has set, or is setting
         self._snapshot = b""  # already located for this transaction
         self._is_placed = False  # the server of this transaction has been chosen
         self.preamble = _NO_PREAMBLE  # of the transaction that is being moved
@@ -78,7 +78,7 @@ class Placement:
         """Forget the last transaction's placement, and take the token from the session's settings."""
         session = self._session
         token = get_wait_for_token(session.state.proxy_settings, session.login.parameters)
-        self._token = None if token is None else WalPosition(*token)
+        self._token = None if token is None else EpochLsn(*token)
         self._snapshot, self._is_placed, session.is_fast_path_allowed = b"", False, token is None
 
     def find_unmet(self, server: ServerConnection, buffer: bytes, start: int) -> Prerequisites | None:
@@ -91,7 +91,7 @@ class Placement:
             buffer, start, session.requests.texts, entire_batch=queue.is_between_statements
         )
         if prerequisites.token is not None:
-            self._token = max(filter(None, (self._token, WalPosition(*prerequisites.token))))
+            self._token = max(filter(None, (self._token, EpochLsn(*prerequisites.token))))
             session.is_fast_path_allowed = False
         is_unmet = prerequisites.snapshot not in (b"", self._snapshot) or self._must_wait(server, prerequisites)
         return prerequisites if is_unmet else None

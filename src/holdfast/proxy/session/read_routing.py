@@ -44,7 +44,7 @@ from holdfast.proxy.protocol.standby_read import (
     build_standby_request,
     update_backend_state,
 )
-from holdfast.proxy.reads.freshness import WalPosition, WriteMark
+from holdfast.proxy.reads.freshness import EpochLsn, WriteMark
 from holdfast.proxy.reads.response_drain import ResponseDrain
 from holdfast.proxy.reads.standbys import ReadReplica
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
@@ -76,7 +76,7 @@ class ReadRouter:
         """True from sending a possible write to the primary until its response is known to be complete."""
         self._write_mark: WriteMark | None = None
         """The time when that response was complete, until a WAL position that covers it is known."""
-        self._written_position: WalPosition | None = None
+        self._written_position: EpochLsn | None = None
         """A WAL position that covers all of the session's writes."""
         self._primary_lacks_unnamed = False
         """True if the client's unnamed statement was prepared only on a standby."""
@@ -169,7 +169,7 @@ class ReadRouter:
             and not (quarantine.is_enabled and quarantine.is_quarantined(text))
         )
 
-    def _get_required_positions(self) -> list[WalPosition] | None:
+    def _get_required_positions(self) -> list[EpochLsn] | None:
         """Return the WAL positions that a standby must have replayed, or None if they are not known yet."""
         if self._may_write:
             self._write_mark, self._may_write = self._replicas.mark_write(), False
@@ -182,9 +182,9 @@ class ReadRouter:
         token = self._get_token_position()
         return [position for position in (self._written_position, token) if position is not None]
 
-    def _get_token_position(self) -> WalPosition | None:
+    def _get_token_position(self) -> EpochLsn | None:
         token = get_wait_for_token(self._session.state.proxy_settings, self._session.login.parameters)
-        return None if token is None else WalPosition(*token)
+        return None if token is None else EpochLsn(*token)
 
     def _try_read_on_standby(self, data: bytes, *, may_wait: bool) -> bool:
         """Send the batch to a standby or wait for one; return False if the primary must execute it."""
