@@ -53,11 +53,11 @@ class DcsKeys:
         return f"{self.clocks}{owner}"
 
     def event_head(self, source: str) -> str:
-        """Return the key of the last link of a writer's hash chain."""
+        """Return the key that stores the last link of a writer's hash chain."""
         return f"{self.event_heads}{source}"
 
     def event_base(self, source: str) -> str:
-        """Return the key of the last link that was trimmed from a writer's hash chain."""
+        """Return the key that stores the last link trimmed from a writer's hash chain."""
         return f"{self.event_bases}{source}"
 
     def proxy_epoch(self, proxy: str) -> str:

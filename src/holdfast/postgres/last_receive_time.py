@@ -23,5 +23,8 @@ class WalReceiveTracker:
         self._received_at_s, self._end_lsn = at_s, end
 
     def get_last_receive_s(self, end: Lsn, now_s: float) -> float:
-        """Return the bound, given the final end of WAL after streaming has stopped."""
+        """Return the latest time at which the standby can have received WAL, or `now_s` if that is unknown.
+
+        `end` is the end of WAL after streaming has stopped.
+        """
         return self._received_at_s if self._received_at_s is not None and end == self._end_lsn else now_s

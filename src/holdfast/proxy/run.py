@@ -486,7 +486,7 @@ class Proxy:
         return self._parameter_cache.get(key)
 
     def cache_parameters(self, key: Hashable, parameters: dict[str, str]) -> None:
-        """Store server parameters, for clients that log in while no primary is available."""
+        """Store ParameterStatus values for later logins that are pooled or find no server available."""
         self._parameter_cache.pop(key, None)
         if len(self._parameter_cache) >= PARAMETER_CACHE_MAX:
             self._parameter_cache.pop(next(iter(self._parameter_cache)))

@@ -310,7 +310,7 @@ class SimulatedServer:
     ) -> None:
         postgres, directory = self.postgres, self.postgres.directory
         if postgres.running or directory is None or not directory.complete:
-            raise PostgresError("only a complete and stopped directory can be rewound")
+            raise PostgresError("could not rewind: the server is running or has no complete data directory")
         source_dir = await self._get_source_directory(source)
         source_position = source_dir.flushed_position()
         if local_end.timeline == source_position.timeline and local_end.lsn > source_position.lsn:

@@ -110,7 +110,7 @@ def classify_controls(sql: bytes) -> list[TransactionControl]:
 
 
 def _get_statement_prefix(text: bytes) -> bytes:
-    """Return a prefix that suffices for `classify_control`, skipping leading comments."""
+    """Return enough of a statement for `classify_control`: all of a short one, the first words of a long one."""
     if len(text) <= LONG_SQL_BYTES:
         return text
     match = _DML_PREFIX.match(text)

@@ -25,7 +25,7 @@ from holdfast.model.errors import HoldfastError
 
 MAX_LAG_MS, READMIT_DELAY_MS = 1000, 2000
 TOLERANCE_MS = 3000
-"""Allowed delay of the exclusion. The proxy polls four times per second, but less often on a busy machine."""
+"""Time allowed for the proxy to notice the lag. It polls four times per second, or less often on a busy machine."""
 MAX_BASELINE_P99_MS = 2000
 READMIT_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.1
@@ -61,14 +61,14 @@ class ReadRoutingHistory:
 
     @property
     def excluded_after_ms(self) -> float | None:
-        """Time from the pause of replay to the exclusion."""
+        """Time from the pause of WAL replay until the proxy stopped sending reads to the standby."""
         return next(
             (k.at_ms - self.paused_ms for k in self.samples if not k.serves_reads and k.at_ms >= self.paused_ms), None
         )
 
     @property
     def readmitted_after_ms(self) -> float | None:
-        """Time from the resumption of replay to the readmission."""
+        """Time from the resumption of WAL replay until the proxy sent reads to the standby again."""
         return next(
             (k.at_ms - self.resumed_ms for k in self.samples if k.serves_reads and k.at_ms >= self.resumed_ms), None
         )

@@ -63,7 +63,7 @@ class LostRowSource:
         return tuple(common)
 
     def load_table(self, table: str, spec: ReconcileSpec, columns: Sequence[str]) -> tuple[list[LostRow], list[str]]:
-        """Return the lost rows of a table and, in parallel, the kind of each change."""
+        """Return the lost rows of a table, and a list in the same order with the kind of change to each row."""
         lost_rows: list[LostRow] = []
         kinds: list[str] = []
         for index, row in self.iter_rows(table):

@@ -96,7 +96,10 @@ class PreparedStatementMap:
         self._has_unnamed = True
 
     def reconcile(self, prepared: Mapping[bytes, bytes]) -> None:
-        """Adopt the confirmed statements in `SessionState.prepared`. No response may be pending."""
+        """Replace unconfirmed statement definitions with those that the server has confirmed.
+
+        `prepared` is `SessionState.prepared`. No response may be pending.
+        """
         self.may_have_stale_names = False
         if self.has_unconfirmed_changes:
             parse_messages = {name: parse for name, parse in prepared.items() if parse[0] == m.PARSE}

@@ -203,7 +203,7 @@ class StandbyResponse:
         return False
 
     def reject(self) -> None:
-        """Discard the response unless part of it has been forwarded."""
+        """Mark the read as failed and discard its response, unless part of it has been forwarded to the client."""
         self._fail()
 
     def _fail(self, *, is_connection_dirty: bool = False) -> None:
