@@ -12,7 +12,7 @@ import structlog
 from holdfast.agent.coordinator import ActionHandlers, Coordinator
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.dependencies import CaptureHooks, LocalServer
-from holdfast.agent.observer import Observer
+from holdfast.agent.observation_builder import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentState, PersistentStateStore
 from holdfast.config.settings import NodeSettings

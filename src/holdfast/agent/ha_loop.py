@@ -17,14 +17,14 @@ from holdfast.agent.fencing.watchdog import Watchdog
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.health_monitor import HealthMonitor
 from holdfast.agent.hooks import RoleChangeHooks
-from holdfast.agent.observer import Observer, PollResult, find_leader_or_candidate
+from holdfast.agent.observation_builder import Observer, PollResult, find_leader_or_candidate
 from holdfast.agent.operator_requests import ClusterControl
 from holdfast.agent.peers import PeerMonitor, PrimaryProbe
 from holdfast.agent.poll_interval import needs_fast_polling
+from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.agent.publisher import NodePublisher
 from holdfast.agent.reporting import build_node_record, build_node_report
 from holdfast.agent.slots import SlotManager
-from holdfast.agent.status_changes import HealthStatusRecorder
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
 from holdfast.config.policy import Policy
 from holdfast.config.settings import NodeSettings

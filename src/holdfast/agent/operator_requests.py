@@ -12,7 +12,7 @@ from pydantic import JsonValue
 
 from holdfast.admission.quarantine import apply_operator_decision
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.observer import find_leader_or_candidate
+from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog

@@ -18,7 +18,7 @@ from holdfast.agent.http_api import AgentApi
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
-from holdfast.agent.role_passwords import RoleRepairService
+from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness
 from holdfast.api.service import ServiceRoute
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
@@ -29,7 +29,7 @@ from holdfast.forensics.capture.manager import CaptureCollector
 from holdfast.forensics.capture.repository import read_captures
 from holdfast.forensics.capture.scheduler import CaptureManager
 from holdfast.forensics.lost import service as lost
-from holdfast.forensics.lost.accounting import read_lost_transaction_reports
+from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.lost_transactions import LostTransactionReport

@@ -11,13 +11,13 @@ from holdfast.agent.coordinator import Coordinator
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.fencing.command import FencingCommand
 from holdfast.agent.findings import HealthFindings
-from holdfast.agent.observer import Observer, PollResult, find_leader_or_candidate
+from holdfast.agent.observation_builder import Observer, PollResult, find_leader_or_candidate
 from holdfast.agent.operator_requests import ClusterControl
 from holdfast.agent.peers import PeerMonitor, PrimaryProbe
+from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.agent.probes import PeerClient, SessionProbe
 from holdfast.agent.publisher import NodePublisher
 from holdfast.agent.reporting import NO_INCARNATION, build_node_report
-from holdfast.agent.status_changes import HealthStatusRecorder
 from holdfast.config.settings import WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs

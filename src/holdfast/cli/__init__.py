@@ -14,7 +14,7 @@ from holdfast import __version__
 from holdfast.cli.exit_status import report_errors
 
 _COMMANDS = {
-    "agent": "holdfast.cli.processes:agent",
+    "agent": "holdfast.cli.daemons:agent",
     "approve": "holdfast.cli.policy:approve",
     "capture": "holdfast.cli.capture:capture",
     "check": "holdfast.cli.check:check",
@@ -30,18 +30,18 @@ _COMMANDS = {
     "outcome": "holdfast.cli.outcome:outcome",
     "pause": "holdfast.cli.policy:pause",
     "policy": "holdfast.cli.policy:policy",
-    "proxy": "holdfast.cli.processes:proxy",
+    "proxy": "holdfast.cli.daemons:proxy",
     "quarantine": "holdfast.cli.quarantine:quarantine",
     "ramp": "holdfast.cli.ramp:ramp",
     "resume": "holdfast.cli.policy:resume",
     "rules": "holdfast.cli.rules:rules",
     "sim": "holdfast.cli.sim:sim",
     "status": "holdfast.cli.status:status",
-    "supervise": "holdfast.cli.processes:supervise",
+    "supervise": "holdfast.cli.daemons:supervise",
     "switchover": "holdfast.cli.switchover:switchover",
     "up": "holdfast.cli.up:up",
     "version": "holdfast.cli.version:version",
-    "witness": "holdfast.cli.processes:witness",
+    "witness": "holdfast.cli.daemons:witness",
 }
 
 

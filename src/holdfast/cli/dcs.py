@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import StepPrinter, directory_option, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.model.quoting import escape_for_terminal
 

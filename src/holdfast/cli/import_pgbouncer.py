@@ -118,8 +118,8 @@ def _build_settings(converted: ImportResult, file: Path, cluster: str, dcs_urls:
     """Build the settings. Raises `ConfigurationError` if they are invalid."""
     from pydantic import ValidationError
 
-    from holdfast.config.dynamic_settings import format_validation_error
     from holdfast.config.settings import ProxySettings
+    from holdfast.config.validation import format_validation_error
     from holdfast.proxy.admin.pgbouncer.conversion import ImportNote
     from holdfast.proxy.pool.users import UserRegistry
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import ProgressBars, directory_option, echo, expand_commands, json_option, print_json
 from holdfast.model.formatting import pluralize
 

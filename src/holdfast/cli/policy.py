@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 from holdfast.model.errors import ConfigurationError
 

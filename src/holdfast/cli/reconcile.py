@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TextIO
 
 import click
 
-from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
@@ -255,7 +255,9 @@ def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled
     if sql_file is not None:
         echo(f"The script is in {sql_file}: review it, then run it on the primary with psql -f")
         if rolled_back:
-            echo(f"  The script rolls back {pluralize(rolled_back, 'transaction')} for you to review; see its comments.")
+            echo(
+                f"  The script rolls back {pluralize(rolled_back, 'transaction')} for you to review; see its comments."
+            )
     elif chosen:
         echo("Add --sql FILE to write a script for them.")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import StepPrinter, directory_option, json_option, print_json
 
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, field_validator
 
-from holdfast.config import dynamic_settings, traffic_classes
+from holdfast.config import traffic_classes, validation
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.json_record import check_format
@@ -54,7 +54,7 @@ class ReadRoute(StrEnum):
     """Read-only statements go to a standby that has replayed the session's writes."""
 
 
-class NodeTags(dynamic_settings.DynamicSettings):
+class NodeTags(validation.DynamicSettings):
     """Per-node policy."""
 
     promotable: bool = True
@@ -63,11 +63,11 @@ class NodeTags(dynamic_settings.DynamicSettings):
     """Among candidates with the same end of WAL, the highest priority is promoted."""
     readable: bool = True
     """Allow proxies to send reads to the node."""
-    zone: str = Field("", pattern=dynamic_settings.ZONE_PATTERN)
+    zone: str = Field("", pattern=validation.ZONE_PATTERN)
     """Among equal candidates, one in the failed primary's zone is preferred."""
 
 
-class Policy(dynamic_settings.DynamicSettings):
+class Policy(validation.DynamicSettings):
     """The policy of a cluster, changed at run time with ``holdfast policy set``."""
 
     durability: Durability = Durability.STRICT
@@ -160,7 +160,7 @@ class Policy(dynamic_settings.DynamicSettings):
     def flatten(self) -> dict[str, Any]:
         """Return the JSON value of every setting under its name in ``holdfast policy set``."""
         values = self.model_dump(mode="json", exclude={"nodes", "classes", "format"})
-        sections: dict[str, dynamic_settings.DynamicSettings] = {
+        sections: dict[str, validation.DynamicSettings] = {
             **self.nodes,
             **{f"classes.{n}": c for n, c in self.get_traffic_classes().items()},
         }
@@ -195,7 +195,7 @@ class Policy(dynamic_settings.DynamicSettings):
         """Parse the stored value; raise `StoredStateError` if it is malformed or has another format."""
         hint = (
             "note its values (`etcdctl get /holdfast/CLUSTER/policy`), delete that key, and set them again with "
-            f"`holdfast policy set` under the names in {dynamic_settings.SETTINGS_PAGE}"
+            f"`holdfast policy set` under the names in {validation.SETTINGS_PAGE}"
         )
         check_format(raw, "policy", POLICY_FORMAT, hint)
         try:
@@ -248,8 +248,8 @@ class Policy(dynamic_settings.DynamicSettings):
 def _format_error(error: Any) -> str:
     name = ".".join(str(section) for section in error["loc"] if section != "[key]")
     if error["type"] == "extra_forbidden":
-        return f"policy {name} is not known: {dynamic_settings.suggest_setting(Policy, error['loc'])}"
-    expectation = dynamic_settings.format_validation_error(error["type"], error["msg"], error.get("ctx"))
+        return f"policy {name} is not known: {validation.suggest_setting(Policy, error['loc'])}"
+    expectation = validation.format_validation_error(error["type"], error["msg"], error.get("ctx"))
     return f"policy {name}: {expectation}, not {error.get('input')!r}"
 
 

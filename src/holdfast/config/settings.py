@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 from pydantic import BaseModel, Field, ValidationError, field_validator
 
-from holdfast.config.dynamic_settings import (
+from holdfast.config.thresholds import Thresholds
+from holdfast.config.timeouts import Timeouts
+from holdfast.config.validation import (
     CLUSTER_NAME_PATTERN,
     HTTP_URL_PATTERN,
     ROLE_PATTERN,
@@ -18,8 +20,6 @@ from holdfast.config.dynamic_settings import (
     format_validation_error,
     suggest_setting,
 )
-from holdfast.config.thresholds import Thresholds
-from holdfast.config.timeouts import Timeouts
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError
 

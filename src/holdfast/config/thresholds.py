@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from holdfast.config.dynamic_settings import Section
+from holdfast.config.validation import Section
 
 
 class Thresholds(Section):

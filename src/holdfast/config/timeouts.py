@@ -6,7 +6,7 @@ from typing import ClassVar, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
-from holdfast.config.dynamic_settings import Section
+from holdfast.config.validation import Section
 
 MAX_LEASE_MS = 120_000
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field, StringConstraints
 
-from holdfast.config.dynamic_settings import CLASS_NAME_PATTERN, DynamicSettings
+from holdfast.config.validation import CLASS_NAME_PATTERN, DynamicSettings
 
 ClassName = Annotated[str, StringConstraints(pattern=CLASS_NAME_PATTERN)]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.config.policy import Durability
-from holdfast.drill.faults import network, planned, sessions
+from holdfast.drill.faults import network, operator_actions, sessions
 from holdfast.drill.faults.dcs import BackUpDcs, RestoreDcs, StartDcs, StopDcs
 from holdfast.drill.faults.machines import (
     BootAllHosts,
@@ -222,7 +222,7 @@ PLANNED_DRILLS = (
         "switchover",
         "A switchover under load",
         "a planned switchover causes only a short wait",
-        steps=(DrillStep(planned.RunSwitchover()),),
+        steps=(DrillStep(operator_actions.RunSwitchover()),),
         expect=Expectation(failover=True, target_stall_ms=300, max_stall_ms=1000, allow_errors=False),
         # A switchover waits for open transactions, so long writers would dominate the stall.
         load=WorkloadSpec(long_writers=0),
@@ -232,8 +232,8 @@ PLANNED_DRILLS = (
         "switchover-under-long-transaction",
         "A switchover while a transaction is left open",
         "an idle transaction delays a switchover by at most the drain timeout, and its client receives an error",
-        prepare=(DrillStep(planned.LeaveTransactionOpen()),),
-        steps=(DrillStep(planned.RunSwitchover()), DrillStep(planned.CheckTransactionTerminated())),
+        prepare=(DrillStep(operator_actions.LeaveTransactionOpen()),),
+        steps=(DrillStep(operator_actions.RunSwitchover()), DrillStep(operator_actions.CheckTransactionTerminated())),
         expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=2500),
         load=WorkloadSpec(long_writers=0),
         scenarios=("A13",),
@@ -243,7 +243,7 @@ PLANNED_DRILLS = (
         "A switchover to a node that is down",
         "a switchover that cannot succeed is rejected with a reason before any client is held",
         prepare=(DrillStep(PowerOff(FaultTarget.STANDBY)),),
-        steps=(DrillStep(planned.RequestInvalidSwitchover(FaultTarget.STANDBY)),),
+        steps=(DrillStep(operator_actions.RequestInvalidSwitchover(FaultTarget.STANDBY)),),
         repair=(DrillStep(PowerOn()),),
         expect=EXPECT_NO_FAILOVER,
         scenarios=("A13",),
@@ -253,14 +253,14 @@ PLANNED_DRILLS = (
         "Every host is shut down and booted, the primary's last",
         "rebooting all hosts requires only one switchover",
         steps=(
-            DrillStep(planned.ShutDownHost(FaultTarget.STANDBY)),
+            DrillStep(operator_actions.ShutDownHost(FaultTarget.STANDBY)),
             DrillStep(PowerOn(), 1.0),
             DrillStep(WaitUntilHealthy()),
-            DrillStep(planned.ShutDownHost(FaultTarget.OTHER_STANDBY)),
+            DrillStep(operator_actions.ShutDownHost(FaultTarget.OTHER_STANDBY)),
             DrillStep(PowerOn(), 1.0),
             DrillStep(WaitUntilHealthy()),
-            DrillStep(planned.RunSwitchover()),
-            DrillStep(planned.ShutDownHost(FaultTarget.PRIMARY)),
+            DrillStep(operator_actions.RunSwitchover()),
+            DrillStep(operator_actions.ShutDownHost(FaultTarget.PRIMARY)),
             DrillStep(PowerOn(), 1.0),
         ),
         expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=2000, allow_errors=False),
@@ -294,7 +294,7 @@ DCS_DRILLS = (
         prepare=(DrillStep(BackUpDcs()), DrillStep(WaitUntilHealthy(), 5.0)),
         steps=(
             DrillStep(CrashPostgres(FaultTarget.PRIMARY)),
-            DrillStep(planned.WaitUntilServing()),
+            DrillStep(operator_actions.WaitUntilServing()),
             DrillStep(WaitUntilHealthy()),
             DrillStep(RestoreDcs()),
         ),
@@ -433,7 +433,7 @@ POLICY_DRILLS = (
         "asynchronous-crash",
         "The primary of an asynchronous cluster loses power while its standbys lag",
         "only unreplicated transactions are lost, and all of them are reported and can be restored",
-        prepare=(DrillStep(planned.SetDurability(Durability.ASYNCHRONOUS)),),
+        prepare=(DrillStep(operator_actions.SetDurability(Durability.ASYNCHRONOUS)),),
         steps=(
             DrillStep(network.PartitionStandbys()),
             DrillStep(PowerOff(FaultTarget.PRIMARY), 0.15),

@@ -9,7 +9,7 @@ from typing import Final
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
-from holdfast.postgres.commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
+from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.instance import Instance
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 

@@ -29,11 +29,11 @@ from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.lease_watchdog import LeaseWatchdog
 from holdfast.postgres.process import PidFile, Postmaster, StopMode, kill_server_processes
 from holdfast.postgres.recovery_parameters import build_recovery_options
-from holdfast.postgres.reload import ReloadTracker
 from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession
-from holdfast.postgres.standby_record import clear_record, is_promoted_externally, record_standby
+from holdfast.postgres.standby_names_reload import ReloadTracker
 from holdfast.postgres.startup_errors import ServerLogCursor, prune_logs
 from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
+from holdfast.postgres.unexpected_promotion import clear_record, is_promoted_externally, record_standby
 from holdfast.postgres.wal.control_file import WalEndFinder, read_control
 from holdfast.postgres.wal.retention import CheckpointTracker
 from holdfast.postgres.wal.timelines import list_timelines, remove_histories_above

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from holdfast.model.findings import HealthFinding
-from holdfast.postgres import foreign_files, replication, schema
+from holdfast.postgres import operator_files, replication, schema
 from holdfast.postgres.config import BARRIER, HbaState
 from holdfast.postgres.epochs import restore_epoch_records
 from holdfast.postgres.instance import Instance
@@ -97,14 +97,14 @@ class ServerRepairs:
 
         def scan() -> tuple[list[Path], bool]:
             record_volumes(layout)
-            unreadable = foreign_files.find_unreadable(layout, instance.installation.major)
+            unreadable = operator_files.find_unreadable(layout, instance.installation.major)
             return unreadable, any(layout.set_aside_dir.glob("*"))
 
         unreadable, is_any_aside = await instance.disk.call("files", scan, None)
         if unreadable or is_any_aside:
             ((is_needed,),) = await instance.get_session("maintenance").fetch(_IS_NODE_MISSING_QUERY, (REWIND_SLOT,))
-            set_aside = partial(foreign_files.set_aside, layout, unreadable)
-            restore = partial(foreign_files.restore_set_aside, layout, replace=False)
+            set_aside = partial(operator_files.set_aside, layout, unreadable)
+            restore = partial(operator_files.restore_set_aside, layout, replace=False)
             await instance.disk.call("files", set_aside if is_needed else restore, None)
         return unreadable
 

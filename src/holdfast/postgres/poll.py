@@ -83,7 +83,7 @@ class ServerPoll:
     """True if the startup process is waiting on a recovery conflict."""
     primary_slot_name: str
     syncrep_processes: Mapping[int, bool]
-    """PIDs of the checkpointer and the walsenders, each with True if the process is idle (see `reload`)."""
+    """PIDs of the checkpointer and the walsenders, each with True if the process is idle (see `ReloadTracker`)."""
 
     @property
     def is_wal_end_known(self) -> bool:

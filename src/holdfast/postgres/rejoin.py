@@ -21,7 +21,7 @@ from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisF
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.model.server_view import Upstream
 from holdfast.model.session_options import build_options
-from holdfast.postgres import foreign_files, volumes
+from holdfast.postgres import operator_files, volumes
 from holdfast.postgres.config import BARRIER, RuntimeConfig, build_upstream_conninfo
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import WORK_DIR, read_system_identifier
@@ -135,7 +135,7 @@ async def _run_rewind(
     await _finish_recovery(instance, local_end, progress)
     progress("rewinding", 0.0)
     try:
-        await run_in_thread(foreign_files.protect_from_rewind, layout, instance.installation.major)
+        await run_in_thread(operator_files.protect_from_rewind, layout, instance.installation.major)
         return await run_program(
             instance.installation,
             ["pg_rewind", "-D", str(layout.data_dir), "--source-server", conninfo, "-R", "-P"],
@@ -144,7 +144,7 @@ async def _run_rewind(
             working_dir=layout.agent_dir,
         )
     finally:
-        await run_in_thread(foreign_files.restore_set_aside, layout, replace=True)
+        await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
 
 
 async def _finish_recovery(instance: Instance, local_end: WalPosition, progress: ProgressCallback) -> None:
@@ -336,7 +336,7 @@ async def clone(instance: Instance, source: Upstream, member: Member, progress: 
                 "name another directory, or move its content away"
             )
         if layout.incomplete_marker.exists():
-            await run_in_thread(foreign_files.restore_set_aside, layout, replace=True)
+            await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
         async with instance.prevent_postmaster_start():
             await _install_base_backup(instance, source, member, progress)
     except OSError as error:

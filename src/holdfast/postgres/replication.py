@@ -27,7 +27,7 @@ from holdfast.postgres.poll import ServerPoll, find_wal_position, has_managed_up
 from holdfast.postgres.process import read_child_titles
 from holdfast.postgres.schema import NO_LOCK_WAIT, commit_with_fallback
 from holdfast.postgres.session import APPLICATION_NAME
-from holdfast.postgres.standby_record import clear_record
+from holdfast.postgres.unexpected_promotion import clear_record
 from holdfast.postgres.wal.retention import REWIND_SLOT
 from holdfast.postgres.wal.timelines import read_history, write_placeholders
 

@@ -24,7 +24,7 @@ from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.node_health import ActivityStats, HostResources
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
 from holdfast.postgres import activity_stats, bootstrap, rejoin, replication
-from holdfast.postgres.commit_waits import CommitWaitMonitor
+from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.crashes import CrashMonitor, is_crashed_primary
 from holdfast.postgres.durability import DurabilityCheck
 from holdfast.postgres.health import sample_health

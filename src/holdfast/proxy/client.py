@@ -42,10 +42,10 @@ from holdfast.proxy.net.tls import FrontendTlsContext, get_channel_binding_data,
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserCredentials, UserRegistry
 from holdfast.proxy.protocol.proxy_commands import get_startup_route
+from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
-from holdfast.proxy.session.snapshot import SessionSnapshot
 from holdfast.system.log_limit import LogRateLimiter
-from holdfast.system.unauthenticated import PendingConnections
+from holdfast.system.pending_connections import PendingConnections
 
 log = structlog.get_logger(__name__)
 

@@ -37,8 +37,8 @@ from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts, ListenSockets
 from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.session.serialization import SessionSnapshot, detach_session
 from holdfast.proxy.session.session import Session
-from holdfast.proxy.session.snapshot import SessionSnapshot, detach_session
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)

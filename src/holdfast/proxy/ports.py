@@ -15,8 +15,8 @@ from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketListener
 from holdfast.proxy.status import ProxyStatusSource, create_status_server
+from holdfast.system.pending_connections import PendingConnections
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
-from holdfast.system.unauthenticated import PendingConnections
 
 API_PORT_SETTING: Final = "api_port"
 _ENDPOINT_KINDS: Final = {"write_port": EndpointKind.WRITE, "read_port": EndpointKind.READ}

@@ -63,18 +63,18 @@ from holdfast.proxy.routing.health_reporter import HealthReporter
 from holdfast.proxy.routing.read_lease import ReadLease
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
+from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
-from holdfast.proxy.session.snapshot import SessionSnapshot
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.primary_load import poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.pending_connections import PendingConnections, read_file_limit
 from holdfast.system.services import OptionalServices, Service
 from holdfast.system.sockets import LISTEN_BACKLOG
 from holdfast.system.tasks import cancel_and_wait
-from holdfast.system.unauthenticated import PendingConnections, read_file_limit
 
 log = structlog.get_logger(__name__)
 

@@ -25,8 +25,8 @@ from typing import Annotated, ClassVar
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
 
-from holdfast.config.dynamic_settings import format_validation_error
 from holdfast.config.settings import ClusterName, PoolMode
+from holdfast.config.validation import format_validation_error
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory

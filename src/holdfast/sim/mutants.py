@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from holdfast.agent import observer
+from holdfast.agent import observation_builder
 from holdfast.agent.persistent_state import IdGenerator
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha import (
@@ -126,18 +126,22 @@ class _ImmediatelyWritableServer(SimulatedServer):
         await super().promote(epoch)
 
 
-_real_check_cluster_state = observer._check_cluster_state
+_real_check_cluster_state = observation_builder._check_cluster_state
 
 
 _STALE_STATE_PROBLEMS = (ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH, ClusterStateProblem.OLDER_THAN_SEEN)
 
 
-def _ignore_stale_state(poll: observer.PollResult, newest: ClusterStateVersion) -> ClusterStateProblem | None:
+def _ignore_stale_state(
+    poll: observation_builder.PollResult, newest: ClusterStateVersion
+) -> ClusterStateProblem | None:
     problem = _real_check_cluster_state(poll, newest)
     return None if problem in _STALE_STATE_PROBLEMS else problem
 
 
-def _ignore_stale_generation(poll: observer.PollResult, newest: ClusterStateVersion) -> ClusterStateProblem | None:
+def _ignore_stale_generation(
+    poll: observation_builder.PollResult, newest: ClusterStateVersion
+) -> ClusterStateProblem | None:
     problem = _real_check_cluster_state(poll, newest)
     return None if problem is ClusterStateProblem.OLDER_THAN_SEEN else problem
 
@@ -145,13 +149,13 @@ def _ignore_stale_generation(poll: observer.PollResult, newest: ClusterStateVers
 class NoPromisedEpochCheck(Mutant):
     """Follow a cluster state that is older than the promised epoch."""
 
-    patches = ((observer, "_check_cluster_state", _ignore_stale_state),)
+    patches = ((observation_builder, "_check_cluster_state", _ignore_stale_state),)
 
 
 class NoGenerationCheck(Mutant):
     """Follow a cluster state that is older than one already seen in the same epoch."""
 
-    patches = ((observer, "_check_cluster_state", _ignore_stale_generation),)
+    patches = ((observation_builder, "_check_cluster_state", _ignore_stale_generation),)
 
 
 def _always_implies(stronger: Quorum, weaker: Quorum) -> bool:

@@ -30,7 +30,7 @@ from holdfast.config.timeouts import (
 )
 from holdfast.model.errors import ConfigurationError
 from holdfast.system.log_limit import LogRateLimiter
-from holdfast.system.unauthenticated import OUT_OF_RESOURCES, PendingConnections, read_file_limit
+from holdfast.system.pending_connections import OUT_OF_RESOURCES, PendingConnections, read_file_limit
 
 log = structlog.get_logger(__name__)
 

@@ -11,7 +11,7 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.forensics.lost.accounting import read_lost_transaction_reports
+from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.model.cluster_state import BARRIER_NAME, NO_QUORUM, Member
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts

@@ -11,7 +11,7 @@ import pytest
 from holdfast.model.cluster_state import Member
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.model.server_view import ServerStatus
-from holdfast.postgres import foreign_files, volumes
+from holdfast.postgres import operator_files, volumes
 from holdfast.postgres.layout import WORK_DIR
 from holdfast.postgres.server import Server
 from holdfast.system.files import make_directory
@@ -75,7 +75,7 @@ async def test_clone_keeps_links_and_foreign_files_after_interruption_and_data_l
     await clone(lab, standby)
     await assert_intact(lab, standby, oid, files)
     with pytest.raises(OSError, match="another program"):  # pg_rewind would delete the other version's files
-        foreign_files.protect_from_rewind(standby.instance.layout, lab.installation.major)
+        operator_files.protect_from_rewind(standby.instance.layout, lab.installation.major)
 
 
 async def test_rewind_keeps_links_and_foreign_files_despite_permissions_and_connection_limit(lab: Lab) -> None:
@@ -138,9 +138,9 @@ async def test_clone_replaces_contents_of_mount_points(lab: Lab) -> None:
         await lab.primary("a")
         for _ in range(2):
             await clone(lab, standby)
-        foreign_files.protect_from_rewind(standby.instance.layout, lab.installation.major)
+        operator_files.protect_from_rewind(standby.instance.layout, lab.installation.major)
         assert not any(path.exists() for path in files)
-        foreign_files.restore_set_aside(standby.instance.layout, replace=True)
+        operator_files.restore_set_aside(standby.instance.layout, replace=True)
         assert all(path.exists() for path in files)
         await lab.join(standby, "a", Member("b", new_incarnation()))
     finally:

@@ -11,8 +11,8 @@ import asyncpg
 import psycopg
 import pytest
 
+from holdfast.proxy.admin.show_columns import TABLES
 from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION
-from holdfast.proxy.admin.tables import TABLES
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from tests.support.proxy.cluster import Cluster, fetch

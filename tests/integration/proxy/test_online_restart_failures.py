@@ -16,7 +16,7 @@ import pytest
 from holdfast.proxy.online_restart import _build_takeover_address, find_predecessor
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.session.snapshot import SessionSnapshot
+from holdfast.proxy.session.serialization import SessionSnapshot
 from tests.integration.proxy.test_online_restart import Connection, OnlineRestart, connect_to_predecessor, restart
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import Cluster, fetch, until

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
-from holdfast.proxy.reads.freshness import EpochLsn
+from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.routing.router import ServerTarget
 from tests.support.proxy.cluster import until
 from tests.support.proxy.differential import (

@@ -8,7 +8,7 @@ from dataclasses import asdict
 import pytest
 
 from holdfast.pgwire import messages as m
-from holdfast.proxy.session.snapshot import SessionSnapshot
+from holdfast.proxy.session.serialization import SessionSnapshot
 from tests.support.proxy.cluster import until
 from tests.support.proxy.differential import (
     SYNC,

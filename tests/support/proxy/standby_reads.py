@@ -17,7 +17,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.registry import make_pool_key
-from holdfast.proxy.reads.freshness import EpochLsn, StandbyEligibility
+from holdfast.proxy.reads.standby_selection import EpochLsn, StandbyEligibility
 from holdfast.proxy.reads.standbys import ReadReplica
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.fake_backend import Backend, Sink

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from holdfast.agent.action_executor import ActionExecutor
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.observer import Observer
+from holdfast.agent.observation_builder import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient

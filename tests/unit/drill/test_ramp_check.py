@@ -9,7 +9,7 @@ import pytest
 from holdfast.drill.load.client_group import StatementResult
 from holdfast.drill.overload.compare import OverloadComparison
 from holdfast.drill.overload.ramp_check import build_ramp_steps, measure_recovery
-from holdfast.drill.overload.server_count import ServerLoadSample
+from holdfast.drill.overload.server_load import ServerLoadSample
 from holdfast.drill.overload.summary import to_result_fields
 from holdfast.drill.report import render_report
 from holdfast.drill.results.result import DrillResult, PeakServerLoad, RampResult, RampStepResult

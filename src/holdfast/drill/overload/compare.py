@@ -25,7 +25,7 @@ from holdfast.drill.overload.cold_cache import clear_standby_caches
 from holdfast.drill.overload.cpu_affinity import get_available_cpus, isolate_server_cpu, read_idle_time_s
 from holdfast.drill.overload.dataset import PAYMENT_SQL, create_shop_tables
 from holdfast.drill.overload.generator_process import spawn_generator
-from holdfast.drill.overload.server_count import compute_peak_load, sample_server_load
+from holdfast.drill.overload.server_load import compute_peak_load, sample_server_load
 from holdfast.drill.results.result import PeakServerLoad, RampResult
 from holdfast.drill.scenario import DrillAction, DrillContext
 from holdfast.model.errors import DcsUnavailableError

@@ -16,7 +16,7 @@ from typing import Final
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.faults.reads import PauseStandbyReplay, ResumeStandbyReplay
+from holdfast.drill.faults.replication_lag import PauseStandbyReplay, ResumeStandbyReplay
 from holdfast.drill.load.client_group import ClientStats
 from holdfast.drill.load.read_your_writes import PairCounters, ReadYourWritesChecker
 from holdfast.drill.overload import compare

@@ -9,7 +9,7 @@ from typing import cast
 
 from holdfast.admission.limiter import LONG_RUNNING_MS
 from holdfast.drill.load.client_group import StatementResult
-from holdfast.drill.overload.server_count import ServerLoadSample
+from holdfast.drill.overload.server_load import ServerLoadSample
 from holdfast.drill.results.result import RampResult, RampStepResult
 from holdfast.model.event import Event
 

@@ -15,7 +15,7 @@ from pydantic import JsonValue
 
 from holdfast.model.findings import LOW_MEMORY_PERCENT
 from holdfast.model.formatting import format_count, format_duration, pluralize
-from holdfast.model.locks import find_root_blockers
+from holdfast.model.lock_graph import find_root_blockers
 from holdfast.sql.fingerprint import fingerprint
 from holdfast.sql.lexer import TokenKind, split_statements
 

@@ -9,7 +9,7 @@ import structlog
 from aiohttp import web
 
 from holdfast.api.service import ServiceRoute
-from holdfast.forensics.lost.accounting import build_lost_transaction_report
+from holdfast.forensics.lost.divergent_wal import build_lost_transaction_report
 from holdfast.model.errors import HostEnvironmentError, PostgresError, StoredStateError
 from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.model.lsn import WalPosition

@@ -22,8 +22,8 @@ from holdfast.proxy.admin.commands import HELP, ConsoleCommand, ConsoleError, pa
 from holdfast.proxy.admin.control_commands import AdminCommands
 from holdfast.proxy.admin.proxy_view import ConsoleClient, ProxyView
 from holdfast.proxy.admin.settings import apply_setting, is_session_setting, reload
+from holdfast.proxy.admin.show_columns import TABLES, ConsoleColumn, data_rows, row_description
 from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION, ShowCommands
-from holdfast.proxy.admin.tables import TABLES, ConsoleColumn, data_rows, row_description
 
 log = structlog.get_logger(__name__)
 

@@ -1,4 +1,4 @@
-"""The rows of the SHOW commands. Their columns are defined in `tables`."""
+"""The rows of the SHOW commands. Their columns are defined in `show_columns`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast import __version__
 from holdfast.proxy.admin.averages import StatsAverager, StatsCounters, sum_counters
 from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS
 from holdfast.proxy.admin.proxy_view import ProxyView, get_socket_info, get_unsent_bytes
-from holdfast.proxy.admin.tables import ConsoleRow
+from holdfast.proxy.admin.show_columns import ConsoleRow
 from holdfast.proxy.session.session import Session
 
 CONSOLE_DATABASE: Final = "pgbouncer"

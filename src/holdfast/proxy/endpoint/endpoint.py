@@ -52,8 +52,8 @@ from holdfast.proxy.pool.server_connection import (
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 from holdfast.proxy.protocol.prerequisites import build_import_probe
-from holdfast.proxy.reads.freshness import EpochLsn
 from holdfast.proxy.reads.stale_cache import StaleCache
+from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.reads.standbys import ReadReplicaSet
 from holdfast.proxy.routing.route_cache import LeaseDeadline, RouteCache
 from holdfast.proxy.routing.router import Routing, ServerTarget

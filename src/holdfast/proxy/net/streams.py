@@ -16,8 +16,8 @@ import structlog
 
 from holdfast.proxy.net.reactor import IN, Reactor, Socket, StreamProtocol
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.pending_connections import OUT_OF_RESOURCES, PendingConnections
 from holdfast.system.sockets import resolve
-from holdfast.system.unauthenticated import OUT_OF_RESOURCES, PendingConnections
 
 log = structlog.get_logger(__name__)
 

@@ -14,7 +14,7 @@ from holdfast.pgwire import messages as m
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol import inspection
 from holdfast.proxy.protocol.activity import OBJECTS_PER_CHECK, CatalogCheckSchedule
-from holdfast.proxy.protocol.hazards import Hazards, HazardsBuilder
+from holdfast.proxy.protocol.stateful_objects import Hazards, HazardsBuilder
 from holdfast.sql.commit_settings import HIDES_WARNINGS
 
 log = structlog.get_logger(__name__)

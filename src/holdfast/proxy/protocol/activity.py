@@ -11,7 +11,7 @@ import math
 from typing import Final
 
 from holdfast.pgwire import headers
-from holdfast.proxy.protocol.hazards import NO_HAZARDS, Hazards, ObjectUsage
+from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, Hazards, ObjectUsage
 
 CHECKS_PER_S: Final = 20
 CHECKS_BURST: Final = 200

@@ -112,7 +112,7 @@ SELECT convert_to(key, getdatabaseencoding()), convert_to(used, getdatabaseencod
       WHERE confdeltype IN ('c', 'n', 'd') OR confupdtype IN ('c', 'n', 'd')
     ) AS cascades (parent, child) JOIN pg_class a ON a.oid = parent JOIN pg_class b ON b.oid = child
 ) AS definitions (key, used, body)"""
-"""Rows for `hazards.HazardsBuilder`. C functions have no source: those named like ``set_limit`` count as setters."""
+"""Rows for `HazardsBuilder`. C functions have no source: those named like ``set_limit`` count as setters."""
 
 # This query reads search_path and therefore cannot set it: every name and operator is qualified.
 # set_config(name, NULL, true) returns the value that RESET would restore.

@@ -6,9 +6,9 @@ import time
 from collections.abc import Hashable
 from typing import Any, Final
 
-from holdfast.admission.result_cache import ResultCache
+from holdfast.admission.result_lru import ResultCache
 from holdfast.config.policy import Policy
-from holdfast.proxy.protocol.stale_reads import build_stale_notice, parse_max_staleness
+from holdfast.proxy.protocol.stale_result_options import build_stale_notice, parse_max_staleness
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.sql.fingerprint import fingerprint
 from holdfast.sql.readonly import is_read_only

@@ -34,7 +34,7 @@ from holdfast.proxy.pool.server_connection import (
 )
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.standby_read import StandbyResponse
-from holdfast.proxy.reads import freshness
+from holdfast.proxy.reads import standby_selection
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
 from holdfast.proxy.reads.standby_pool import StandbyPools
 from holdfast.proxy.routing.router import Routing, ServerTarget
@@ -80,7 +80,7 @@ class _LsnSampler:
         self.replicas = replicas
         self.connected_tick = 0
         self.confirmed_tick = 0
-        self.position: freshness.EpochLsn | None = None
+        self.position: standby_selection.EpochLsn | None = None
         """A standby's replay position, or None if it is unknown for the current incarnation."""
         self.was_requested = False
         """True if the last sample was taken on demand."""
@@ -136,10 +136,12 @@ class _LsnSampler:
         replicas.counters.samples += 1
         rows = await connection.query(_PRIMARY_LSN_SQL if target.is_primary else _REPLAY_LSN_SQL)
         values = [b"" if value is None else value for value in rows[0]]
-        position = freshness.EpochLsn(target.epoch, Lsn.parse(values[0].decode()))
+        position = standby_selection.EpochLsn(target.epoch, Lsn.parse(values[0].decode()))
         if target.is_primary:
             flushed = Lsn.parse(values[1].decode())
-            replicas.primary.geometry = freshness.WalGeometry(page_bytes=int(values[2]), segment_bytes=int(values[3]))
+            replicas.primary.geometry = standby_selection.WalGeometry(
+                page_bytes=int(values[2]), segment_bytes=int(values[3])
+            )
             replicas.primary.record_sample(number, sent_ms, position, _now_ms(), flushed)
         else:
             self.confirmed_tick, self.position = request_tick, position
@@ -163,7 +165,7 @@ class ReadReplica:
     def __init__(self, replicas: ReadReplicaSet, target: ServerTarget) -> None:
         self.target = target
         self.since_ms = _now_ms()
-        self.lag_state = freshness.StandbyEligibility()
+        self.lag_state = standby_selection.StandbyEligibility()
         self.sampler = _LsnSampler(replicas, target)
         self.active_reads: dict[ServerConnection, StandbyResponse | None] = {}
         self.reads_served = 0
@@ -223,7 +225,7 @@ class ReadReplicaSet:
     limits: PoolLimits = field(default_factory=lambda: PoolLimits(20, 600, 3600, 0))
     on_change: Callable[[], None] = lambda: None
     """Callback for the exclusion or readmission of a standby."""
-    primary: freshness.PrimaryWalTracker = field(default_factory=freshness.PrimaryWalTracker)
+    primary: standby_selection.PrimaryWalTracker = field(default_factory=standby_selection.PrimaryWalTracker)
     counters: ReadCounters = field(default_factory=ReadCounters)
     eligibility_cache: EligibilityCache = field(default_factory=EligibilityCache)
     ticks: Iterator[int] = field(default_factory=lambda: itertools.count(1))
@@ -241,10 +243,10 @@ class ReadReplicaSet:
         return self.routing.policy
 
     @property
-    def bounds(self) -> freshness.ReadRoutingLimits:
+    def bounds(self) -> standby_selection.ReadRoutingLimits:
         policy = self.policy
         window_ms = policy.ramp_window_s * 1000 if policy.admission else 0
-        return freshness.ReadRoutingLimits(
+        return standby_selection.ReadRoutingLimits(
             policy.max_read_lag_ms, policy.standby_readmit_delay_ms, policy.ramp_start_percent, window_ms
         )
 
@@ -330,7 +332,7 @@ class ReadReplicaSet:
             if replica.sampler is not sampler:
                 continue
             previous = replica.lag_state
-            replica.lag_state = freshness.update_eligibility(previous, lag_ms, self.bounds, _now_ms())
+            replica.lag_state = standby_selection.update_eligibility(previous, lag_ms, self.bounds, _now_ms())
             if previous.is_eligible != replica.lag_state.is_eligible and previous.was_evaluated:
                 transition = "readmitted" if replica.lag_state.is_eligible else "excluded"
                 log.info(
@@ -341,11 +343,11 @@ class ReadReplicaSet:
                 # A read may be waiting for a lock that WAL replay holds.
                 replica.abort_pending_reads("the standby is behind")
 
-    def mark_write(self) -> freshness.WriteMark:
+    def mark_write(self) -> standby_selection.WriteMark:
         """Return the mark for a write whose response has just arrived, and request a sample that covers it."""
         if self._primary_sampler is not None:
             self._primary_sampler.request_sample()
-        return freshness.WriteMark(self.routing.epoch, self.primary.last_sample_number)
+        return standby_selection.WriteMark(self.routing.epoch, self.primary.last_sample_number)
 
     def list_readable(self) -> list[ReadReplica]:
         """Return the standbys within the lag limit, best first."""
@@ -353,12 +355,14 @@ class ReadReplicaSet:
         members = [r for r in self._members if r.lag_state.is_eligible and r.sampler.position is not None]
         now_ms = _now_ms()
         choices = [
-            freshness.ReadCandidate(len(r.active_reads), r.lag_state.lag_ms or 0.0, now_ms - r.since_ms)
+            standby_selection.ReadCandidate(len(r.active_reads), r.lag_state.lag_ms or 0.0, now_ms - r.since_ms)
             for r in members
         ]
-        return [members[index] for index in freshness.rank_standbys(choices, self.bounds, self._round_robin_index)]
+        return [
+            members[index] for index in standby_selection.rank_standbys(choices, self.bounds, self._round_robin_index)
+        ]
 
-    def has_replayed_all(self, replica: ReadReplica, required_positions: Iterable[freshness.EpochLsn]) -> bool:
+    def has_replayed_all(self, replica: ReadReplica, required_positions: Iterable[standby_selection.EpochLsn]) -> bool:
         """Return whether a standby is known to have replayed all the positions; if not, start fast polling."""
         position = replica.sampler.position
         if position is not None and all(self.primary.is_visible(required, position) for required in required_positions):
@@ -379,10 +383,12 @@ class ReadReplicaSet:
         """Order standbys for a new session on the read-only port, by connection count and lag."""
         now_ms = _now_ms()
         known = {r.target.node: (r.lag_state.lag_ms or 0.0, now_ms - r.since_ms) for r in self._members}
-        choices = [freshness.ReadCandidate(self._count_connections(t), *known.get(t.node, (0.0,))) for t in targets]
-        return [targets[index] for index in freshness.rank_standbys(choices, self.bounds, round_robin_index)]
+        choices = [
+            standby_selection.ReadCandidate(self._count_connections(t), *known.get(t.node, (0.0,))) for t in targets
+        ]
+        return [targets[index] for index in standby_selection.rank_standbys(choices, self.bounds, round_robin_index)]
 
-    def has_replayed(self, target: ServerTarget, position: freshness.EpochLsn, after_tick: int = 0) -> bool:
+    def has_replayed(self, target: ServerTarget, position: standby_selection.EpochLsn, after_tick: int = 0) -> bool:
         """Return whether a server is known to have a position; if not, ask it again.
 
         A restarted standby may have less than before, so only a sample taken after ``after_tick`` counts.

@@ -10,8 +10,8 @@ from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
-from holdfast.sql.class_comment import parse_traffic_class
 from holdfast.sql.session_effects import PinReason
+from holdfast.sql.traffic_class_hint import parse_traffic_class
 
 _EXECUTING_MESSAGES = frozenset((m.QUERY, m.EXECUTE))
 

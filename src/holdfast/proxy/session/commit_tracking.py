@@ -26,7 +26,7 @@ from holdfast.proxy.protocol.commit_tracking import (
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.session.fast_path import FastPath
-from holdfast.proxy.session.injection import InjectedMessages, register_injected
+from holdfast.proxy.session.injected_messages import InjectedMessages, register_injected
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.script import classify_controls
 

@@ -24,7 +24,7 @@ from holdfast.proxy.protocol.prerequisites import (
     read_prerequisites,
 )
 from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
-from holdfast.proxy.reads.freshness import EpochLsn
+from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.routing.router import ServerTarget
 from holdfast.proxy.session.fast_path import FastPath
 

@@ -17,7 +17,7 @@ from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
 from holdfast.proxy.protocol.state_base import BackendState
 from holdfast.proxy.protocol.statement_descriptions import CHANGED_MARKER, build_definition, has_fixed_shape
 from holdfast.proxy.session.fast_path import FastPath
-from holdfast.proxy.session.injection import register_injected
+from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, split_statements
 
 _PROBE_STATEMENT_NAME: Final = b"holdfast_probe"

@@ -21,7 +21,7 @@ from holdfast.proxy.protocol.fast_batch import BATCH_BYTES_MAX, FastBatch, iter_
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, PendingResponse, ResponseState
 from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.fast_path import FastPath
-from holdfast.proxy.session.injection import InjectedMessages, register_injected
+from holdfast.proxy.session.injected_messages import InjectedMessages, register_injected
 from holdfast.sql.readonly import is_read_only
 
 _READ_ONLY_VIOLATION: Final = "25006"

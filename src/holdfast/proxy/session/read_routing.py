@@ -44,8 +44,8 @@ from holdfast.proxy.protocol.standby_read import (
     build_standby_request,
     update_backend_state,
 )
-from holdfast.proxy.reads.freshness import EpochLsn, WriteMark
 from holdfast.proxy.reads.response_drain import ResponseDrain
+from holdfast.proxy.reads.standby_selection import EpochLsn, WriteMark
 from holdfast.proxy.reads.standbys import ReadReplica
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
 from holdfast.sql.readonly import is_read_only

@@ -53,7 +53,7 @@ from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import CommitTracking, is_committing, record_token_row, send_outcome
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
-from holdfast.proxy.session.injection import register_injected
+from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.placement import Placement, get_preamble
 from holdfast.proxy.session.preflight import Preflight
 from holdfast.proxy.session.read_retry import ReadRetry, is_retryable, record_request, record_response
@@ -62,7 +62,7 @@ from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
-from holdfast.sql.databases import find_exclusive_database
+from holdfast.sql.exclusive_database_access import find_exclusive_database
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.readonly import is_read_only
 from holdfast.sql.script import classify_controls

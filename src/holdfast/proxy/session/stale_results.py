@@ -14,7 +14,7 @@ from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
-from holdfast.proxy.protocol.stale_reads import READY_BYTES, build_cache_key
+from holdfast.proxy.protocol.stale_result_options import READY_BYTES, build_cache_key
 from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.session.fast_path import FastPath
 

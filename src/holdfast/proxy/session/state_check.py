@@ -18,7 +18,6 @@ from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON
 from holdfast.proxy.errors import build_outcome_unknown_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
-from holdfast.proxy.protocol.hazards import StateChangeRisk
 from holdfast.proxy.protocol.inspection import (
     SET_CONFIG_OID,
     Inspection,
@@ -28,6 +27,7 @@ from holdfast.proxy.protocol.inspection import (
 )
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
+from holdfast.proxy.protocol.stateful_objects import StateChangeRisk
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.sql.readonly import is_read_only

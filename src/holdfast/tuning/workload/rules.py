@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.config.traffic_classes import TrafficClass, classify_session
-from holdfast.model.locks import find_root_blockers
+from holdfast.model.lock_graph import find_root_blockers
 from holdfast.tuning.workload.types import ActiveSession, StatementId
 
 RULES: Final = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.proxy.protocol.activity import CHECKS_BURST, CatalogCheckSchedule, UnverifiedStatements
-from holdfast.proxy.protocol.hazards import HazardsBuilder, StateChangeRisk
+from holdfast.proxy.protocol.stateful_objects import HazardsBuilder, StateChangeRisk
 
 
 @pytest.mark.parametrize(

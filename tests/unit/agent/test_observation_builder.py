@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.agent.observer import Observer, PollResult
+from holdfast.agent.observation_builder import Observer, PollResult
 from holdfast.agent.persistent_state import PersistentState
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import ClusterStateProblem, PeerState

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.sql.databases import find_exclusive_database
+from holdfast.sql.exclusive_database_access import find_exclusive_database
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.admission.result_cache import ENTRY_OVERHEAD_BYTES, ENTRY_SIZE_DIVISOR, CachedResult, ResultCache
+from holdfast.admission.result_lru import ENTRY_OVERHEAD_BYTES, ENTRY_SIZE_DIVISOR, CachedResult, ResultCache
 
 CAPACITY_BYTES = 10 * ENTRY_OVERHEAD_BYTES * ENTRY_SIZE_DIVISOR
 

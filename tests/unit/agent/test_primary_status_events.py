@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.agent import status_changes
-from holdfast.agent.status_changes import HealthStatusRecorder
+from holdfast.agent import primary_status_events
+from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.node_report import HealthState, HealthStatus
@@ -35,5 +35,5 @@ async def test_change_to_or_from_failure_is_recorded_immediately() -> None:
 
 async def test_flapping_overload_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert await recorded(HEALTHY, *[SLOW, HEALTHY] * 10) == ["overloaded"]
-    monkeypatch.setattr(status_changes, "MIN_RECORD_INTERVAL_MS", 0)
+    monkeypatch.setattr(primary_status_events, "MIN_RECORD_INTERVAL_MS", 0)
     assert await recorded(HEALTHY, *[SLOW, HEALTHY] * 2) == ["overloaded", "healthy", "overloaded", "healthy"]

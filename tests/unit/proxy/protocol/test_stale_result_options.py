@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.fast_batch import FastBatch
-from holdfast.proxy.protocol.stale_reads import build_cache_key, parse_max_staleness
+from holdfast.proxy.protocol.stale_result_options import build_cache_key, parse_max_staleness
 
 
 @pytest.mark.parametrize(

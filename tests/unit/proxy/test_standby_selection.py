@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from holdfast.model.lsn import Lsn
-from holdfast.proxy.reads.freshness import (
+from holdfast.proxy.reads.standby_selection import (
     INITIAL_GRACE_MS,
     SAMPLES_MAX,
     UNFLUSHED_MAX,
