@@ -9,7 +9,10 @@ from holdfast.drill.catalogue import CATALOGUE
 from holdfast.drill.scenario import Drill
 
 PAGE = Path(__file__).parents[1] / "docs" / "internals" / "drills.md"
-BEGIN, END = "<!-- drills -->\n", "<!-- /drills -->\n"
+BEGIN, END = "<!-- drills -->\n", "\n<!-- /drills -->\n"
+HEADER = (
+    "\n| Drill | Faults and repairs | Failover | Stall: target / maximum | What it shows |\n|---|---|---|---|---|\n"
+)
 
 
 def format_row(drill: Drill) -> str:
@@ -17,6 +20,8 @@ def format_row(drill: Drill) -> str:
     failover = {True: "yes", False: "no", None: "either"}[expect.failover]
     stall = f"{expect.target_stall_ms / 1000:g} s / {expect.max_stall_ms / 1000:g} s"
     faults = "; ".join(step.action.description for step in (*drill.prepare, *drill.steps, *drill.repair))
+    if any(volume.with_agent for _, volume in drill.volumes):
+        faults = f"with the agent's state and log on the same file system: {faults}"
     suffix = "" if expect.allow_errors else "; no client error, no dropped connection"
     return f"| `{drill.name}` | {faults} | {failover} | {stall} | {drill.proves}{suffix} |\n"
 
@@ -25,7 +30,7 @@ def main() -> int:
     page = PAGE.read_text()
     before, _, rest = page.partition(BEGIN)
     _, _, after = rest.partition(END)
-    expected = before + BEGIN + "".join(map(format_row, CATALOGUE.values())) + END + after
+    expected = before + BEGIN + HEADER + "".join(map(format_row, CATALOGUE.values())) + END + after
     if "--check" not in sys.argv[1:]:
         PAGE.write_text(expected)
     elif page != expected:

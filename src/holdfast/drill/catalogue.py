@@ -323,8 +323,8 @@ STORAGE_DRILLS = (
     ),
     Drill(
         "storage-stall-agent",
-        "The primary's only disk blocks all writes, so its agent hangs too",
-        "the other nodes detect a hung disk without a report from the primary's agent",
+        "The primary's only disk blocks all writes, including those of its agent",
+        "the primary is replaced even though its agent cannot write to disk either",
         steps=(DrillStep(StallStorage(FaultTarget.PRIMARY)),),
         repair=(DrillStep(ThawStorage(), 5.0),),
         expect=Expectation(failover=True, target_stall_ms=5000, max_stall_ms=8000),

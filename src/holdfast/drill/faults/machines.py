@@ -316,7 +316,7 @@ class WaitForQuorumSize(DrillAction):
 
     @property
     def description(self) -> str:
-        return f"wait until the quorum size is {self.count}"
+        return f"wait until the number of synchronous standbys is {self.count}"
 
     async def perform(self, context: DrillContext) -> None:
 

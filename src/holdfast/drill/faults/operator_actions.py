@@ -109,7 +109,7 @@ class ShutDownHost(DrillAction):
 
     @property
     def description(self) -> str:
-        return f"shutdown of the host of {self.role}"
+        return f"shutdown of the host of {'the original primary' if self.role is FaultTarget.PRIMARY else self.role}"
 
     async def perform(self, context: DrillContext) -> None:
         node = await context.resolve_node(self.role)

@@ -65,6 +65,8 @@ class FillDisk(DrillAction):
 
     @property
     def description(self) -> str:
+        if {FaultTarget.PRIMARY, FaultTarget.STANDBY, FaultTarget.OTHER_STANDBY} <= set(self.roles):
+            return "the disks of all nodes are full"
         return f"the disk of {' and of '.join(self.roles)} is full"
 
     async def perform(self, context: DrillContext) -> None:
