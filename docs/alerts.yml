@@ -29,17 +29,17 @@ groups:
         # Only nodes with PostgreSQL report free space, which excludes witnesses.
         expr: holdfast_node_primary + holdfast_node_streaming == 0 and on (instance) holdfast_node_disk_free_bytes
         for: 1m
-        annotations: {summary: "A standby does not stream: `holdfast status` shows why."}
+        annotations: {summary: "A node neither accepts writes nor streams as a standby: `holdfast status` shows why."}
       - alert: HoldfastCriticalStatementsRejected
         expr: increase(holdfast_proxy_statements_rejected_total{class="critical"}[5m]) > 0
-        annotations: {summary: "Critical statements are being rejected: `holdfast ramp show` shows the load of each class."}
+        annotations: {summary: "Critical statements were rejected because of overload, an outage or a quarantine: see `holdfast status`."}
       - alert: HoldfastPoolNearlyFull
         expr: holdfast_proxy_pools_nearly_full > 0
         for: 1m
-        annotations: {summary: "A connection pool is nearly exhausted: shorten transactions or raise proxy.default_pool_size."}
+        annotations: {summary: "Most connections of a pool are in use: shorten transactions or raise proxy.default_pool_size."}
       - alert: HoldfastQueryQuarantined
         expr: holdfast_proxy_quarantined_queries{state="refused"} > 0
-        annotations: {summary: "A query is rejected because it may have crashed a primary: see `holdfast quarantine list`."}
+        annotations: {summary: "A query is rejected because it may have crashed a server, or an operator banned it: see `holdfast quarantine list`."}
       - alert: HoldfastRampOnHold
         expr: holdfast_proxy_ramp_held == 1
         for: 30m
@@ -47,4 +47,4 @@ groups:
       - alert: HoldfastStandbyNotReadable
         expr: holdfast_proxy_standby_readable == 0
         for: 5m
-        annotations: {summary: "A standby lags too much to serve reads: check its storage and long-running queries."}
+        annotations: {summary: "A standby serves no reads because it lags or the proxy cannot query it: check its replay and the proxy's access to it."}
