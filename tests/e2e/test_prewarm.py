@@ -91,6 +91,8 @@ async def test_new_primary_caches_hot_blocks_of_former_primary(cluster: LocalClu
         f"CREATE TABLE used AS SELECT i, repeat('x', 1000) AS filler FROM generate_series(1, {BLOCKS * 7}) AS i",
         *["SELECT count(*) FROM used"] * 3,
     )  # fmt: skip
+    # A bulk load can append empty blocks, which exist only on the primary.
+    empty = int(str(await execute(cluster, old, "SELECT pg_relation_size('used') / 8192"))) - BLOCKS
     await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1})
     (cold,) = of_kind("cache.cold", await wait_for_events(cluster, lambda events: of_kind("cache.cold", events)))
     assert "CREATE EXTENSION pg_buffercache" in str(cold.detail["reason"])
@@ -111,6 +113,6 @@ async def test_new_primary_caches_hot_blocks_of_former_primary(cluster: LocalClu
     (warmed,) = of_kind("cache.warmed", await wait_for_events(cluster, lambda events: of_kind("cache.warmed", events)))
     assert await current_leader(cluster) == new
     hot, warm, read = (int(str(warmed.detail[name])) for name in ("hot_blocks", "warm_blocks", "read_blocks"))
-    assert warm + read == hot > BLOCKS
+    assert warm + read == hot - empty > BLOCKS
     assert read > 0
     assert await execute(cluster, new, CACHED) == BLOCKS

@@ -75,7 +75,8 @@ SELECT (SELECT coalesce(sum(bit_count(mask::bit(64))), 0)::bigint FROM wanted),
        (SELECT coalesce(json_agg(json_build_array(datname, blocks, lines) ORDER BY portion, datname), '[]')
           FROM portions)
 """
-# Skip relations that have been dropped and blocks that have been truncated since the list was made.
+# Skip dropped relations, and blocks beyond the end of the file: truncated ones, and the empty blocks that a bulk load
+# appends on the primary without writing WAL.
 _PREWARM_QUERY = """
 WITH pieces AS MATERIALIZED (
     SELECT pg_filenode_relation(f[1]::oid, f[2]::oid) AS relation, (ARRAY['main', 'fsm', 'vm'])[f[3]::int + 1] AS fork,
@@ -89,7 +90,8 @@ WITH pieces AS MATERIALIZED (
 ), runs AS MATERIALIZED (
     SELECT relation, fork, min(block) AS first, max(block) AS last FROM blocks GROUP BY relation, fork, run
 ), there AS MATERIALIZED (
-    SELECT * FROM runs WHERE last < pg_relation_size(relation, fork) / current_setting('block_size')::int
+    SELECT relation, fork, first, least(last, size::bigint - 1) AS last
+      FROM runs, div(pg_relation_size(relation, fork), current_setting('block_size')::int) AS size WHERE first < size
 )
 SELECT coalesce(sum({schema}.pg_prewarm(relation, 'buffer'::text, fork, first, last)), 0)::bigint FROM there
 """
