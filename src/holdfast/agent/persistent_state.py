@@ -107,7 +107,8 @@ class PersistentStateFile(PersistentStateStore):
                 f"node.state_dir: {self._path} has state format {state.format}, but this version requires "
                 f"format {PERSISTENT_STATE_FORMAT}. No files were changed. Run the previous "
                 "version, dump the databases with pg_dumpall, and restore them into a new cluster. To join a cluster "
-                "that already runs this version, move node.state_dir and postgres.data_dir away; it is then cloned."
+                "that already runs this version, move node.state_dir and postgres.data_dir away; the node is then "
+                "cloned."
             )
         if state.cluster != cluster:
             raise ConfigurationError(

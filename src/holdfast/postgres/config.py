@@ -246,7 +246,7 @@ class ConfigWriter:
         return managed
 
     def inspect_hba(self) -> HbaState:
-        """Compare ``pg_hba.conf`` with `render_hba`, ignoring comments. Raises OSError."""
+        """Return whether ``pg_hba.conf`` is unchanged, edited, or lacks Holdfast's rules. Raises OSError."""
         managed, rules = self._build_managed_hba(), _list_rules(self._hba_file.read_text(errors="replace"))
         if rules[: len(managed)] != managed:
             return HbaState.MANAGED_RULES_CHANGED

@@ -171,7 +171,7 @@ class Instance:
         return self.configuration.read_runtime_config(), ServerLogCursor(self.layout)
 
     async def is_unreachable(self) -> bool:
-        """Return whether an adopted postmaster is stopping, or listens on neither the agent's socket nor its port."""
+        """Return whether an adopted postmaster that the agent has never reached is stopping or listens elsewhere."""
         if not self.is_adopted or self.has_accepted_connection:
             return False
 

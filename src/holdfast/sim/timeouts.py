@@ -1,4 +1,4 @@
-"""Timeouts for simulated agents: coarser than in production, with the same proportions."""
+"""Timeouts for simulated agents: coarser than in production, so that a run takes fewer steps."""
 
 from __future__ import annotations
 

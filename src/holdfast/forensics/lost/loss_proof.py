@@ -25,9 +25,9 @@ NOT_CHECKED = (
 
 @dataclass(frozen=True, slots=True)
 class LossAssessment:
-    """Result of the accounting: ``nothing_lost`` if every premise was checked, otherwise ``doubts`` say why not.
+    """Conclusion on acknowledged commits: ``nothing_lost`` if that is proved, otherwise ``doubts`` say why not.
 
-    The premises are that the WAL of each replaced primary was examined to its end and has no client transaction beyond
+    Premises include that the WAL of each replaced primary was examined to its end and has no client transaction beyond
     the divergence point, and that no weakened durability was recorded. A required quorum is not sufficient, because
     the WAL does not record whether a session waited for it.
     """
@@ -149,7 +149,7 @@ def _find_switchovers(events: Sequence[Event]) -> set[int]:
 
 
 def _explain_unexamined(events: Sequence[Event], node: str, epoch: int) -> str | None:
-    """Return why there is no list for the primary that ``epoch`` replaced; None if its WAL had not diverged."""
+    """Return why the primary that ``epoch`` replaced has no lost transaction report; None if it did not diverge."""
     for event in (e for e in events if e.source == node and e.epoch >= epoch):
         if event.kind in ("node.rejoined", "epoch.serving"):
             return None

@@ -386,7 +386,7 @@ class Pool:
         self.put_at(server, syscalls.monotonic())
 
     def put_callback(self, server: ServerConnection) -> None:
-        """Call `put`. Unlike `put`, this is a Python method in compiled builds, so the event loop can schedule it."""
+        """Call `put`, as an event loop callback."""
         self.put(server)
 
     def put_at(self, server: ServerConnection, monotonic_s: float) -> None:

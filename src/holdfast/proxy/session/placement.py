@@ -97,7 +97,10 @@ class Placement:
         return prerequisites if is_unmet else None
 
     def claim_snapshot(self, prerequisites: Prerequisites) -> bytes:
-        """Return the snapshot that has yet to be located, if any, and remember it for this transaction."""
+        """Return the ID from ``SET TRANSACTION SNAPSHOT`` if the server that exported it must still be found.
+
+        Each ID is returned once per transaction; otherwise the result is empty.
+        """
         if prerequisites.snapshot in (b"", self._snapshot):
             return b""
         self._snapshot, self._session.is_fast_path_allowed = prerequisites.snapshot, False
