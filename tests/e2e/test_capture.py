@@ -14,7 +14,6 @@ from holdfast.forensics.capture.repository import FILES_DIR, verify_capture
 from holdfast.incident.analysis import build_incidents
 from holdfast.model.capture import CaptureFileKind, CaptureState, CaptureTrigger
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_policy import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     children_named,
@@ -24,6 +23,7 @@ from tests.support.e2e.fixtures import (
     wait_for_events,
     wait_until_healthy,
 )
+from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.installations import version_id
 
 __all__ = ["policy_cluster"]

@@ -24,9 +24,9 @@ from holdfast.ops.status import read_status
 from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.prerequisites import find_server_user
-from tests.e2e.test_policy import wait_for_report
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, other_node, wait_until_healthy
+from tests.support.e2e.scenarios import wait_for_report
 from tests.support.postgres.hostile import DATABASE, SCHEMA, TABLE, HostileDatabase
 
 pytestmark = pytest.mark.live

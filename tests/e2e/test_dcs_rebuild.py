@@ -15,7 +15,6 @@ import pytest
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_failover import wait_until_epoch_serves
-from tests.e2e.test_processes import kill_process
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
@@ -25,6 +24,7 @@ from tests.support.e2e.fixtures import (
     read_cluster_state,
     wait_until_healthy,
 )
+from tests.support.e2e.processes import kill_process
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 

@@ -17,16 +17,6 @@ from holdfast.postgres.programs import run_program
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.system.account import resolve_os_user
 from tests.e2e.test_health import execute, wait_for_findings
-from tests.e2e.test_policy import (
-    NEWEST,
-    frozen,
-    make_asynchronous,
-    policy_cluster,
-    postmaster,
-    process_of,
-    wait_for_report,
-    wait_for_state,
-)
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,
@@ -35,6 +25,16 @@ from tests.support.e2e.fixtures import (
     read_cluster_state,
     wait_for_events,
     wait_until_healthy,
+)
+from tests.support.e2e.scenarios import (
+    NEWEST,
+    frozen,
+    make_asynchronous,
+    policy_cluster,
+    postmaster,
+    process_of,
+    wait_for_report,
+    wait_for_state,
 )
 from tests.support.installations import version_id
 

@@ -17,8 +17,8 @@ from holdfast.ops.status import ClusterStatus, read_status
 from holdfast.ops.switchover import dry_run_switchover
 from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_failure_detection import frozen, postmaster, walreceiver
 from tests.support.e2e.fixtures import children_named, connect, current_leader
+from tests.support.e2e.health import frozen, postmaster, walreceiver
 from tests.support.installations import oldest_and_newest, readable
 
 pytestmark = pytest.mark.live

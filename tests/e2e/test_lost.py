@@ -17,8 +17,8 @@ from holdfast.forensics.lost.operations import (
     read_script,
 )
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_policy import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.e2e.fixtures import TIMEOUT_S, children_named, connect, wait_until_healthy
+from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.installations import version_id
 
 __all__ = ["policy_cluster"]

@@ -17,9 +17,9 @@ from holdfast.outcome.operations import find_outcome
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import kill_postgres
 from tests.e2e.test_lost import wait_for_rows, walsender
-from tests.e2e.test_policy import NEWEST, frozen, make_asynchronous, policy_cluster, process_of, wait_for_state
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
+from tests.support.e2e.scenarios import NEWEST, frozen, make_asynchronous, policy_cluster, process_of, wait_for_state
 from tests.support.installations import version_id
 
 __all__ = ["policy_cluster"]

@@ -18,8 +18,8 @@ from holdfast.model.quarantine import QuarantineState
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
-from tests.e2e.test_failure_detection import wait_for_health_state
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
+from tests.support.e2e.health import wait_for_health_state
 from tests.support.ports import next_window
 
 pytestmark = pytest.mark.live

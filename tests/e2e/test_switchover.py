@@ -19,7 +19,6 @@ from holdfast.ops.switchover import (
     switch_over,
 )
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_failure_detection import frozen, walreceiver
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
@@ -30,6 +29,7 @@ from tests.support.e2e.fixtures import (
     wait_until_healthy,
     watch_cluster_state,
 )
+from tests.support.e2e.health import frozen, walreceiver
 
 pytestmark = pytest.mark.live
 

@@ -17,7 +17,6 @@ from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
-from tests.e2e.test_failure_detection import frozen, postmaster, wait_for_health_state, wait_for_new_leader
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,
@@ -26,6 +25,7 @@ from tests.support.e2e.fixtures import (
     wait_for_events,
     wait_until_healthy,
 )
+from tests.support.e2e.health import frozen, postmaster, wait_for_health_state, wait_for_new_leader
 from tests.support.ports import next_window
 
 pytestmark = pytest.mark.live

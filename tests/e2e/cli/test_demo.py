@@ -64,6 +64,7 @@ def test_demo_passes_and_keep_leaves_cluster_running(place: Path) -> None:
         (signal.SIGKILL, "writes acknowledged", -signal.SIGKILL),
     ],
 )
+@pytest.mark.extended
 def test_interrupted_demo_leaves_no_processes_or_files(
     place: Path, number: signal.Signals, moment: str, status: int
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 
@@ -22,8 +23,16 @@ from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.installations import oldest_and_newest, readable, version_id
 from tests.support.ports import next_window
+from tools.launcher.building import build, has_compiler
 
 TIMEOUT_S = 120.0
+
+
+@pytest.fixture(scope="session", autouse=True)
+def compiled_proxy(pytestconfig: pytest.Config) -> None:
+    """Compile the proxy before the tier runs as a whole. Single tests use a cached build, or the sources."""
+    if pytestconfig.args_source is not pytest.Config.ArgsSource.ARGS and has_compiler():
+        build(sys.prefix)
 
 
 @pytest.fixture(scope="module", params=oldest_and_newest(), ids=version_id)

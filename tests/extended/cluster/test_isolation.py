@@ -21,17 +21,6 @@ from holdfast.model.event import Event
 from holdfast.ops.status import read_status
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import APP_USER
-from tests.e2e.test_policy import (
-    NEWEST,
-    force_failover,
-    frozen,
-    make_asynchronous,
-    postmaster,
-    process_of,
-    wait_for_report,
-    wait_for_state,
-)
-from tests.e2e.test_processes import kill_process
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
@@ -40,6 +29,17 @@ from tests.support.e2e.fixtures import (
     read_cluster_state,
     wait_for_events,
     wait_until_healthy,
+)
+from tests.support.e2e.processes import kill_process
+from tests.support.e2e.scenarios import (
+    NEWEST,
+    force_failover,
+    frozen,
+    make_asynchronous,
+    postmaster,
+    process_of,
+    wait_for_report,
+    wait_for_state,
 )
 from tests.support.installations import version_id
 

@@ -16,10 +16,10 @@ from aiohttp import web
 
 from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_failover import wait_until_epoch_serves
-from tests.e2e.test_failure_detection import frozen, postmaster
-from tests.e2e.test_processes import kill_process
 from tests.e2e.test_switchover import wait_for_event
 from tests.support.e2e.fixtures import TIMEOUT_S, current_leader, read_cluster_state, wait_until_healthy
+from tests.support.e2e.health import frozen, postmaster
+from tests.support.e2e.processes import kill_process
 from tests.unit.agent.test_watchdog import FakeDevice
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]

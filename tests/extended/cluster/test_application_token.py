@@ -21,9 +21,9 @@ from holdfast.outcome.operations import find_outcome_by_token
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import kill_postgres
 from tests.e2e.test_lost import walsender
-from tests.e2e.test_policy import NEWEST, frozen, make_asynchronous, policy_cluster, process_of, wait_for_state
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
+from tests.support.e2e.scenarios import NEWEST, frozen, make_asynchronous, policy_cluster, process_of, wait_for_state
 from tests.support.installations import version_id
 
 __all__ = ["policy_cluster"]

@@ -15,7 +15,6 @@ from holdfast.model.event import Event
 from holdfast.postgres.config import REPLICATION_ROLE, get_slot_name
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.system.files import remove_durably
-from tests.e2e.test_policy import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     children_named,
@@ -24,6 +23,7 @@ from tests.support.e2e.fixtures import (
     wait_for_events,
     wait_until_healthy,
 )
+from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.installations import version_id
 
 __all__ = ["policy_cluster"]

@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 import os
 import shutil
-import signal
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 
-import psutil
 import psycopg
 import pytest
 
@@ -27,11 +25,8 @@ from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
-from holdfast.sandbox.processes import find_postmaster
-from tests.e2e.test_processes import reconfigured
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
-    children_named,
     connect,
     current_leader,
     read_cluster_state,
@@ -39,6 +34,8 @@ from tests.support.e2e.fixtures import (
     wait_until_healthy,
     watch_cluster_state,
 )
+from tests.support.e2e.health import frozen, postmaster, wait_for_health_state, wait_for_new_leader, walreceiver
+from tests.support.e2e.processes import reconfigured
 from tests.support.ports import next_window
 
 pytestmark = pytest.mark.live
@@ -46,47 +43,6 @@ pytestmark = pytest.mark.live
 STALLER = Path(__file__).with_name("stall.c")
 DISK_BYTES = 700 * 1024 * 1024
 FREE_BYTES = 16 * 1024 * 1024
-
-
-def postmaster(cluster: LocalCluster, node: str) -> psutil.Process:
-    result = find_postmaster(cluster.layout.data_dir(node))
-    assert result is not None
-    return psutil.Process(result.pid)
-
-
-def walreceiver(cluster: LocalCluster, node: str) -> psutil.Process:
-    return children_named(postmaster(cluster, node), "walreceiver")[0]
-
-
-@contextlib.contextmanager
-def frozen(*processes: psutil.Process) -> Iterator[None]:
-    try:
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):  # the backend may have exited since it was listed
-                process.send_signal(signal.SIGSTOP)
-        yield
-    finally:
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.send_signal(signal.SIGCONT)
-
-
-async def wait_for_new_leader(cluster: LocalCluster, than: str) -> str:
-    async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(watch_cluster_state(cluster)) as states:
-        async for state in states:
-            if state.leader is not None and state.leader.node != than:
-                return state.leader.node
-    raise AssertionError("the watch ended")
-
-
-async def wait_for_health_state(cluster: LocalCluster, kind: HealthState, voters: int) -> None:
-    """Wait until at least ``voters`` agents report this state for the primary."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            reports = [r for r in (await cluster.fetch_reports()).values() if r is not None]
-            if sum(r.health_status is not None and r.health_status.state is kind for r in reports) >= voters:
-                return
-            await asyncio.sleep(0.05)
 
 
 async def wait_for_two_votes(cluster: LocalCluster, epoch: int, rule: str) -> list[Event]:

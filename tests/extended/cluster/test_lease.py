@@ -17,7 +17,9 @@ from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import find_postmaster
 from holdfast.sandbox.supervisor import wait_for_exit
 from tests.e2e.test_dcs_rebuild import rebuild_dcs, wait_until_alarmed
-from tests.e2e.test_policy import (
+from tests.support.e2e.fixtures import children_named, connect, other_node, read_cluster_state, wait_until_healthy
+from tests.support.e2e.processes import kill_process, reconfigured, status_at
+from tests.support.e2e.scenarios import (
     NEWEST,
     frozen,
     is_alive,
@@ -28,8 +30,6 @@ from tests.e2e.test_policy import (
     wait_for_report,
     wait_until_dead,
 )
-from tests.e2e.test_processes import kill_process, reconfigured, status_at
-from tests.support.e2e.fixtures import children_named, connect, other_node, read_cluster_state, wait_until_healthy
 from tests.support.installations import version_id
 
 __all__ = ["policy_cluster"]

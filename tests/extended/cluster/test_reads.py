@@ -9,8 +9,8 @@ import pytest
 
 from holdfast.config.timeouts import Timeouts
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_policy import frozen, process_of
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_cluster_state
+from tests.support.e2e.scenarios import frozen, process_of
 from tests.support.installations import oldest_and_newest, version_id
 
 pytestmark = [

@@ -12,10 +12,10 @@ from holdfast.api.requests import send_request
 from holdfast.forensics.capture.operations import read_captures
 from holdfast.model.capture import CaptureManifest
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_policy import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
-from tests.e2e.test_processes import reconfigured
 from tests.support.agent.object_storage import KEY, FakeStorage, storage
 from tests.support.e2e.fixtures import children_named, connect, wait_for_events, wait_until_healthy
+from tests.support.e2e.processes import reconfigured
+from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.installations import version_id
 
 __all__ = ["policy_cluster"]
