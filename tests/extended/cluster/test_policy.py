@@ -35,6 +35,7 @@ from tests.support.e2e.scenarios import (
     frozen,
     is_alive,
     make_asynchronous,
+    policy_cluster,
     postmaster,
     process_of,
     wait_for_report,
@@ -42,6 +43,8 @@ from tests.support.e2e.scenarios import (
     wait_until_dead,
 )
 from tests.support.installations import version_id
+
+__all__ = ["policy_cluster"]
 
 pytestmark = [
     pytest.mark.live,
