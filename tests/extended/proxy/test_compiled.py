@@ -80,7 +80,7 @@ def test_coverage_instrumented_module_runs_without_fuzzer(tmp_path: Path) -> Non
 
 def test_missing_cython_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    with pytest.raises(CompileError, match="Cython needed"):
+    with pytest.raises(CompileError, match="requires Cython"):
         compile_modules(tmp_path)
 
 
