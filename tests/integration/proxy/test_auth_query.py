@@ -153,7 +153,8 @@ async def test_concurrent_logins_share_one_auth_query(cluster: Cluster, counting
     leaving = await begin_login(cluster)
     await until(lambda: endpoint.held_count == 1)
     coming = [asyncio.create_task(cluster.connect(**OTHER)) for _ in range(9)]
-    await until(lambda: len(proxy.clients) == 10 and endpoint.held_count == 1)
+    (query,) = endpoint.auth_query._unsent.values()
+    await until(lambda: len(proxy.clients) == query.waiter_count == 10 and endpoint.held_count == 1)
     await leaving.close()
     await until(lambda: len(proxy.clients) == 9)
     await cluster.serve(counting, 1)
