@@ -140,3 +140,18 @@ def test_transactions_reported_by_two_nodes_are_restored_once() -> None:
     assert find_duplicate_reports([replace(standby, timeline=2), old]) == {}
     assert find_duplicate_reports([standby, replace(old, salvage=SalvageResult(is_complete=False))]) == {}
     assert find_duplicate_reports([report(HEARTBEAT, node="n2"), old]) == {}
+
+
+def test_complete_report_supersedes_incomplete_one_in_either_order() -> None:
+    old = replace(report(CLIENT_WRITE), salvage=SalvageResult(is_complete=True))
+    standby = replace(report(CLIENT_WRITE, node="n0"), salvage=SalvageResult(is_complete=False))
+    assert find_duplicate_reports([standby, old]) == {0: old}
+    assert find_duplicate_reports([old, standby]) == {1: old}
+
+
+def test_commit_prepared_supersedes_prepare_on_standby() -> None:
+    salvaged = SalvageResult(is_complete=True)
+    old = replace(report(CLIENT_WRITE), salvage=salvaged)
+    standby = replace(report(replace(CLIENT_WRITE, lsn=Lsn(105), prepared_gid="p"), node="n2"), salvage=salvaged)
+    assert find_duplicate_reports([standby, old]) == {0: old}
+    assert find_duplicate_reports([old, standby]) == {1: old}

@@ -66,16 +66,25 @@ def find_duplicate_reports(reports: Sequence[LostTransactionReport]) -> dict[int
     A standby that missed the election may have received some of the old primary's divergent WAL. Both nodes then report
     the same transactions, which must be restored only once.
     """
-    result: dict[int, LostTransactionReport] = {}
-    for i, report in enumerate(reports):
-        own_commits = {(t.xid, t.lsn) for t in report.client_transactions}
-        for j, other in enumerate(reports):
-            other_commits = {(t.xid, t.lsn) for t in other.client_transactions}
-            is_complete = other.salvage is not None and (other.salvage.is_complete or report.salvage is None)
-            is_covered = own_commits < other_commits or (own_commits == other_commits and j < i)
-            if i != j and own_commits and other.timeline == report.timeline and is_complete and is_covered:
-                result[i] = other
-    return result
+    return {
+        i: other
+        for i, report in enumerate(reports)
+        for j, other in enumerate(reports)
+        if i != j and _supersedes(other, report) and (j < i or not _supersedes(report, other))
+    }
+
+
+def _supersedes(report: LostTransactionReport, other: LostTransactionReport) -> bool:
+    """Return whether ``report`` has every transaction and salvaged row of ``other``, which lists at least one."""
+    has_rows = report.salvage is not None and (report.salvage.is_complete or other.salvage is None)
+    if not has_rows or report.timeline != other.timeline or not other.client_transactions:
+        return False
+    lsns = {t.xid: t.lsn for t in report.client_transactions}
+    # A transaction that is still prepared in the shorter WAL is listed with its COMMIT PREPARED in the longer one.
+    return all(
+        t.xid in lsns and (lsns[t.xid] == t.lsn or (t.prepared_gid is not None and lsns[t.xid] > t.lsn))
+        for t in other.client_transactions
+    )
 
 
 def assess_losses(
