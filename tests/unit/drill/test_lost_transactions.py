@@ -6,11 +6,20 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.drill.checks.lost_transactions import LossComparison, compare, compute_expected_tables, net_changes
+from holdfast.drill.checks.lost_transactions import (
+    LossComparison,
+    compare,
+    compute_expected_tables,
+    describe_incomplete_salvage,
+    net_changes,
+)
 from holdfast.drill.load.client import make_payload
 from holdfast.drill.load.history import WriteOutcome
 from holdfast.drill.load.ledger import ENTRIES_TABLE, PROGRESS_TABLE, ExpectedChange, LedgerTransaction
 from holdfast.forensics.lost.operations import SalvagedRow
+from holdfast.model.cluster_state import Member
+from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport, SalvageResult, TupleCounts
+from holdfast.model.lsn import Lsn
 
 SCHEMA = "drill_x"
 BEFORE, AFTER = {"client": "1", "sequence": "4"}, {"client": "1", "sequence": "5"}
@@ -109,3 +118,30 @@ def test_expected_tables_reflect_last_transaction() -> None:
     content = compute_expected_tables([TRANSACTION, deletion])
     assert content[ENTRIES_TABLE] == {}
     assert content[PROGRESS_TABLE] == {("1",): {"client": "1", "sequence": "6"}}
+
+
+COMPLETE, PARTIAL = SalvageResult(is_complete=True), SalvageResult(is_complete=False, notes=("a row is missing",))
+
+
+def build_report(node: str, xids: list[int], salvage: SalvageResult | None) -> LostTransactionReport:
+    lost = tuple(LostTransaction(x, Lsn(100 + x), "then", relations={"a.b.t": TupleCounts(updated=1)}) for x in xids)
+    return LostTransactionReport(Member(node, "0000000c"), 2, 1, Lsn(100), Lsn(200), "", lost, salvage=salvage)
+
+
+@pytest.mark.parametrize(
+    ("primary", "standby_xids", "standby", "incomplete"),
+    [
+        (COMPLETE, [1], PARTIAL, []),
+        (COMPLETE, [1, 3], PARTIAL, ["n2"]),
+        (PARTIAL, [1], PARTIAL, ["n1", "n2"]),
+        (PARTIAL, [1], COMPLETE, ["n1"]),
+        (PARTIAL, [1], None, ["n1"]),
+        (None, [1], COMPLETE, ["n1"]),
+    ],
+)
+def test_incomplete_salvage_is_problem_unless_other_node_has_all_rows(
+    primary: SalvageResult | None, standby_xids: list[int], standby: SalvageResult | None, incomplete: list[str]
+) -> None:
+    reports = [build_report("n1", [1, 2], primary), build_report("n2", standby_xids, standby)]
+    problems = [problem.partition(":")[0] for problem in describe_incomplete_salvage(reports)]
+    assert problems == [f"salvage on {node} is incomplete" for node in incomplete]

@@ -121,6 +121,16 @@ def _format_truncated(rows: Counter[tuple[object, ...]]) -> str:
     return str(list(rows))[:600]
 
 
+def describe_incomplete_salvage(reports: list[LostTransactionReport]) -> list[str]:
+    """Return a problem for each incomplete report that the operator needs, because no other report supersedes it."""
+    problems = []
+    for report in operations.drop_duplicate_reports(reports):
+        if report.client_transactions and (report.salvage is None or not report.salvage.is_complete):
+            notes = "salvage was not attempted" if report.salvage is None else "; ".join(report.salvage.notes)
+            problems.append(f"salvage on {report.member.node} is incomplete: {notes}")
+    return problems
+
+
 def net_changes(changes: Iterable[ExpectedChange]) -> list[ExpectedChange]:
     """Reduce a transaction's changes to their net effect on each row."""
     last: dict[tuple[object, ...], ExpectedChange] = {}
@@ -164,9 +174,7 @@ class LossVerifier:
             self.problems.append(f"could not get lost transaction reports from {', '.join(unresponsive)}")
         for report in reports:
             self.evidence.append(f"{report.member.node} reports {len(report.client_transactions)} lost transactions")
-            if report.client_transactions and (report.salvage is None or not report.salvage.is_complete):
-                notes = "salvage was not attempted" if report.salvage is None else "; ".join(report.salvage.notes)
-                self.problems.append(f"salvage on {report.member.node} is incomplete: {notes}")
+        self.problems += describe_incomplete_salvage(reports)
         rows: dict[TransactionKey, list[operations.SalvagedRow]] = defaultdict(list)
         for report in operations.drop_duplicate_reports(reports):
             for row in operations.read_salvaged_rows(report):
