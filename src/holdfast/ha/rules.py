@@ -345,7 +345,8 @@ _ALL = (
     NodeRule(
         "rejoin.stop",
         "the WAL has diverged: stop the server before rewinding it",
-        lambda o: (*_promise_epoch(o), StopPostgres(immediate=False)),
+        # A clean shutdown would flush the divergent pages, and salvage could no longer read the old row versions.
+        lambda o: (*_promise_epoch(o), StopPostgres(immediate=True)),
     ),
     NodeRule("rejoin.rewind", "run pg_rewind, or clone the primary if that did not help", _rejoin),
     NodeRule("external.stop", "stop a server that runs in the wrong role or with unusable parameters", _stop_unusable),

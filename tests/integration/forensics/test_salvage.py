@@ -6,11 +6,12 @@ import json
 import os
 import stat
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 
 from holdfast.config.timeouts import Timeouts
+from holdfast.forensics.lost.operations import drop_duplicate_reports, read_script
 from holdfast.forensics.lost.salvage import run
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
 from holdfast.postgres.wal import waldump
@@ -260,6 +261,43 @@ async def test_before_images_lost_to_checkpoint_are_reported(lab: Lab) -> None:
     assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [
         (1, "uno"), (2, "two"), (3, "three"), (4, "four")
     ]  # fmt: skip
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("mode", "prepared"), [("fast", False), ("immediate", True)])
+async def test_rows_of_diverged_standby_are_restored_once(
+    lab: Lab, mode: Literal["fast", "immediate"], prepared: bool
+) -> None:
+    """A clean shutdown flushes a standby's pages, which moves its minimum recovery point past the divergence point."""
+    two_phases = {**PARAMETERS, "max_prepared_transactions": "5"}
+    lab.settings_of("b", parameters=two_phases)
+    lab.settings_of("c", parameters={**two_phases, "bgwriter_lru_maxpages": "0"})
+    old = await lab.primary("a", parameters=two_phases)
+    (new, _), (ahead, _) = await lab.standby("b"), await lab.standby("c")
+    session = await lab.connect("a")
+    await session.execute(SMALL.encode())
+    await lab.until_equal(old, new)
+    await new.stop_streaming()
+    last = "PREPARE TRANSACTION 'p'" if prepared else "COMMIT"
+    for statement in f"{LOSSES}; BEGIN; INSERT INTO t VALUES (4, 'four'); {last}".split(";"):
+        await session.execute(statement.encode())
+    await lab.until_equal(old, ahead)
+    await ahead.stop(mode, 60_000)
+    if prepared:
+        await session.execute("COMMIT PREPARED 'p'")
+    await lab.replace(old, new)
+    partial = await ahead.rewind(lab.upstream("b"), await ahead.find_end_of_wal(), ignore_progress)
+    complete = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
+    assert isinstance(partial, LostTransactionReport)
+    assert isinstance(complete, LostTransactionReport)
+    if mode == "fast":
+        assert f"{T}: before image of update is unavailable for 1 row" in get_notes(partial)
+    else:
+        assert get_notes(partial) == ""
+    assert get_notes(complete) == ""
+    assert drop_duplicate_reports([partial, complete]) == drop_duplicate_reports([complete, partial]) == [complete]
+    await run_script(lab, "b", read_script(complete))
+    assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [(1, "uno"), (3, "three"), (4, "four")]
 
 
 async def test_script_suggests_commit_prepared_for_in_doubt_transaction(lab: Lab) -> None:

@@ -206,6 +206,7 @@ def test_stuck_streaming_does_not_discard_wal() -> None:
 def test_standby_of_failed_candidate_stops_before_rewind() -> None:
     followed = waiting(server=standby(2, 150), stopped_end_of_wal=None)
     assert decide(followed).rule.id == "rejoin.stop"
+    assert a.StopPostgres(immediate=True) in decide(followed).actions, "a clean shutdown overwrites old row versions"
 
 
 def test_stopped_stuck_standby_restarts_during_promotion() -> None:
