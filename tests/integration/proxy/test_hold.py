@@ -11,6 +11,8 @@ import psycopg
 import pytest
 
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.pool.server_connection import log_in
+from holdfast.proxy.routing.router import ServerTarget
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 
@@ -28,16 +30,26 @@ async def test_idle_clients_survive_failover(pair: Pair) -> None:
         await connection.close()
 
 
-async def test_held_statements_resume_in_order(pair: Pair) -> None:
-    connections = [await pair.cluster.connect() for _ in range(60)]
+async def test_held_statements_resume_in_order(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Check the order of the proxy's logins. The kernel may hand concurrent ones to the server in another order."""
+    names = [f"client{number}" for number in range(60)]
+    connections = [await pair.cluster.connect(application_name=name) for name in names]
     await pair.lose_primary()
+    logins: list[str] = []
+
+    async def record_login(reactor: Any, target: ServerTarget, parameters: dict[str, str], *more: Any) -> Any:
+        if target.node == "n2":
+            logins.append(parameters["application_name"])
+        return await log_in(reactor, target, parameters, *more)
+
+    monkeypatch.setattr("holdfast.proxy.endpoint.endpoint.log_in", record_login)
     tasks = []
     for count, connection in enumerate(connections, 1):
-        tasks.append(asyncio.create_task(fetch(connection, "select pg_backend_pid()")))
+        tasks.append(asyncio.create_task(fetch(connection, "show application_name")))
         await pair.wait_until_held(count)
     await pair.promote()
-    pids = await asyncio.gather(*tasks)
-    assert pids == sorted(pids) or max(pids) - min(pids) > 10_000  # PIDs can wrap around
+    assert await asyncio.gather(*tasks) == names
+    assert list(dict.fromkeys(logins)) == names
     assert pair.held() == 0
     for connection in connections:
         await connection.close()

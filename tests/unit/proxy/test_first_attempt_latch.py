@@ -38,3 +38,17 @@ async def test_others_proceed_after_timeout_if_the_first_attempt_hangs() -> None
     assert not first.done()
     first.cancel()
     await asyncio.gather(first, return_exceptions=True)
+
+
+async def test_new_session_does_not_overtake_waiting_sessions() -> None:
+    latch, seen, may_end = FirstAttemptLatch(), list[str](), asyncio.Event()
+
+    async def first_then_new() -> None:
+        await go(latch, 1, seen, "first", may_end)
+        await go(latch, 1, seen, "new", may_end)  # arrives before the waiting session has been woken
+
+    tasks = [asyncio.create_task(first_then_new()), asyncio.create_task(go(latch, 1, seen, "waiting", may_end))]
+    await asyncio.sleep(0)
+    may_end.set()
+    await asyncio.gather(*tasks)
+    assert seen == ["first", "waiting", "new"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.pgwire import messages as m
@@ -122,24 +122,28 @@ class FirstAttemptLatch:
 
     def __init__(self) -> None:
         self._version = -1
-        self._first_attempt_done = asyncio.Event()
+        self._last_passed: asyncio.Event | None = None
 
     @asynccontextmanager
     async def attempt(self, version: int | None) -> AsyncIterator[None]:
         """Wrap one connection attempt. ``version`` is the routing version, or None if the session is not held."""
-        if version is None or version == self._version:
-            if version is not None and not self._first_attempt_done.is_set():
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(FIRST_ATTEMPT_TIMEOUT_S):
-                        await self._first_attempt_done.wait()
+        if version is None:
             yield
             return
-        done = asyncio.Event()
-        self._version, self._first_attempt_done = version, done
+        # Each session waits for its predecessor, so that a later one cannot overtake those that are being woken.
+        previous, passed = self._last_passed, asyncio.Event()
+        self._last_passed = passed
         try:
+            if previous is not None:
+                await previous.wait()
+            if version > self._version:
+                self._version = version
+                asyncio.get_running_loop().call_later(FIRST_ATTEMPT_TIMEOUT_S, passed.set)
+            else:
+                passed.set()
             yield
         finally:
-            done.set()  # the attribute may belong to a newer version by now
+            passed.set()
 
 
 def hold_in_pool_queue(
