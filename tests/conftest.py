@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import shutil
@@ -36,6 +37,7 @@ settings.load_profile("shared-machine")
 _TESTS = Path(__file__).parent
 _FAST_TIERS = ("lint", "unit", "sim")
 _DEFAULT_TIERS = (*_FAST_TIERS, "integration", "e2e")
+_SHARED_CLUSTER = "e2e/shared/"
 _SHARD = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
 
 
@@ -72,7 +74,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=deselected)
         excluded = set(deselected)
         items[:] = [item for item in items if item not in excluded]
-    items.sort(key=lambda item: item.get_closest_marker("live") is None)
+    items.sort(key=lambda item: (item.get_closest_marker("live") is None, _SHARED_CLUSTER not in item.nodeid))
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -84,12 +86,15 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:
-    """Send the tests of one file and PostgreSQL version to one worker, because they share servers."""
+    """Send the tests of one file and PostgreSQL version to one worker, because they share servers.
+
+    All of ``e2e/shared`` counts as one file.
+    """
     from xdist.scheduler import LoadScopeScheduling
 
     class ByFileAndShard(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
         def _split_scope(self, nodeid: str) -> str:
-            return nodeid.split("::", 1)[0] + _find_shard(nodeid)
+            return (_SHARED_CLUSTER if _SHARED_CLUSTER in nodeid else nodeid.split("::", 1)[0]) + _find_shard(nodeid)
 
     return ByFileAndShard(config, log)
 
@@ -97,6 +102,14 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
 def _find_shard(nodeid: str) -> str:
     match = _SHARD.search(nodeid)
     return match[1] if match else ""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_heap(request: pytest.FixtureRequest) -> None:
+    """Exempt what earlier modules left on the heap from garbage collection, which otherwise dominates these tiers."""
+    if request.path.relative_to(_TESTS).parts[0] in _FAST_TIERS:
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.fixture

@@ -137,6 +137,7 @@ async def test_servers_started_in_the_wrong_role_or_on_another_socket_are_restar
     await fetch(cluster.write_dsn, "CREATE TABLE after_wrong_role ()")
 
 
+@pytest.mark.extended
 async def test_former_primary_started_after_failover_is_fenced(
     cluster: LocalCluster, installation: Installation
 ) -> None:
@@ -164,6 +165,7 @@ async def test_data_directory_replaced_in_a_pause_becomes_a_new_member(
     await wait_for_report(cluster, standby, lambda report: report.streaming and report.member != before)
 
 
+@pytest.mark.extended
 async def test_crash_loop_backs_off_and_raises_one_alarm_with_the_cause(cluster: LocalCluster) -> None:
     standby = other_node(cluster, await current_leader(cluster))
     seen = len(await cluster.events())

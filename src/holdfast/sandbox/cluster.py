@@ -298,11 +298,11 @@ class LocalCluster(ClusterClient):
                 cursor = await connection.execute("SELECT 1 FROM pg_database WHERE datname = %s", (APP_DATABASE,))
                 if not await cursor.fetchone():
                     await connection.execute(sql.SQL("CREATE DATABASE {} OWNER {}").format(database, role))
-                await self._wait_for_replay(connection)
+                await self.wait_for_replay(connection)
         except psycopg.Error as error:
             raise HoldfastError(f"could not create the application's database on {primary}: {error}") from error
 
-    async def _wait_for_replay(self, connection: psycopg.AsyncConnection) -> None:
+    async def wait_for_replay(self, connection: psycopg.AsyncConnection) -> None:
         """Wait briefly for the standbys to replay the primary's WAL, so that readers find the new database."""
         cursor = await connection.execute("SELECT pg_current_wal_lsn()")
         row = await cursor.fetchone()

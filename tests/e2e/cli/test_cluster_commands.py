@@ -497,6 +497,7 @@ def test_down_and_up_keep_primary_epoch_and_data(running: Running) -> None:
     assert (after["primary"], after["epoch"]) == (before["primary"], before["epoch"])
 
 
+@pytest.mark.extended
 def test_changed_password_file_is_applied_to_role(running: Running) -> None:
     """Until the role has the new password, no standby can stream and the cluster cannot become healthy."""
     running.wait_until_healthy()
@@ -506,6 +507,7 @@ def test_changed_password_file_is_applied_to_role(running: Running) -> None:
     running.wait_until_healthy()
 
 
+@pytest.mark.extended
 def test_crashing_node_is_reported_while_others_serve(running: Running) -> None:
     before = running.wait_until_healthy()
     broken = next(node["name"] for node in before["nodes"] if node["name"] != before["primary"])

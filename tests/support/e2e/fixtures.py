@@ -48,7 +48,13 @@ def parameters() -> Mapping[str, str]:
 
 @pytest.fixture(scope="module")
 def running(installation: Installation, parameters: Mapping[str, str]) -> Iterator[Path]:
-    """Directory of a running three-node cluster."""
+    with run_cluster(installation, parameters) as root:
+        yield root
+
+
+@contextlib.contextmanager
+def run_cluster(installation: Installation, parameters: Mapping[str, str]) -> Iterator[Path]:
+    """Yield the directory of a running three-node cluster, and remove it on exit."""
     next_window()
     os.environ["HOLDFAST_PG_BINDIR"] = str(installation.bin_dir)
     try:

@@ -32,10 +32,14 @@ async def policy_cluster(cluster: LocalCluster) -> AsyncIterator[LocalCluster]:
     try:
         yield cluster
     finally:
-        plain = DEFAULT_POLICY.model_dump(mode="json")
-        nodes = {name: {"promotable": True, "priority": 0, "readable": True, "zone": ""} for name in cluster.nodes}
-        await send_request(cluster, "/policy", {**plain, "nodes": nodes})
-        await wait_for_state(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 1)
+        await restore_default_policy(cluster)
+
+
+async def restore_default_policy(cluster: LocalCluster) -> None:
+    plain = DEFAULT_POLICY.model_dump(mode="json")
+    nodes = {name: {"promotable": True, "priority": 0, "readable": True, "zone": ""} for name in cluster.nodes}
+    await send_request(cluster, "/policy", {**plain, "nodes": nodes})
+    await wait_for_state(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 1)
 
 
 async def wait_for_state(cluster: LocalCluster, predicate: Callable[[ClusterState], bool]) -> ClusterState:

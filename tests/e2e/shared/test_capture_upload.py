@@ -79,6 +79,7 @@ async def test_capture_is_uploaded_before_rewind(policy_cluster: LocalCluster, b
     assert kinds.index("capture.done") < kinds.index("capture.sent") < kinds.index("rewind.started")
 
 
+@pytest.mark.extended
 async def test_failed_upload_is_retried_after_rejoin(policy_cluster: LocalCluster, bucket: FakeStorage) -> None:
     bucket.refuses_after = 3
     await send_request(policy_cluster, "/policy", {"capture_timeout_s": 10})

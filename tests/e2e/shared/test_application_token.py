@@ -20,7 +20,7 @@ from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutc
 from holdfast.outcome.operations import find_outcome_by_token
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import kill_postgres
-from tests.e2e.test_lost import walsender
+from tests.e2e.shared.test_lost import walsender
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, frozen, make_asynchronous, policy_cluster, process_of, wait_for_state
@@ -124,6 +124,7 @@ async def create_table(cluster: LocalCluster) -> None:
         await connection.execute("CREATE TABLE given (token text)")
 
 
+@pytest.mark.extended
 async def test_token_outcome_matches_row_presence_after_crashes(policy_cluster: LocalCluster) -> None:
     """Include transactions whose COMMIT was interrupted by the crash."""
     await create_table(policy_cluster)
@@ -180,6 +181,7 @@ async def fail_over(cluster: LocalCluster, before: ClusterState) -> None:
         assert (answer.rule, answer.is_present) == ("unknown.token-may-be-lost", False)
 
 
+@pytest.mark.extended
 async def test_outcome_of_lost_surviving_duplicate_and_missing_tokens(policy_cluster: LocalCluster) -> None:
     await create_table(policy_cluster)
     before = await make_asynchronous(policy_cluster)

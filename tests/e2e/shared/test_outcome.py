@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Mapping
 
 import psycopg
 import pytest
@@ -16,7 +15,7 @@ from holdfast.model.outcome import TransactionOutcome
 from holdfast.outcome.operations import find_outcome
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import kill_postgres
-from tests.e2e.test_lost import wait_for_rows, walsender
+from tests.e2e.shared.test_lost import wait_for_rows, walsender
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, frozen, make_asynchronous, policy_cluster, process_of, wait_for_state
@@ -27,11 +26,6 @@ pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
 ]
-
-
-@pytest.fixture(scope="module")
-def parameters() -> Mapping[str, str]:
-    return {"max_prepared_transactions": "4"}
 
 
 Connection = psycopg.AsyncConnection[tuple[object, ...]]

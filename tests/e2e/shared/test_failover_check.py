@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_failover import wait_until_epoch_serves
+from tests.e2e.shared.test_failover import wait_until_epoch_serves
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
@@ -87,6 +87,7 @@ async def test_status_shows_health_status_and_evidence_of_each_voter(cluster: Lo
     assert "0 of 3 voters consider the primary failed; 2 must agree" in done.stdout
 
 
+@pytest.mark.extended
 async def test_incident_is_read_from_agents_while_dcs_is_down(cluster: LocalCluster) -> None:
     epoch = (await read_cluster_state(cluster)).epoch
     await cluster.kill_postgres(await current_leader(cluster))

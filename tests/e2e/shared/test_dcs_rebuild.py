@@ -14,7 +14,7 @@ import pytest
 
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_failover import wait_until_epoch_serves
+from tests.e2e.shared.test_failover import wait_until_epoch_serves
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
@@ -106,6 +106,7 @@ async def test_outdated_cluster_state_raises_alarms_and_is_replaced(cluster: Loc
         assert await cursor.fetchone() == (1,)
 
 
+@pytest.mark.extended
 async def test_rebuild_is_refused_until_unreachable_agent_is_ignored(cluster: LocalCluster) -> None:
     state = await read_cluster_state(cluster)
     absent = other_node(cluster, await current_leader(cluster))

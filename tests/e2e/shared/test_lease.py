@@ -16,7 +16,7 @@ from holdfast.model.server_view import ServerStatus
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import find_postmaster
 from holdfast.sandbox.supervisor import wait_for_exit
-from tests.e2e.test_dcs_rebuild import rebuild_dcs, wait_until_alarmed
+from tests.e2e.shared.test_dcs_rebuild import rebuild_dcs, wait_until_alarmed
 from tests.support.e2e.fixtures import children_named, connect, other_node, read_cluster_state, wait_until_healthy
 from tests.support.e2e.processes import kill_process, reconfigured, status_at
 from tests.support.e2e.scenarios import (
@@ -53,6 +53,7 @@ def long_lease_cluster(long_lease: None, policy_cluster: LocalCluster) -> LocalC
     return policy_cluster
 
 
+@pytest.mark.extended
 async def test_restarted_agent_takes_over_leader_lease(long_lease_cluster: LocalCluster) -> None:
     """Restart the agent twice, the second time in maintenance mode. The server must outlive the previous lease."""
     before = await make_asynchronous(long_lease_cluster)
@@ -78,6 +79,7 @@ async def outlives_lease(cluster: LocalCluster, node: str) -> bool:
     return server is not None and not await wait_for_exit(server, LEASE_MS / 1000)
 
 
+@pytest.mark.extended
 async def test_agent_restarted_without_dcs_leaves_previous_watchdog_running(
     long_lease_cluster: LocalCluster,
 ) -> None:
@@ -97,6 +99,7 @@ async def test_agent_restarted_without_dcs_leaves_previous_watchdog_running(
         await connection.execute("CREATE TABLE after_watchdog (id int)")
 
 
+@pytest.mark.extended
 async def test_async_primary_without_cluster_state_needs_grants_from_all_nodes(policy_cluster: LocalCluster) -> None:
     """An unresponsive node might still have a cluster state and use it to fail over."""
     leader = (await make_asynchronous(policy_cluster)).committed.leader.node
@@ -132,6 +135,7 @@ async def test_watchdog_stays_armed_for_unresponsive_server(policy_cluster: Loca
     await wait_until_healthy(policy_cluster)
 
 
+@pytest.mark.extended
 async def test_terminating_agent_keeps_lease_until_server_has_shut_down(policy_cluster: LocalCluster) -> None:
     before = await make_asynchronous(policy_cluster)
     leader = before.committed.leader.node

@@ -59,6 +59,7 @@ async def test_time_limits_apply_only_to_their_class(cluster: LocalCluster) -> N
     assert cancelled.detail["statement"] == "select pg_sleep (?), ?"
 
 
+@pytest.mark.extended
 async def test_standby_enforces_limits_and_is_the_event_source(cluster: LocalCluster) -> None:
     standby = other_node(cluster, await current_leader(cluster))
     dsn = make_conninfo(await cluster.direct_dsn(standby), application_name="bi")
@@ -92,6 +93,7 @@ def bi_events(events: tuple[Event, ...]) -> list[Event]:
         ),
     ],
 )  # fmt: skip
+@pytest.mark.extended
 async def test_resource_limit_cancels_heavy_statement_but_not_sleeping_one(
     cluster: LocalCluster, limit: dict[str, int], rule: str, greedy: str, used: str
 ) -> None:
@@ -112,6 +114,7 @@ async def test_resource_limit_cancels_heavy_statement_but_not_sleeping_one(
     assert int(str(item.detail[used])) > int(str(item.detail[limit_name]))
 
 
+@pytest.mark.extended
 async def test_blocking_limit_event_names_blocker_and_waiter(cluster: LocalCluster) -> None:
     dsns = [make_conninfo(cluster.write_dsn, application_name=name) for name in ("forgotten", "orders")]
     async with await connect(dsns[0]) as holder, await connect(dsns[1]) as orders:
@@ -133,6 +136,7 @@ async def test_blocking_limit_event_names_blocker_and_waiter(cluster: LocalClust
     assert item.detail["longest_blocked"] == "app in app (orders): update held set id = ? where id = ?"
 
 
+@pytest.mark.extended
 async def test_deadlock_event_names_both_sessions(cluster: LocalCluster) -> None:
     def deadlocks(events: tuple[Event, ...]) -> list[Event]:
         return [e for e in events if e.kind == "session.deadlock"]
@@ -203,6 +207,7 @@ def run_index_json(cluster: LocalCluster, *arguments: str) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.extended
 async def test_limits_and_cancellations_appear_in_status_and_metrics(cluster: LocalCluster) -> None:
     limit, cancelled = "classes.counted.statement_timeout_ms", ("node_events_total", "session.cancelled")
     await send_request(cluster, "/policy", {"classes": {"counted": {**REPORTS, "application_names": ["counted"]}}})

@@ -31,6 +31,7 @@ async def test_reads_continue_without_dcs_under_read_lease(cluster: LocalCluster
     assert await read_cluster_state(cluster) == before
 
 
+@pytest.mark.extended
 async def test_reads_wait_without_dcs_and_primary_agent(cluster: LocalCluster) -> None:
     """The proxy cannot rule out that another primary has been promoted."""
     leader = await current_leader(cluster)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_lost import walsender
+from tests.e2e.shared.test_lost import walsender
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster

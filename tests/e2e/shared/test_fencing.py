@@ -15,8 +15,8 @@ import pytest
 from aiohttp import web
 
 from holdfast.sandbox.cluster import LocalCluster
-from tests.e2e.test_failover import wait_until_epoch_serves
-from tests.e2e.test_switchover import wait_for_event
+from tests.e2e.shared.test_failover import wait_until_epoch_serves
+from tests.e2e.shared.test_switchover import wait_for_event
 from tests.support.e2e.fixtures import TIMEOUT_S, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.health import frozen, postmaster
 from tests.support.e2e.processes import kill_process

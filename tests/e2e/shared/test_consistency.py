@@ -84,6 +84,7 @@ async def test_no_mismatch_under_concurrent_writes(cluster: LocalCluster) -> Non
     assert seen
 
 
+@pytest.mark.extended
 async def test_no_mismatch_for_concurrently_rewritten_table(cluster: LocalCluster) -> None:
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE moved AS SELECT i FROM generate_series(1, 200) AS i")

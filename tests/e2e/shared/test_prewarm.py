@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
 
 import psycopg
 import pytest
@@ -34,11 +33,6 @@ SELECT count(*)::int FROM pg_buffercache
  WHERE relfilenode = pg_relation_filenode('used') AND reldatabase <> 0 AND relforknumber = 0
 """
 BLOCKS = 2000
-
-
-@pytest.fixture(scope="module")
-def parameters() -> Mapping[str, str]:
-    return {"shared_buffers": "64MB"}
 
 
 def of_kind(kind: str, events: tuple[Event, ...]) -> list[Event]:

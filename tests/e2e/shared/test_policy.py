@@ -52,6 +52,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.extended
 async def test_async_primary_with_frozen_agent_is_killed_before_promotion(policy_cluster: LocalCluster) -> None:
     """No quorum fences an asynchronous primary, so the lease watchdog must."""
     before = await make_asynchronous(policy_cluster)
@@ -79,6 +80,7 @@ async def test_async_primary_with_frozen_agent_is_killed_before_promotion(policy
     await wait_until_healthy(policy_cluster)
 
 
+@pytest.mark.extended
 async def test_async_primary_survives_dcs_outage_with_lease_grants(policy_cluster: LocalCluster) -> None:
     before = await make_asynchronous(policy_cluster)
     server = postmaster(policy_cluster, before.committed.leader.node)
@@ -95,6 +97,7 @@ async def test_async_primary_survives_dcs_outage_with_lease_grants(policy_cluste
     assert (await read_cluster_state(policy_cluster)).epoch == before.epoch
 
 
+@pytest.mark.extended
 async def test_degrading_cluster_writes_without_standbys_and_restores_quorum(
     policy_cluster: LocalCluster,
 ) -> None:
@@ -160,6 +163,7 @@ async def assert_clients_unaffected_by_pause(cluster: LocalCluster) -> None:
         await connection.execute("SELECT 1")
 
 
+@pytest.mark.extended
 async def test_paused_cluster_neither_restarts_servers_nor_fails_over(policy_cluster: LocalCluster) -> None:
     leader = await current_leader(policy_cluster)
     standby = other_node(policy_cluster, leader)
@@ -206,6 +210,7 @@ async def test_invalid_policy_is_rejected_and_changes_nothing(policy_cluster: Lo
     assert await policy_cluster.read_policy() == before
 
 
+@pytest.mark.extended
 async def test_async_commit_survives_failover_after_return_to_strict(policy_cluster: LocalCluster) -> None:
     await make_asynchronous(policy_cluster)
     async with await connect(policy_cluster.write_dsn) as connection:

@@ -137,6 +137,7 @@ def holdfast(cluster: LocalCluster, *arguments: str) -> str:
     return runner.holdfast(*arguments, "--dir", cluster.layout.root).stdout
 
 
+@pytest.mark.extended
 async def test_former_primary_is_isolated_until_it_rejoins(configured: LocalCluster, tmp_path: Path) -> None:
     before = await make_asynchronous(configured)
     old, epoch = before.committed.leader.node, before.epoch + 1
