@@ -12,7 +12,7 @@ from enum import IntEnum
 
 from holdfast.ha.observation import Observation
 from holdfast.ha.state_table import ObservedState, get_observed_state
-from holdfast.model.cluster_state import ClusterState, EpochPhase
+from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.isolation import NetworkFenceRecord
 from holdfast.model.server_view import ServerStatus
 
@@ -41,7 +41,8 @@ def update_leadership_history(history: LeadershipHistory, o: Observation) -> Lea
     if state is None or o.state_problem is not None:
         return history
     if state.switchover_target is not None:
-        return replace(history, was_leader=False)
+        has_failed = state.phase is EpochPhase.ELECTING and state.committed.leader.node == o.node
+        return replace(history, was_leader=has_failed)
     was_leader = history.was_leader or o.server.status is ServerStatus.PRIMARY
     leader = state.leader
     if leader is None:
@@ -81,33 +82,28 @@ def explain_isolation_end(o: Observation) -> str:
     return f"it streams from {state.leader.node}" if has_rejoined(o) else "isolation.enabled is false"
 
 
-def find_deposed_leader(before: ClusterState, current: ClusterState) -> str | None:
-    """Return the primary that a failover has replaced, unless it is a member of the new quorum."""
-    former, leader = before.committed.leader, current.leader
-    if leader is None or before.switchover_target is not None or current.epoch <= before.committed.epoch:
-        return None
-    quorum_nodes = {member.node for member in current.committed.quorum.members}
-    return former.node if former.node not in {leader.node, *quorum_nodes} else None
-
-
 @dataclass(frozen=True, slots=True)
 class NetworkFenceRequest:
-    """A pending run of ``isolation.command``."""
+    """A pending start or end of an isolation by ``isolation.command``."""
 
     node: str
     lift: bool
 
 
-def next_fence_request(fenced: Mapping[str, NetworkFenceRecord], o: Observation) -> NetworkFenceRequest | None:
-    """Return the next command for the primary to run. Lifting an isolation comes first."""
+def next_fence_request(records: Mapping[str, NetworkFenceRecord], o: Observation) -> NetworkFenceRequest | None:
+    """Return the primary's next request, given the records in the DCS. Lifting an isolation comes first.
+
+    A deposed primary is isolated once it is outside the quorum. If it rejoins before that, the request is to lift.
+    """
     state = o.cluster_state
     if state is None or state.phase is not EpochPhase.SERVING or o.member is None or state.leader != o.member:
         return None
+    isolated = {node for node, record in records.items() if not record.lifted}
+    due = {d.node for d in state.deposed_leaders if d.node not in records or records[d.node].epoch < d.epoch}
+    due |= {node for node in isolated if not records[node].command_ran}
     rejoined = {r.member.node for r in o.server.replicas if r.state == "streaming" and o.has_wal_of_epoch(r.member)}
-    allowed = {o.node, *rejoined}
-    for node in sorted(fenced):
-        if node in allowed or node not in state.voters:
+    for node in sorted(isolated | due):
+        if node == o.node or node in rejoined or node not in state.voters:
             return NetworkFenceRequest(node, lift=True)
-    return next(
-        (NetworkFenceRequest(node, lift=False) for node in sorted(fenced) if not fenced[node].command_ran), None
-    )
+    due -= {member.node for member in state.committed.quorum.members}
+    return NetworkFenceRequest(min(due), lift=False) if due else None

@@ -99,6 +99,14 @@ class LeaderConfiguration:
     quorum: Quorum
 
 
+@dataclass(frozen=True, slots=True)
+class DeposedLeader:
+    """A former primary, and the epoch of the primary that replaced it in a failover."""
+
+    node: NodeName
+    epoch: int
+
+
 class EpochPhase(StrEnum):
     """Phase of the current epoch."""
 
@@ -134,6 +142,8 @@ class ClusterState(JsonRecord):
     format: int = CLUSTER_STATE_FORMAT
     failed_candidates: tuple[Member, ...] = ()
     """Candidates since the committed epoch whose promotion failed, the most recent last."""
+    deposed_leaders: tuple[DeposedLeader, ...] = ()
+    """Nodes whose last term as the primary ended in a failover. Only ``isolation.command`` depends on it."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
@@ -180,12 +190,16 @@ class ClusterState(JsonRecord):
 
     def with_leader(self, leader: Member, quorum: Quorum) -> ClusterState:
         """Complete the promotion by committing a new configuration."""
+        deposed = self.deposed_leaders
+        if not self.is_switchover_promotion:
+            deposed = (*deposed, DeposedLeader(self.committed.leader.node, self.epoch))
         return self._next_generation(
             phase=EpochPhase.SERVING,
             candidate=None,
             committed=LeaderConfiguration(leader, self.epoch, quorum),
             switchover_target=None,
             failed_candidates=(),
+            deposed_leaders=tuple(entry for entry in deposed if entry.node != leader.node),
         )
 
     def with_switchover_target(self, target: str | None) -> ClusterState:
@@ -198,8 +212,8 @@ class ClusterState(JsonRecord):
         return replace(self, generation=self.generation + 1, **changes)
 
     def to_json(self) -> bytes:
-        """Serialize the state, omitting ``failed_candidates`` when it is empty."""
-        exclude = None if self.failed_candidates else {"failed_candidates"}
+        """Serialize the state, omitting ``failed_candidates`` and ``deposed_leaders`` when they are empty."""
+        exclude = {name for name in ("failed_candidates", "deposed_leaders") if not getattr(self, name)}
         return get_adapter(ClusterState).dump_json(self, exclude=exclude)
 
     @classmethod

@@ -9,11 +9,15 @@ from holdfast.model.json_record import JsonRecord
 
 @dataclass(frozen=True, slots=True)
 class NetworkFenceRecord(JsonRecord):
-    """DCS record of a node that the primary isolates with ``isolation.command`` after it failed in ``epoch``."""
+    """DCS record of a node that the primary isolates with ``isolation.command``, last written in ``epoch``.
+
+    It is kept after the isolation has been ``lifted``, so that the same failover does not cause another one.
+    """
 
     node: str
     epoch: int
     command_ran: bool = False
+    lifted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

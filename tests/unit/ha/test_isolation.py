@@ -13,12 +13,11 @@ from holdfast.ha.isolation import (
     NetworkFenceRequest,
     decide_access_level,
     explain_isolation_end,
-    find_deposed_leader,
     next_fence_request,
     update_leadership_history,
 )
 from holdfast.ha.observation import ClusterStateProblem, Observation
-from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Member, Quorum
+from holdfast.model.cluster_state import ClusterState, DeposedLeader, EpochPhase, LeaderConfiguration, Member, Quorum
 from holdfast.model.isolation import IsolationRecord, NetworkFenceRecord
 from holdfast.model.lsn import TimelineSwitch
 from holdfast.model.server_view import ServerStatus, ServerView
@@ -118,6 +117,14 @@ def test_switchover_does_not_isolate_former_leader() -> None:
     )
 
 
+def test_leader_that_fails_during_switchover_is_isolated() -> None:
+    switching, history = make_state().with_switchover_target("n2"), LeadershipHistory(was_leader=True)
+    electing = switching.open_epoch()
+    for state in (switching, electing, electing.with_candidate(N2), served_by_n2()):
+        history = update_leadership_history(history, seen_by_n1(cluster_state=state, stopped_end_of_wal=at(1, 100)))
+    assert history == LeadershipHistory(lost_epoch=2)
+
+
 def test_quorum_member_stays_accessible_to_peers() -> None:
     counted = seen_by_n1(cluster_state=served_by_n2(Quorum(frozenset({N1, N3}), 1)))
     assert decide_access_level(LeadershipHistory(lost_epoch=2), counted) is AccessLevel.PEERS
@@ -152,16 +159,13 @@ def test_streaming_node_with_divergent_wal_stays_isolated() -> None:
     assert history == LeadershipHistory(lost_epoch=2)
 
 
-def test_deposed_leader_is_found_only_after_failover_to_another_node() -> None:
-    promoting = make_state(2, EpochPhase.PROMOTING, N2)
-    assert find_deposed_leader(promoting, served_by_n2()) == "n1"
-    assert find_deposed_leader(promoting, promoting) is None
-    assert find_deposed_leader(served_by_n2(), served_by_n2()) is None
-    renamed = Quorum(frozenset({Member("n1", "0000000a")}), 1)
-    assert find_deposed_leader(promoting, served_by_n2(renamed)) is None, "the quorum counts on it"
-    assert find_deposed_leader(replace(promoting, switchover_target="n2"), served_by_n2()) is None, "planned"
-    again = served_by(N1, 2, BOTH)
-    assert find_deposed_leader(make_state(2, EpochPhase.PROMOTING, N1), again) is None, "the same node leads again"
+def test_leader_is_deposed_only_by_failover_to_another_node() -> None:
+    electing = make_state().open_epoch()
+    serving = electing.with_candidate(N2).with_leader(N2, WITHOUT_N1)
+    assert serving.deposed_leaders == (DeposedLeader("n1", 2),)
+    assert electing.with_candidate(N1).with_leader(N1, BOTH).deposed_leaders == ()
+    switched_back = serving.with_switchover_target("n1").open_switchover_epoch(N1).with_leader(N1, BOTH)
+    assert switched_back.deposed_leaders == ()
 
 
 def leading(*replicas: Member, **changes: object) -> Observation:

@@ -23,15 +23,15 @@ class FencingCommand:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def on_epoch_opened(self, o: Observation) -> None:
-        """Start the command after this voter has opened the epoch that follows the one in ``o``.
+        """Start the command after this voter has started an election in the epoch that follows the one in ``o``.
 
-        It is not run for a switchover, for an epoch that replaces an unfinished election (the old primary was fenced
-        then), or against this node.
+        It is not run for an epoch that replaces an unfinished election or promotion (the old primary was fenced or had
+        stopped then), or against this node.
         """
         if o.cluster_state is None or not self._settings.command or o.cluster_state.leader is None:
             return
         lost_node = o.cluster_state.leader.node
-        if o.cluster_state.switchover_target is not None or lost_node == self._node:
+        if lost_node == self._node:
             return
         task = asyncio.create_task(self._run(lost_node, o.cluster_state.epoch + 1))
         self._tasks.add(task)

@@ -9,9 +9,8 @@ import structlog
 from holdfast.config.settings import NodeSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.ha.isolation import NetworkFenceRequest, find_deposed_leader, next_fence_request
+from holdfast.ha.isolation import NetworkFenceRequest, next_fence_request
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.model.isolation import NetworkFenceRecord
@@ -33,12 +32,9 @@ class NetworkFencing:
         self._dcs = dcs
         self._keys = DcsKeys(settings.cluster.name)
         self._event_log = event_log
-        self._previous_state: ClusterState | None = None
-        self._fenced_nodes: dict[str, NetworkFenceRecord] = {}
-        self._unpublished: set[str] = set()
-        """Nodes for which the command has not run and the DCS has no record yet."""
+        self._records: dict[str, NetworkFenceRecord] = {}
         self._loaded_epoch: int | None = None
-        """The epoch in which this node, as leader, read the fenced nodes from the DCS."""
+        """The epoch in which this node, as leader, read the records from the DCS."""
         self._task: asyncio.Task[None] | None = None
         self._retry_delay_ms = self._retry_at_ms = 0
         self._last_message: str | None = None
@@ -48,20 +44,13 @@ class NetworkFencing:
         cluster_state = o.cluster_state
         if not self._settings.command or cluster_state is None or o.state_problem is not None:
             return
-        previous, self._previous_state = self._previous_state, cluster_state
         if cluster_state.leader is None or cluster_state.leader != o.member:
-            self._fenced_nodes.clear()
-            self._unpublished.clear()
-            self._loaded_epoch = None
             return
-        lost_node = find_deposed_leader(previous, cluster_state) if previous is not None else None
-        if lost_node is not None:
-            self._fenced_nodes[lost_node] = NetworkFenceRecord(lost_node, cluster_state.epoch)
-            self._unpublished.add(lost_node)
         if o.policy.paused or (self._task is not None and not self._task.done()) or o.now_ms < self._retry_at_ms:
             return
-        request = next_fence_request(self._fenced_nodes, o)
-        if request is not None or self._loaded_epoch != cluster_state.epoch:
+        is_loaded = self._loaded_epoch == cluster_state.epoch
+        request = next_fence_request(self._records, o) if is_loaded else None
+        if request is not None or not is_loaded:
             self._task = asyncio.create_task(self._reconcile(request, cluster_state.epoch))
 
     async def close(self) -> None:
@@ -71,7 +60,7 @@ class NetworkFencing:
     async def _reconcile(self, request: NetworkFenceRequest | None, epoch: int) -> None:
         try:
             if self._loaded_epoch != epoch:
-                await self._load_fenced_nodes()
+                await self._load_records()
                 self._loaded_epoch = epoch
             done = request is None or await self._execute(request, epoch)
         except DcsUnavailableError as error:
@@ -85,34 +74,33 @@ class NetworkFencing:
         )
         self._retry_at_ms = monotonic_ms() + self._retry_delay_ms
 
-    async def _load_fenced_nodes(self) -> None:
+    async def _load_records(self) -> None:
+        self._records.clear()
         for entry in (await self._dcs.list(self._keys.network_fences)).entries:
             try:
                 record = NetworkFenceRecord.from_json(entry.value)
             except StoredStateError as error:
                 log.error("dcs.unreadable", key=entry.key, error=str(error))
                 continue
-            self._fenced_nodes.setdefault(record.node, record)
+            self._records[record.node] = record
 
     async def _execute(self, request: NetworkFenceRequest, epoch: int) -> bool:
         """Return whether the request is finished. Fencing is tried once, unfencing until it succeeds."""
-        node, key = request.node, self._keys.network_fence(request.node)
+        node, record = request.node, self._records.get(request.node)
         if request.lift:
-            if node not in self._unpublished:
-                if not await self._run_command(request, epoch):
-                    return False
-                await self._dcs.delete(key)
-            self._unpublished.discard(node)
-            self._fenced_nodes.pop(node, None)
+            if record is not None and not record.lifted and not await self._run_command(request, epoch):
+                return False
+            await self._save(NetworkFenceRecord(node, epoch, lifted=True))
             return True
-        record = self._fenced_nodes[node]
-        self._unpublished.discard(node)  # the write may succeed even if its response is lost
-        await self._dcs.put(key, record.to_json())
+        await self._save(NetworkFenceRecord(node, epoch))
         await self._run_command(request, epoch)
-        record = NetworkFenceRecord(node, record.epoch, command_ran=True)
-        self._fenced_nodes[node] = record
-        await self._dcs.put(key, record.to_json())
+        await self._save(NetworkFenceRecord(node, epoch, command_ran=True))
         return True
+
+    async def _save(self, record: NetworkFenceRecord) -> None:
+        """Write a record. If that fails, the request is repeated, which an idempotent command allows."""
+        await self._dcs.put(self._keys.network_fence(record.node), record.to_json())
+        self._records[record.node] = record
 
     async def _run_command(self, request: NetworkFenceRequest, epoch: int) -> bool:
         started_ms, operation = monotonic_ms(), "lift" if request.lift else "begin"

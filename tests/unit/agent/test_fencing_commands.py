@@ -1,0 +1,127 @@
+"""Conditions under which ``fencing.command`` and ``isolation.command`` run."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from holdfast.agent.fencing.command import FencingCommand
+from holdfast.agent.fencing.network_fencing import NetworkFencing
+from holdfast.config.settings import FencingSettings, IsolationSettings
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.cluster_state import ClusterState, Member, Quorum
+from holdfast.sim.host import build_node_settings
+from tests.support.ha.builders import N1, N2, N3, TIMEOUTS, at, make_state, observation, peer, primary, streaming
+
+PROMOTING = make_state().open_epoch().with_candidate(N2)
+
+
+def quorum(*members: Member) -> Quorum:
+    return Quorum(frozenset(members), 1)
+
+
+@pytest.mark.parametrize(
+    ("state", "fenced"),
+    [
+        (make_state(), ["n1"]),
+        (make_state().with_switchover_target("n2"), ["n1"]),
+        (make_state().open_epoch(), []),
+        (make_state().with_switchover_target("n2").open_switchover_epoch(N2), []),
+    ],
+    ids=["serving", "switchover", "electing", "stopped-for-switchover"],
+)
+async def test_fencing_command_runs_if_election_replaces_serving_primary(
+    state: ClusterState, fenced: list[str]
+) -> None:
+    event_log = EventLog(MemoryDcs("main"), "n3", TIMEOUTS)
+    fencing = FencingCommand(FencingSettings(command=("true",)), "main", "n3", event_log, 1000)
+    fencing.on_epoch_opened(observation(N3, cluster_state=state))
+    await asyncio.gather(*fencing._tasks)
+    assert [event.detail["node"] for event in event_log.recent] == fenced
+
+
+class Primaries:
+    """Agents that share a DCS and log each run of ``isolation.command``."""
+
+    def __init__(self, directory: Path) -> None:
+        self._log = directory / "log"
+        self._dcs = MemoryDcs("main")
+        self._agents: dict[Member, NetworkFencing] = {}
+
+    def restart(self) -> None:
+        self._agents.clear()
+
+    async def observe(self, member: Member, state: ClusterState, *replicas: Member) -> list[str]:
+        """Let an agent observe ``state`` until it has nothing left to do, and return the commands that it ran."""
+        command = ("sh", "-c", f"echo $HOLDFAST_ISOLATION $HOLDFAST_LOST_NODE >> {self._log}")
+        settings = build_node_settings(member.node, state.voters, TIMEOUTS)
+        settings = settings.model_copy(update={"isolation": IsolationSettings(command=command)})
+        event_log = EventLog(self._dcs, member.node, TIMEOUTS)
+        agent = self._agents.setdefault(member, NetworkFencing(settings, self._dcs, event_log))
+        o = observation(
+            member,
+            cluster_state=ClusterState.from_json(state.to_json()),
+            peers={m.node: peer(m, position=at(state.epoch, 150)) for m in replicas},
+        )
+        o = replace(o, server=primary(state.epoch, 150, replicas=tuple(streaming(m, 150) for m in replicas)))
+        self._log.write_text("")
+        for _ in range(10):
+            agent.observe(o)
+            if agent._task is None or agent._task.done():
+                return self._log.read_text().splitlines()
+            await agent._task
+        raise AssertionError("the agent keeps working")
+
+
+@pytest.fixture
+def primaries(tmp_path: Path) -> Primaries:
+    return Primaries(tmp_path)
+
+
+async def test_former_primary_is_isolated_once_it_leaves_the_quorum(primaries: Primaries) -> None:
+    serving = PROMOTING.with_leader(N2, quorum(N1, N3))
+    assert await primaries.observe(N2, PROMOTING) == []
+    assert await primaries.observe(N2, serving, N3) == []
+    removed = serving.with_quorum(quorum(N3))
+    assert await primaries.observe(N2, removed, N3) == ["begin n1"]
+    assert await primaries.observe(N2, removed, N1, N3) == ["lift n1"]
+
+
+async def test_restarted_agent_neither_skips_nor_repeats_the_isolation(primaries: Primaries) -> None:
+    serving = PROMOTING.with_leader(N2, quorum(N3))
+    for replicas, commands in (([N3], ["begin n1"]), ([N3], []), ([N1, N3], ["lift n1"]), ([N3], [])):
+        primaries.restart()
+        assert await primaries.observe(N2, serving, *replicas) == commands
+
+
+async def test_former_primary_that_has_rejoined_is_not_isolated_when_it_stops(primaries: Primaries) -> None:
+    serving = PROMOTING.with_leader(N2, quorum(N1, N3))
+    assert await primaries.observe(N2, serving, N1, N3) == []
+    primaries.restart()
+    assert await primaries.observe(N2, serving.with_quorum(quorum(N3)), N3) == []
+
+
+async def test_next_primary_isolates_the_node_that_its_predecessor_did_not(primaries: Primaries) -> None:
+    electing = PROMOTING.with_leader(N2, quorum(N3)).open_epoch()
+    serving = electing.with_candidate(N3).with_leader(N3, Quorum(frozenset(), 0))
+    assert await primaries.observe(N3, serving) == ["begin n1", "begin n2"]
+
+
+async def test_node_is_isolated_again_after_it_has_failed_again(primaries: Primaries) -> None:
+    serving = PROMOTING.with_leader(N2, quorum(N3))
+    assert await primaries.observe(N2, serving, N3) == ["begin n1"]
+    back = serving.open_epoch().with_candidate(N1).with_leader(N1, quorum(N2, N3))
+    assert await primaries.observe(N1, back, N2, N3) == ["lift n1"]
+    again = back.open_epoch().with_candidate(N2).with_leader(N2, quorum(N3))
+    assert await primaries.observe(N2, again, N3) == ["begin n1"]
+
+
+async def test_former_primary_of_switchover_is_isolated_only_if_it_failed(primaries: Primaries) -> None:
+    switching = make_state().with_switchover_target("n2")
+    assert await primaries.observe(N2, switching.open_switchover_epoch(N2).with_leader(N2, quorum(N3)), N3) == []
+    failed = switching.open_epoch().with_candidate(N2).with_leader(N2, quorum(N3))
+    assert await primaries.observe(N2, failed, N3) == ["begin n1"]
