@@ -11,7 +11,7 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
+from holdfast.forensics.lost.divergent_wal import MAX_COPY_BYTES, read_lost_transaction_reports
 from holdfast.model.cluster_state import BARRIER_NAME, NO_QUORUM, Member
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts
@@ -21,6 +21,7 @@ from holdfast.postgres import rejoin
 from holdfast.postgres.programs import ProgramResult
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.control_file import read_control
+from holdfast.postgres.wal.timelines import format_segment_name
 from holdfast.system.files import make_directory
 from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab, ignore_progress, new_incarnation
 
@@ -379,6 +380,26 @@ async def test_rewind_preserves_and_lists_divergent_transactions(lab: Lab) -> No
     assert (evidence / "pg_control").exists()
     assert list((evidence / "pg_wal").glob("0000000100000000*"))
     assert read_lost_transaction_reports(evidence.parents[1]) == [lost]
+
+
+async def test_evidence_has_neither_recycled_segments_nor_passwords(lab: Lab) -> None:
+    old = await lab.primary("a")
+    new, _ = await lab.standby("b")
+    await lab.until_equal(old, new)
+    await new.stop_streaming()
+    await lab.execute("a", "CREATE TABLE t AS SELECT 1 AS i")
+    await lab.execute("a", "ALTER SYSTEM SET archive_cleanup_command = 'clean --password=hunter2'")
+    await lab.replace(old, new)
+    end, data_dir = await old.find_end_of_wal(), lab.data_dir("a")
+    segment_bytes = (await read_control(old.instance.installation, data_dir, old.instance.user)).segment_bytes
+    with (data_dir / "pg_wal" / format_segment_name(1, end.lsn + 5 * segment_bytes, segment_bytes)).open("wb") as file:
+        file.truncate(MAX_COPY_BYTES)  # sparse, in place of many recycled segments
+    lost = await old.rewind(lab.upstream("b"), end, ignore_progress)
+    assert isinstance(lost, LostTransactionReport)
+    evidence = Path(lost.evidence_dir)
+    settings = (evidence / "postgresql.auto.conf").read_text()
+    assert (lost.omitted, "archive_cleanup_command" in settings, "hunter2" in settings) == ((), True, False)
+    assert max((evidence / "pg_wal").glob("?" * 24)).name == format_segment_name(1, end.lsn, segment_bytes)
 
 
 async def test_lost_transactions_are_listed_despite_very_long_waldump_line(lab: Lab) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 from pydantic import JsonValue
 
-from holdfast.forensics.capture.redaction import redact_text
+from holdfast.forensics.redaction import redact_text
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession

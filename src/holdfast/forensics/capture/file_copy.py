@@ -13,8 +13,8 @@ from pathlib import Path
 
 import psutil
 
-from holdfast.forensics.capture.redaction import redact_configuration
 from holdfast.forensics.capture.rules import CaptureItem
+from holdfast.forensics.redaction import redact_configuration
 from holdfast.model.capture import CapturedFile, CaptureFileKind, OmissionReason
 from holdfast.model.errors import HoldfastError
 from holdfast.storage.encryption import ENCRYPTED_SUFFIX, Encryptor

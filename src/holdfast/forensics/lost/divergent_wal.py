@@ -13,6 +13,7 @@ import psycopg
 import structlog
 
 from holdfast.forensics.lost.salvage.run import salvage
+from holdfast.forensics.redaction import redact_configuration
 from holdfast.model.cluster_state import Member
 from holdfast.model.errors import PostgresError
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
@@ -61,7 +62,9 @@ async def build_lost_transaction_report(
     target = instance.state_dir / "evidence" / f"epoch-{timeline}-{incarnation}"
     progress("copying divergent WAL", None)
     control = await read_control(instance.installation, instance.layout.data_dir, instance.user)
-    omitted = await asyncio.to_thread(_copy_evidence, instance, target, divergence, control.segment_bytes)
+    omitted = await asyncio.to_thread(
+        _copy_evidence, instance, target, divergence, local_end.lsn, control.segment_bytes
+    )
     progress("listing lost transactions", None)
     wal, read_error = await _scan_divergent_wal(instance, divergence, local_end.lsn, control.segment_bytes)
     transactions = await _resolve_relation_names(wal.list_transactions(), source_conninfo)
@@ -91,16 +94,19 @@ def read_lost_transaction_reports(state_dir: Path) -> list[LostTransactionReport
     return [LostTransactionReport.from_json(path.read_bytes()) for path in paths]
 
 
-def _list_segments(instance: Instance, timeline: int, start: Lsn, segment_bytes: int) -> list[Path]:
-    first = format_segment_name(timeline, start, segment_bytes)
+def _list_segments(instance: Instance, timeline: int, start: Lsn, end: Lsn, segment_bytes: int) -> list[Path]:
+    """Return the segments from ``start`` to ``end``. Later ones are preallocated or recycled, and hold no new WAL."""
+    first, last = (format_segment_name(timeline, lsn, segment_bytes) for lsn in (start, end))
     names = f"{timeline:08X}" + "?" * 16
-    return sorted(p for p in instance.layout.wal_dir.glob(names) if p.name >= first)
+    return sorted(p for p in instance.layout.wal_dir.glob(names) if first <= p.name <= last)
 
 
-def _copy_evidence(instance: Instance, target: Path, divergence: DivergencePoint, segment_bytes: int) -> list[str]:
+def _copy_evidence(
+    instance: Instance, target: Path, divergence: DivergencePoint, end: Lsn, segment_bytes: int
+) -> list[str]:
     layout, omitted = instance.layout, []
     target.mkdir(parents=True, exist_ok=True, mode=0o700)
-    segments = _list_segments(instance, divergence.timeline, divergence.lsn, segment_bytes)
+    segments = _list_segments(instance, divergence.timeline, divergence.lsn, end, segment_bytes)
     needed_bytes = sum(p.stat().st_size for p in segments)
     if needed_bytes > MAX_COPY_BYTES or 2 * needed_bytes > get_free_bytes(target):
         omitted.append(f"{needed_bytes:,} bytes of WAL: over the size limit or not enough free space")
@@ -110,8 +116,10 @@ def _copy_evidence(instance: Instance, target: Path, divergence: DivergencePoint
     configuration = (p for p in layout.data_dir.glob("*.conf") if p.is_file())
     for path in (*segments, *histories):
         shutil.copy2(path, target / "pg_wal" / path.name)
-    for path in (layout.data_dir / "global" / "pg_control", *configuration):
-        shutil.copy2(path, target / path.name)
+    shutil.copy2(layout.data_dir / "global" / "pg_control", target / "pg_control")
+    for path in configuration:
+        text = redact_configuration(path.read_bytes().decode(errors="surrogateescape"))
+        write_durably(target / path.name, text.encode(errors="surrogateescape"), None)
     logs = sorted(layout.log_dir.glob("*.log"), key=lambda p: p.stat().st_mtime)
     for path in logs[-1:]:
         with path.open("rb") as file:
@@ -130,7 +138,7 @@ async def _scan_divergent_wal(
     instance: Instance, divergence: DivergencePoint, end: Lsn, segment_bytes: int
 ) -> tuple[DivergentWalParser, str]:
     """Return the parser with its results, and an error message if not all of the WAL could be read."""
-    segments = _list_segments(instance, divergence.timeline, Lsn(0), segment_bytes)
+    segments = _list_segments(instance, divergence.timeline, Lsn(0), end, segment_bytes)
     if not segments:
         raise PostgresError(f"no WAL segments of timeline {divergence.timeline} remain")
     name = segments[0].name
