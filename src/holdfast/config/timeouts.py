@@ -178,6 +178,8 @@ class Timeouts(Section):
     """Interval between comparisons of buffer caches for prewarming. A scan takes about 1 s per 8 GB."""
     index_advice_timeout_ms: ClassVar[int] = 5000
     """Time for planning a repeatedly cancelled statement to suggest an index."""
+    consistency_stall_timeout_ms: ClassVar[int] = 30_000
+    """Time without progress of a standby's replay after which `holdfast check consistency` fails."""
     walsender_idle_timeout_ms: ClassVar[int] = 1500
     """Idle time after which a walsender is terminated to free its slot, if its standby reports that it is not
     streaming.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import send_request
+from holdfast.config.timeouts import Timeouts
 from holdfast.forensics.consistency import rules
 from holdfast.forensics.consistency.queries import (
     BlockRange,
@@ -244,7 +245,7 @@ class _StandbyComparison:
 
     @property
     def _replay_timeout_s(self) -> float:
-        return self.cluster.timeouts.local_replay_timeout_ms / 1000
+        return Timeouts.consistency_stall_timeout_ms / 1000
 
 
 def _batch_chunks(chunks: list[BlockRange]) -> Iterator[list[BlockRange]]:

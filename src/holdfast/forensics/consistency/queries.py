@@ -188,9 +188,12 @@ class ConsistencyReader:
         ((size,),) = await self._fetch("SELECT current_setting('block_size')::int")
         return int(size)
 
-    async def wait_for_replay(self, lsn: Lsn, deadline_s: float) -> None:
-        """Wait until the standby has replayed up to ``lsn``. Raises `ComparisonAbortedError` on timeout."""
-        expires_s = asyncio.get_running_loop().time() + deadline_s
+    async def wait_for_replay(self, lsn: Lsn, stall_timeout_s: float) -> None:
+        """Wait until the standby has replayed up to ``lsn``, for as long as its replay advances.
+
+        Raises `ComparisonAbortedError` after ``stall_timeout_s`` without progress.
+        """
+        loop, last_lsn, expires_s = asyncio.get_running_loop(), None, 0.0
         while True:
             ((is_reached, replay_lsn),) = await self._fetch(
                 "SELECT coalesce(pg_last_wal_replay_lsn() >= %s::pg_lsn, true), pg_last_wal_replay_lsn()::text",
@@ -198,8 +201,12 @@ class ConsistencyReader:
             )
             if is_reached:
                 return
-            if asyncio.get_running_loop().time() > expires_s:
-                raise ComparisonAbortedError(f"standby replay stalled at {replay_lsn} and did not reach {lsn}")
+            if replay_lsn != last_lsn:
+                last_lsn, expires_s = replay_lsn, loop.time() + stall_timeout_s
+            elif loop.time() > expires_s:
+                raise ComparisonAbortedError(
+                    f"standby replay stalled at {replay_lsn} and did not reach {lsn}. See `holdfast status`"
+                )
             await asyncio.sleep(_REPLAY_POLL_S)
 
     async def check_indexes(self, table: ComparedTable) -> tuple[int, list[str]] | None:
