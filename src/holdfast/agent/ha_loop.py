@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 
 import structlog
 
@@ -539,7 +540,8 @@ class Agent:
 
     def build_report(self) -> NodeReport:
         health, identifier = self._health_monitor.get_health(), self._server.get_system_identifier()
-        return build_node_report(
+        report = build_node_report(
             self.settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health,
             identifier, self._isolation.description, self.cache_report(), self.findings.current,
         )  # fmt: skip
+        return replace(report, disk_low_bytes=self.settings.thresholds.disk_low_bytes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pydantic import Field
 
 from holdfast.config.validation import Section
+from holdfast.model.node_report import DEFAULT_DISK_LOW_BYTES
 
 
 class Thresholds(Section):
@@ -12,7 +13,7 @@ class Thresholds(Section):
 
     disk_full_bytes: int = Field(32 * 1024 * 1024, ge=0)
     """Free space below which a data or WAL file system is considered full."""
-    disk_low_bytes: int = Field(1024 * 1024 * 1024, ge=0)
-    """Free space below which `holdfast status` and `holdfast check failover` warn."""
+    disk_low_bytes: int = Field(DEFAULT_DISK_LOW_BYTES, ge=0)
+    """Free space below which `holdfast status` and `holdfast check failover` warn, and index builds are refused."""
     overload_sessions_percent: int = Field(95, ge=1, le=100)
     """Percentage of client connection slots in use at which the primary is reported as overloaded."""

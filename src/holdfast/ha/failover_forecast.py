@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from holdfast.config.policy import Policy, PromotionMode
-from holdfast.config.thresholds import Thresholds
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
 from holdfast.ha.durability import WalLossLimit, compute_num_sync, is_async, lease_duration_ms
@@ -16,7 +15,6 @@ from holdfast.ha.observation import Observation, PeerState
 from holdfast.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Member, Quorum
 from holdfast.model.findings import Severity
 from holdfast.model.lease import LeaseRecord
-from holdfast.model.node_health import DiskSpace
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 
@@ -78,7 +76,6 @@ class ClusterSnapshot:
     policy: Policy
     rto: DurationEstimate | None = None
     """Duration of earlier failovers."""
-    thresholds: Thresholds = field(default_factory=Thresholds)
     timeouts: Timeouts = field(default_factory=Timeouts)
     lease: LeaseRecord | None = None
     """Without it, the lag is measured against the primary's own report."""
@@ -278,13 +275,9 @@ def _find_node_problems(name: str, report: NodeReport | None, snapshot: ClusterS
         messages.append(f"{name}: is not a member of the quorum yet")
     health = report.health
     for volume, space in (("data", health.data_space), ("WAL", health.wal_space)) if health is not None else ():
-        if _is_low(space, snapshot.thresholds):
+        if space is not None and space.free_bytes < report.disk_low_bytes:
             messages.append(f"{name}: its {volume} disk is nearly full")
     return messages
-
-
-def _is_low(space: DiskSpace | None, limits: Thresholds) -> bool:
-    return space is not None and space.free_bytes < limits.disk_low_bytes
 
 
 def _lag_bytes(reports: NodeReports, leader: Member, candidate: Member) -> int | None:

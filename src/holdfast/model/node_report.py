@@ -12,6 +12,8 @@ from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.node_health import NodeHealth
 from holdfast.model.server_view import ServerStatus
 
+DEFAULT_DISK_LOW_BYTES = 1024**3
+
 
 class HealthState(StrEnum):
     """One observer's assessment of the primary."""
@@ -163,3 +165,5 @@ class NodeReport(JsonRecord):
     cache: CacheReport | None = None
     """None if prewarming is off."""
     findings: tuple[HealthFinding, ...] = ()
+    disk_low_bytes: int = DEFAULT_DISK_LOW_BYTES
+    """The node's ``thresholds.disk_low_bytes``, for commands that do not read its settings."""

@@ -61,6 +61,8 @@ def test_blockers_name_node_and_cause() -> None:
         "n2: does not stream (standby)",
         "n2: its data disk is nearly full",
     )
+    tolerant = forecast_for({**HEALTHY, "n2": replace(faulty, disk_low_bytes=0)})
+    assert "n2: its data disk is nearly full" not in tolerant.on_primary_loss.blockers
     alarmed = replace(HEALTHY["n2"] or LEADING, alarm="the cluster state is outdated")
     forecast = forecast_for({**HEALTHY, "n2": alarmed}).on_primary_loss
     assert forecast.candidate is None

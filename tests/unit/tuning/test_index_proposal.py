@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from holdfast.config.thresholds import Thresholds
 from holdfast.model.node_health import DiskSpace, NodeHealth
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
@@ -170,17 +169,17 @@ def test_index_name_is_deterministic_and_fits_identifier_limit() -> None:
 def report(data: DiskSpace, wal: DiskSpace) -> NodeReport:
     return NodeReport(
         "n", None, None, 0, ServerStatus.STANDBY, "", "", "", None, None, (), None, True, None, (), 0, True, None, None,
-        "", health=NodeHealth(data_space=data, wal_space=wal),
+        "", health=NodeHealth(data_space=data, wal_space=wal), disk_low_bytes=1024**2,
     )  # fmt: skip
 
 
 def test_build_is_rejected_if_any_node_lacks_free_space() -> None:
-    megabyte, limits = 1024**2, Thresholds(disk_low_bytes=1024**2)
+    megabyte = 1024**2
 
     def missing(primary_mb: int, standby_mb: int, standby_disk: str = "b") -> str | None:
         a, b = (DiskSpace(mb * megabyte, 0, disk) for mb, disk in ((primary_mb, "a"), (standby_mb, standby_disk)))
         reports = {"n1": report(a, a), "n2": report(b, b), "n3": None}
-        return check_free_space(100 * megabyte, reports, "n1", limits)
+        return check_free_space(100 * megabyte, reports, "n1")
 
     assert missing(301, 201) is None
     assert "n1 has 300 MB free, and the build needs up to 300 MB there" in str(missing(300, 201))

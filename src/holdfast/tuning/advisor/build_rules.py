@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.config.thresholds import Thresholds
+from holdfast.model.node_health import DiskSpace
 from holdfast.model.node_report import NodeReport
 from holdfast.tuning.advisor.types import IndexProposal
 
@@ -47,28 +47,25 @@ def should_abort_build(progress: IndexBuildProgress) -> bool:
     return progress.blocking_ms > BLOCKING_MAX_MS
 
 
-def check_free_space(
-    size_bytes: int, reports: Mapping[str, NodeReport | None], primary: str, thresholds: Thresholds
-) -> str | None:
+def check_free_space(size_bytes: int, reports: Mapping[str, NodeReport | None], primary: str) -> str | None:
     """Return a message if the build would leave a node low on disk space, else None. Unreported nodes are ignored.
 
     Every node stores the index and its WAL. The primary also needs temporary files for sorting.
     """
     needed: Counter[str] = Counter()
-    free: dict[str, tuple[int, str]] = {}
+    free: list[tuple[str, DiskSpace, int]] = []
     for node, report in reports.items():
-        health = report.health if report is not None else None
-        if health is None:
+        if report is None or (health := report.health) is None:
             continue
         for space, copies in ((health.data_space, 2 if node == primary else 1), (health.wal_space, 1)):
             if space is not None:
                 needed[space.file_system] += copies * size_bytes
-                free.setdefault(space.file_system, (space.free_bytes, node))
-    for file_system, (free_bytes, node) in free.items():
-        if free_bytes - needed[file_system] < thresholds.disk_low_bytes:
+                free.append((node, space, report.disk_low_bytes))
+    for node, space, low_bytes in free:
+        if space.free_bytes - needed[space.file_system] < low_bytes:
             return (
-                f"{node} has {free_bytes // _MEGABYTE:,} MB free, and the build needs up to "
-                f"{needed[file_system] // _MEGABYTE:,} MB there, which would leave less than "
-                f"{thresholds.disk_low_bytes // _MEGABYTE:,} MB"
+                f"{node} has {space.free_bytes // _MEGABYTE:,} MB free, and the build needs up to "
+                f"{needed[space.file_system] // _MEGABYTE:,} MB there, which would leave less than "
+                f"{low_bytes // _MEGABYTE:,} MB (thresholds.disk_low_bytes)"
             )
     return None

@@ -11,7 +11,6 @@ from enum import StrEnum
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
 from holdfast.api.requests import record_audit_event
-from holdfast.config.thresholds import Thresholds
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.model.event import Event
 from holdfast.tuning.advisor.build_rules import IndexBuildProgress, build_index_name, check_free_space
@@ -142,7 +141,7 @@ async def _prepare_build(cluster: ClusterClient, primary: str, builder: IndexBui
         raise HoldfastError(f"table {proposal.schema}.{proposal.table} no longer exists in {proposal.database}")
     if is_covered(table, proposal.columns):
         raise HoldfastError(f"an index that begins with {', '.join(proposal.columns)} already exists")
-    shortfall = check_free_space(proposal.size_bytes, await cluster.fetch_reports(), primary, Thresholds())
+    shortfall = check_free_space(proposal.size_bytes, await cluster.fetch_reports(), primary)
     if shortfall is not None:
         raise HoldfastError(f"not enough disk space for the index: {shortfall}. Free some space and retry")
     for invalid_index in await builder.list_invalid_indexes():
