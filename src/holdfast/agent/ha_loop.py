@@ -34,7 +34,7 @@ from holdfast.ha.durability import commits_asynchronously, may_grant_lease
 from holdfast.ha.election import CoordinationDecision, coordinate
 from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms
-from holdfast.ha.repair_backoff import ActionBackoff, find_external_changes
+from holdfast.ha.repair_backoff import ActionBackoff, find_blocked_rebuild, find_external_changes
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
 from holdfast.model import errors
@@ -277,6 +277,7 @@ class Agent:
 
     async def _report_repairs(self, o: Observation) -> None:
         self.findings.replace("external changes", find_external_changes(o))
+        self.findings.replace("rebuild", find_blocked_rebuild(o))
         alarm = self._backoff.alarm
         if alarm != self._reported_alarm:
             self._reported_alarm = alarm

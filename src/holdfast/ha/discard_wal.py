@@ -1,7 +1,8 @@
-"""Conditions for discarding divergent WAL before the candidate's promotion is complete (docs/internals/protocol.md)."""
+"""Conditions for discarding a standby's WAL while an election could still need it (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
+from holdfast.ha.durability import compute_num_sync, is_async
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.rules import planned_quorum
@@ -49,6 +50,27 @@ def should_discard_wal(o: Observation, state: ClusterState) -> bool:
     if quorum is None:
         return True  # too few nodes can follow without a rewind
     return is_candidate_sufficient(state) and len(quorum.members & streaming) < quorum.num_sync
+
+
+def may_rebuild(o: Observation, state: ClusterState) -> bool:
+    """Return whether this standby of a serving primary may be rewound or cloned.
+
+    The primary never removes its last standby from the quorum, but relies on none while replication is asynchronous.
+    """
+    quorum = state.committed.quorum
+    if o.member not in quorum.members:
+        return True
+    return is_async(quorum) and get_promoted_report(o, state, state.committed.leader) is not None
+
+
+def is_removal_blocked(o: Observation, state: ClusterState) -> bool:
+    """Return whether the policy keeps the running primary from removing this standby from the quorum."""
+    report = get_promoted_report(o, state, state.leader) if state.leader is not None else None
+    if report is None or may_rebuild(o, state) or o.policy.allows_async_commit:
+        return False
+    others = state.committed.quorum.members - {o.member}
+    streaming = {r.member for r in report.replicas if r.state == "streaming"}
+    return not others & streaming or compute_num_sync(o.policy, len(others)) is None
 
 
 def get_promoted_report(o: Observation, state: ClusterState, candidate: Member) -> NodeReport | None:

@@ -8,12 +8,14 @@ from typing import Final
 
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha import actions as a
+from holdfast.ha.discard_wal import is_removal_blocked
 from holdfast.ha.observation import Observation
 from holdfast.ha.state_table import NodeDecision, ObservedState
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.findings import HealthFinding, Severity
 
 REPAIR_FAILING: Final = "repair_failing"
+PROMOTED_EXTERNALLY: Final = "promoted_externally"
 ATTEMPTS_BEFORE_ALARM: Final = 4
 """A routine recovery can take several attempts, for example one start for each parameter change in the WAL."""
 _MAX_REBUILD_DOUBLINGS: Final = 4
@@ -143,12 +145,29 @@ def _is_steady(o: Observation, decision: NodeDecision) -> bool:
     )
 
 
+def find_blocked_rebuild(o: Observation) -> Iterator[HealthFinding]:
+    """Yield an alarm if this standby must be rewound or cloned, and cannot be without the operator."""
+    if o.cluster_state is None or o.server.streaming or not is_removal_blocked(o, o.cluster_state):
+        return
+    has_diverged = o.is_on_leader_history() is False
+    if has_diverged or o.needs_reinit:
+        cause = "Its WAL has diverged" if has_diverged else "It does not stream even after a restart"
+        yield HealthFinding(
+            "rebuild_blocked",
+            Severity.ALARM,
+            "the standby must be rebuilt, but the quorum cannot do without it",
+            f"{cause}. Under durability=strict, its copy of the acknowledged commits is not discarded.",
+            "Restore another standby, or run `holdfast policy set durability=degrading`, which lets the primary "
+            "continue without this one while it is rebuilt. Set durability=strict again once it streams.",
+        )
+
+
 def find_external_changes(o: Observation) -> Iterator[HealthFinding]:
     """Yield an alarm for each change made outside Holdfast that the agent has to undo."""
     when = "after `holdfast resume`" if o.policy.paused else "automatically"
     if o.has_foreign_wal:
         yield HealthFinding(
-            "promoted_externally",
+            PROMOTED_EXTERNALLY,
             Severity.ALARM,
             "the standby was promoted outside Holdfast",
             "It cannot take part in a failover, because its WAL has diverged from the cluster's.",

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from holdfast.ha.actions import Action
-from holdfast.ha.discard_wal import should_discard_wal
+from holdfast.ha.discard_wal import may_rebuild, should_discard_wal
 from holdfast.ha.durability import commits_asynchronously, holds_lease
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import is_flushed_by_quorum
@@ -285,7 +285,10 @@ def _get_follower_goal(o: Observation, state: ClusterState, observed_state: Obse
         return follow
     if follow is GoalState.FOLLOW_CANDIDATE:
         return GoalState.REJOIN if not on_leader_history and should_discard_wal(o, state) else GoalState.AWAIT_REMOVAL
-    return GoalState.AWAIT_REMOVAL if o.member in state.committed.quorum.members else GoalState.REJOIN
+    needs_only_restart = on_leader_history and not o.needs_reinit
+    if needs_only_restart or may_rebuild(o, state):
+        return GoalState.REJOIN
+    return follow if on_leader_history else GoalState.AWAIT_REMOVAL  # without divergence, it keeps trying to stream
 
 
 def get_rule(observed_state: ObservedState, goal_state: GoalState) -> NodeRule:

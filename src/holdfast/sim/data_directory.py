@@ -26,6 +26,7 @@ class SimulatedDataDirectory:
     """On-disk state of one server. Reinitializing a node creates a new object."""
 
     __slots__ = (
+        "can_stream",
         "complete",
         "flushed_count",
         "history",
@@ -42,6 +43,8 @@ class SimulatedDataDirectory:
         self.incarnation = incarnation
         self.complete = True
         """False during a rewind."""
+        self.can_stream = True
+        """False once the other nodes have removed the WAL that this directory needs next."""
         self.wal: list[SimulatedWalRecord] = []
         self.flushed_count = 0
         """Number of records that survive a power loss."""

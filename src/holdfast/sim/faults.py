@@ -199,6 +199,14 @@ def _break_stream(world: World, args: tuple[str, ...]) -> None:
         receiver.break_connection()
 
 
+def _remove_needed_wal(world: World, args: tuple[str, ...]) -> None:
+    """Keep a standby from streaming until it has been cloned."""
+    directory = world.servers[args[0]].directory
+    if directory is not None:
+        directory.can_stream = False
+        _break_stream(world, args)
+
+
 def _pause_replay(world: World, args: tuple[str, ...]) -> Undo:
     postgres = world.servers[args[0]]
     postgres.pause_replay()
@@ -280,6 +288,7 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "loss": _packet_loss,
     "duplicate": _duplicate,
     "break-stream": _break_stream,
+    "remove-needed-wal": _remove_needed_wal,
     "pause-replay": _pause_replay,
     "fail-at": _fail_at,
     "slow": _slow_host,

@@ -591,7 +591,7 @@ class SimulatedWalReceiver:
             return
         if upstream.status not in (ServerStatus.PRIMARY, ServerStatus.STANDBY) or upstream.stopping:
             return
-        if not upstream.is_slot_available(self.server.host):
+        if not upstream.is_slot_available(self.server.host) or not directory.can_stream:
             return
         if not upstream.can_stream_from(directory.flushed_position()):
             self._accept_diverged_standby(upstream, directory)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.ha import actions as a
 from holdfast.ha.election import find_available_members
 from holdfast.ha.observation import Observation
-from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, ActionBackoff, ActionType
+from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, ActionBackoff, ActionType, find_blocked_rebuild
 from holdfast.ha.state_table import decide
-from holdfast.model.cluster_state import EpochPhase
+from holdfast.model.cluster_state import EpochPhase, Quorum
 from holdfast.model.server_view import ServerStatus, ServerView
-from tests.support.ha.builders import N2, NOW_MS, TIMEOUTS, at, make_state, observation, standby
+from tests.support.ha.builders import N1, N2, NOW_MS, TIMEOUTS, at, make_state, observation, peer, standby
 
 STOPPED = observation(server=ServerView(ServerStatus.STOPPED))
 PROMOTED = observation(server=ServerView(ServerStatus.STOPPED, promoted_externally=True), stopped_end_of_wal=at(2, 100))
@@ -91,3 +92,19 @@ def test_server_that_needs_a_restart_is_stopped_unless_the_cluster_is_paused() -
     o = observation(server=replace(standby(1, 100), restart_reason="max_connections is too low"))
     assert decide(o).actions == (a.StopPostgres(immediate=False),)
     assert decide(replace(o, policy=o.policy.model_copy(update={"paused": True}))).actions == ()
+
+
+def test_only_standby_is_rewound_only_beside_a_running_asynchronous_primary() -> None:
+    def evaluate(durability: str, num_sync: int, status: ServerStatus) -> tuple[str, list[str]]:
+        o = replace(
+            PROMOTED,
+            cluster_state=make_state().with_quorum(Quorum(frozenset({N2}), num_sync)),
+            policy=DEFAULT_POLICY.with_changes({"durability": durability}),
+            peers={"n1": peer(N1, status=status)},
+        )
+        return decide(o).rule.id, [finding.code for finding in find_blocked_rebuild(o)]
+
+    assert evaluate("strict", 1, ServerStatus.PRIMARY) == ("rejoin.wait", ["rebuild_blocked"])
+    assert evaluate("degrading", 1, ServerStatus.PRIMARY) == ("rejoin.wait", [])
+    assert evaluate("degrading", 0, ServerStatus.PRIMARY) == ("rejoin.rewind", [])
+    assert evaluate("degrading", 0, ServerStatus.STOPPED) == ("rejoin.wait", [])
