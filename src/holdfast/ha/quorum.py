@@ -116,6 +116,6 @@ def compute_fault_tolerance(
     quorum: Quorum, streaming: Collection[Member], *, may_degrade: bool = False
 ) -> FaultTolerance:
     present = len(quorum.members & frozenset(streaming))
-    # One standby is promoted, and another must confirm its barrier.
-    survives_primary = quorum.num_sync >= 1 and present >= max(quorum.participants_needed, 2)
+    # One standby is promoted, and another must confirm its barrier unless it may serve alone.
+    survives_primary = quorum.num_sync >= 1 and present >= max(quorum.participants_needed, 1 if may_degrade else 2)
     return FaultTolerance(survives_primary, present if may_degrade else max(0, present - quorum.num_sync))

@@ -13,9 +13,10 @@ from holdfast.api.proxy_status import read_proxy_status
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.ha.durability import is_async
 from holdfast.ha.failover_forecast import ClusterForecast, ClusterSnapshot, NodeReports, build_forecast
-from holdfast.ha.health_checks import HealthCondition, is_receiving
+from holdfast.ha.health_checks import HealthCondition, find_finding, is_receiving
 from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
 from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
+from holdfast.ha.repair_backoff import PROMOTED_EXTERNALLY
 from holdfast.ha.sync_standbys import parse_effective_quorum
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
@@ -39,6 +40,7 @@ class NodeStatus:
     lag_bytes: int | None
     streaming: bool
     in_quorum: bool
+    """True if the quorum names the node's current data directory, and that was not promoted outside Holdfast."""
     agent_alive: bool
     postgres_port: int
     alarm: str | None
@@ -429,11 +431,12 @@ def _build_node_status(
     postgres_port: int,
 ) -> NodeStatus:
     report = reports[name]
-    members = {m.node for m in cluster_state.committed.quorum.members} if cluster_state else set()
+    members = cluster_state.committed.quorum.members if cluster_state else frozenset()
     if report is None:
         role = record.state.value if record else "unknown"
         epoch = record.epoch if record else None
-        return NodeStatus(name, role, epoch, None, None, False, name in members, False, postgres_port, None)
+        is_listed = any(member.node == name for member in members)
+        return NodeStatus(name, role, epoch, None, None, False, is_listed, False, postgres_port, None)
     primary = reports.get(cluster_state.leader.node) if cluster_state and cluster_state.leader else None
     lag: int | None = None
     if report.status is ServerStatus.STANDBY and primary is not None and primary.position and report.position:
@@ -445,7 +448,7 @@ def _build_node_status(
         position=f"{report.position.timeline}:{report.position.lsn}" if report.position else None,
         lag_bytes=lag,
         streaming=is_receiving(report),
-        in_quorum=name in members,
+        in_quorum=report.member in members and find_finding(report, {PROMOTED_EXTERNALLY}) is None,
         agent_alive=True,
         postgres_port=postgres_port,
         alarm=report.alarm,

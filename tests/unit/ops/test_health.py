@@ -57,3 +57,13 @@ def test_asynchronous_cluster_needs_a_candidate_but_tolerates_momentary_lag() ->
     assert is_healthy(ClusterSnapshot(state, REPORTS, policy))
     barred = policy.with_changes({"nodes": {name: {"promotable": False} for name in ("n2", "n3")}})
     assert not is_healthy(ClusterSnapshot(state, REPORTS, barred))
+
+
+@pytest.mark.parametrize(("durability", "healthy"), [("degrading", True), ("strict", False)])
+def test_two_nodes_with_witness_are_healthy_if_the_standby_may_serve_alone(durability: str, healthy: bool) -> None:
+    reports = {name: REPORTS[name] for name in ("n1", "n2", "w1")}
+    committed = LeaderConfiguration(N1, 1, Quorum(frozenset({N2}), 1))
+    state = replace(make_state(), voters=tuple(reports), witnesses=("w1",), committed=committed)
+    policy = DEFAULT_POLICY.with_changes({"durability": durability})
+    assert is_healthy(ClusterSnapshot(state, reports, policy)) is healthy
+    assert not is_healthy(ClusterSnapshot(replace(state, voters=("n1", "n2"), witnesses=()), reports, policy))

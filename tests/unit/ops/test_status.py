@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from holdfast.config.policy import Durability, Policy
 from holdfast.ha.failover_forecast import ClusterForecast, FailoverForecast
 from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
+from holdfast.ha.repair_backoff import find_external_changes
 from holdfast.model.cluster_state import Member, Quorum
+from holdfast.model.server_view import ServerStatus, ServerView
 from holdfast.ops.status import (
+    _build_node_status,
     describe_durability,
     describe_lost_primary,
     describe_tolerance,
     describe_tolerance_without_cluster_state,
 )
+from tests.support.ha.builders import make_state, observation, report
 
 N2 = Member("n2", "00000002")
 
@@ -38,7 +44,7 @@ def test_tolerance_description_names_allowed_failures(primary: bool, standbys: i
 
 def test_degrading_cluster_tolerates_loss_of_all_standbys() -> None:
     last = compute_fault_tolerance(Quorum(frozenset({N2}), 1), [N2], may_degrade=True)
-    assert (last.survives_primary_loss, last.tolerated_standby_losses) == (False, 1)
+    assert (last.survives_primary_loss, last.tolerated_standby_losses) == (True, 1)
     text = describe_tolerance(
         FaultTolerance(survives_primary_loss=True, tolerated_standby_losses=2), None, serving=True, may_degrade=True
     )
@@ -105,3 +111,16 @@ def test_descriptions_of_asynchronous_and_degraded_replication() -> None:
         FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0), 1024, serving=True, has_successor=False
     )
     assert alone == "the primary must not fail: no standby can be promoted; writes continue without standbys"
+
+
+def test_node_is_in_quorum_only_with_the_data_directory_that_the_quorum_names() -> None:
+    stopped = report(N2, status=ServerStatus.STOPPED, streaming=False)
+    promoted = observation(server=ServerView(ServerStatus.STOPPED, promoted_externally=True))
+    for node_report, in_quorum in (
+        (stopped, True),
+        (None, True),
+        (replace(stopped, findings=tuple(find_external_changes(promoted))), False),
+        (replace(stopped, member=Member("n2", "0000000a")), False),
+        (replace(stopped, member=None), False),
+    ):
+        assert _build_node_status("n2", None, make_state(), {"n2": node_report}, 5432).in_quorum is in_quorum
