@@ -146,10 +146,15 @@ def _is_reported_stopped(case: DetectionInput) -> bool:
 
 
 def _check_not_started(case: DetectionInput) -> str | None:
-    s = case.evidence
-    seen_alive = max(s.agent.seen_primary_ms or 0, s.sql.responded_ms or 0) >= s.since_ms
-    if _is_reported_stopped(case) and not seen_alive and s.now_ms - s.since_ms < case.timeouts.hang_timeout_ms:
+    """Match while the whole cluster starts. The primary's agent and then its server each get `hang_timeout_ms`."""
+    s, limit_ms = case.evidence, case.timeouts.hang_timeout_ms
+    if max(s.agent.seen_primary_ms or 0, s.sql.responded_ms or 0) >= s.since_ms:
+        return None
+    agent_delay_ms = 0 if s.is_candidate else min(limit_ms, max(0, (s.agent.refused_ms or 0) - s.since_ms))
+    if _is_reported_stopped(case) and s.now_ms - s.since_ms < agent_delay_ms + limit_ms:
         return "its PostgreSQL has not been started yet"
+    if s.agent.responded_ms is None and s.agent.refused_ms is not None and s.now_ms - s.since_ms < limit_ms:
+        return "its agent has not been started yet"
     return None
 
 
@@ -374,7 +379,7 @@ _DEGRADED_RULES = (
 
 PEER_RULES: tuple[DetectionRule, ...] = (
     DetectionRule("health.other-directory", _K.DEAD, "the primary's data directory is gone", _check_other_directory),
-    DetectionRule("health.not-started", _K.UNKNOWN, "the agent is about to start PostgreSQL", _check_not_started),
+    DetectionRule("health.not-started", _K.UNKNOWN, "the agent or PostgreSQL is about to start", _check_not_started),
     DetectionRule("health.switchover", _K.UNKNOWN, "the primary was stopped for a switchover", _check_switchover),
     DetectionRule("health.process-gone", _K.DEAD, "the agent reports that PostgreSQL is down", _check_process_gone),
     DetectionRule("health.refused", _K.DEAD, "both PostgreSQL and the agent refuse connections", _check_refused),

@@ -337,3 +337,16 @@ def test_rule_ids_are_unique_and_tables_end_with_healthy() -> None:
     rules = list_detection_rules()
     assert len({rule.id for rule in rules}) == len(rules) == len({*PEER_RULES, *LOCAL_RULES})
     assert (PEER_RULES[-1].state, LOCAL_RULES[-1].state) == (HealthState.HEALTHY, HealthState.HEALTHY)
+
+
+def test_primary_whose_agent_starts_last_is_given_time() -> None:
+    limit_ms, refused = TIMEOUTS.hang_timeout_ms, SqlProbeState(refused_ms=NOW_MS)
+    not_listening = PeerState(refused_ms=NOW_MS)
+    assert assess(not_listening, refused, since_ms=NOW_MS - limit_ms + 1).rule == "health.not-started"
+    assert assess(not_listening, refused, since_ms=NOW_MS - limit_ms).rule == "health.refused"
+    crashed = replace(leading(answered_ms=NOW_MS - 50), refused_ms=NOW_MS, seen_primary_ms=None)
+    assert assess(crashed, refused, since_ms=NOW_MS - 100).state is HealthState.DEAD
+    just_started = replace(peer(N1, NOW_MS, status=ServerStatus.STOPPED), refused_ms=NOW_MS - 100, seen_primary_ms=None)
+    assert assess(just_started, refused, since_ms=NOW_MS - limit_ms).rule == "health.not-started"
+    # An agent that keeps crashing does not extend the time.
+    assert assess(just_started, refused, since_ms=NOW_MS - 2 * limit_ms).rule == "health.process-gone"
