@@ -21,7 +21,7 @@ from holdfast.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, run_cluster, wait_until_healthy
 from tests.support.e2e.scenarios import restore_default_policy
 
-PARAMETERS = {"max_prepared_transactions": "4", "shared_buffers": "64MB"}
+PARAMETERS = {"shared_buffers": "64MB"}
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from collections.abc import Mapping
 
 import psycopg
 import pytest
@@ -26,6 +27,11 @@ pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
 ]
+
+
+@pytest.fixture(scope="module")
+def parameters() -> Mapping[str, str]:
+    return {"max_prepared_transactions": "4"}
 
 
 Connection = psycopg.AsyncConnection[tuple[object, ...]]
