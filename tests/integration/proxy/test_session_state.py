@@ -273,6 +273,38 @@ async def test_sequence_value_of_another_client_is_not_returned(
                 assert await (await first.execute(sql, prepare=prepare)).fetchone() == (own,)
 
 
+@pytest.mark.parametrize(
+    "begin", ["begin", "begin isolation level read committed; set local work_mem = '5MB'; savepoint a"]
+)
+@pytest.mark.parametrize("protocol", ["simple", "prepared", "pipeline"])
+async def test_sequence_value_of_another_client_is_not_returned_after_begin(
+    pooled: Cluster, shared_primary: Server, connect: Connect, begin: str, protocol: str
+) -> None:
+    install(shared_primary, "create sequence s")
+    first, second = await connect(), await connect()
+    assert pooled.proxy is not None
+    catalog = pooled.proxy.databases.get_catalog("app", EndpointKind.WRITE)
+    await second.execute("select nextval('s')")
+
+    async def read_last_value(*statements: str) -> object:
+        catalog.counts, catalog.due_s = bytearray(b"\xff" * len(catalog.counts)), math.inf  # all are frequent
+        async with first.pipeline() if protocol == "pipeline" else AsyncExitStack():
+            for sql in (*statements, "select lastval()"):
+                cursor = await first.execute(sql.encode(), prepare=protocol == "prepared")
+        return await cursor.fetchone()
+
+    for _ in range(3):  # prepared statements take the fast path from their second use
+        await second.execute("select nextval('s')")
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+            await read_last_value(*begin.split(";"))
+        await first.execute("commit")  # after ROLLBACK, the driver would deallocate its statements
+        value = await fetch(second, "select nextval('s')")
+        assert await read_last_value(*begin.split(";"), "select nextval('s')") == (value + 1,)
+        await first.execute("commit")
+    if protocol == "simple":
+        assert await read_last_value("begin; select nextval('s')") == (value + 2,)
+
+
 async def test_lock_survives_error_but_not_disconnect(
     pooled: Cluster, shared_primary: Server, connect: Connect
 ) -> None:

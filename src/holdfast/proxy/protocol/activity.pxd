@@ -27,6 +27,7 @@ cdef class UnverifiedStatements:
     cdef CatalogCheckSchedule _schedule
     cdef Py_ssize_t _bytes
     cdef public list texts
+    cdef public bytes skipped
     cdef public bint is_infrequent
     cdef public bint needs_review
     cdef public object usage

@@ -11,6 +11,7 @@ import math
 from typing import Final
 
 from holdfast.pgwire import headers
+from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, Hazards, ObjectUsage
 
 CHECKS_PER_S: Final = 20
@@ -58,12 +59,17 @@ class CatalogCheckSchedule:
 class UnverifiedStatements:
     """The statements that a session has sent since its state was last known."""
 
-    __slots__ = ("_bytes", "_schedule", "is_infrequent", "needs_review", "texts", "usage")
+    __slots__ = ("_bytes", "_schedule", "is_infrequent", "needs_review", "skipped", "texts", "usage")
 
     def __init__(self, schedule: CatalogCheckSchedule) -> None:
         self._schedule = schedule
         self._bytes = 0
         self.texts: list[bytes] = []
+        self.skipped: bytes | None = b""
+        """The frequent statement that opened the transaction and is not in `texts`; None if another has followed.
+
+        A simple query is kept as its whole message, which saves the fast path a copy.
+        """
         self.usage: ObjectUsage | None = None
         """The summary of earlier texts of a long transaction."""
         self.is_infrequent = False
@@ -85,6 +91,12 @@ class UnverifiedStatements:
                     counts[shape], self.needs_review = 0, True
             elif count == _FREQUENT:
                 self._schedule.samples[shape] = sql[:_TEXTS_BYTES_MAX]
+
+    def list_all_texts(self) -> list[bytes] | None:
+        """Return `texts` preceded by the skipped statement, or None if some texts were not kept."""
+        if self.skipped is None or self.usage is not None:
+            return None
+        return [self.skipped[HEADER_BYTES:-1] if self.skipped.endswith(b"\0") else self.skipped, *self.texts]
 
     def is_check_due(self, now_s: float) -> bool:
         """Return whether the catalog version is to be read after this transaction."""
@@ -115,5 +127,5 @@ class UnverifiedStatements:
         return usage
 
     def clear(self) -> None:
-        self.usage, self.texts, self._bytes = None, [], 0
+        self.usage, self.texts, self.skipped, self._bytes = None, [], b"", 0
         self.is_infrequent = self.needs_review = False

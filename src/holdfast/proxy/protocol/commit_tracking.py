@@ -137,14 +137,13 @@ def build_read_only_messages() -> OutgoingMessages:
     ]
 
 
-def build_discard_sequences() -> OutgoingMessages:
-    """Return the messages that make ``currval()`` and ``lastval()`` undefined. The unnamed statement is kept."""
+def build_hidden_command(sql: bytes) -> OutgoingMessages:
+    """Build the messages, without a Sync, that run ``sql`` and keep the client's unnamed statement and portal."""
     return [
-        *_build_prepare(_CONVERTED_STATEMENT, b"DISCARD SEQUENCES", b"\0\0"),
+        *_build_prepare(_CONVERTED_STATEMENT, sql, b"\0\0"),
         (m.message(m.BIND, (_CONVERTED_STATEMENT + b"\0") * 2 + bytes(6)), _hidden(ResponseState.BIND)),
         (m.message(m.EXECUTE, _CONVERTED_STATEMENT + b"\0" + bytes(4)), _hidden(ResponseState.EXECUTE)),
         (m.message(m.CLOSE, b"P" + _CONVERTED_STATEMENT + b"\0"), _hidden(ResponseState.CLOSE)),
-        (m.SYNC_MESSAGE, _hidden(ResponseState.SYNC)),
     ]
 
 

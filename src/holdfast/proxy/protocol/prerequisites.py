@@ -23,6 +23,7 @@ _WAIT_FOR: Final = WAIT_FOR.encode()
 _SNAPSHOT_ID: Final = re.compile(r"[0-9A-F-]{1,64}")
 _PREAMBLE: Final = frozenset(("begin", "start", "set", "reset", "show"))
 _NOT_READING: Final = frozenset(("set", "reset", "show", "discard", "commit", "end", "rollback", "abort"))
+_NO_USER_CODE: Final = _PREAMBLE | _NOT_READING | {"savepoint", "release", "deallocate"}
 
 
 class Prerequisites(NamedTuple):
@@ -95,6 +96,11 @@ def _all_begin_with(sql: bytes, keywords: frozenset[str]) -> bool:
 def is_preamble(sql: bytes) -> bool:
     """Return whether a text only begins or configures a transaction, so that it can be repeated on another server."""
     return _all_begin_with(sql, _PREAMBLE) and not _find_import(sql)
+
+
+def runs_no_user_code(sql: bytes) -> bool:
+    """Return whether a text only controls the transaction or the session, and evaluates no expression."""
+    return _all_begin_with(sql, _NO_USER_CODE)
 
 
 def begins_transaction(sql: bytes) -> bool:

@@ -244,6 +244,9 @@ class FastPath(QueuedSession):
                 is_exempt = catalog.counts[shape] == 255 and now_s < catalog.due_s and not catalog.has_hazards
                 if is_exempt and not (activity.texts or activity.needs_review):
                     self.server.backend_state.unchecked_s = now_s
+                    if batch.status != _IDLE:
+                        is_first = self.replies.queue.status == _IDLE
+                        activity.skipped = (batch.data if batch.is_simple else batch.sql) if is_first else None
                 elif not self._record_batch(self.server, response, now_s):
                     response = None
             if response is not None:
@@ -557,6 +560,7 @@ class FastPath(QueuedSession):
         if self.requests.portals:
             self.requests.clear_portals()
         if previous_status != _IDLE:
+            self.activity.skipped = b""
             state.on_ready(_IDLE, failed=False)
         self._admission.release_at(self.permit, now_s)
         if pool_handle is not None:

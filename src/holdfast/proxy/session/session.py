@@ -35,7 +35,7 @@ from holdfast.proxy.net.limits import HELD_BYTES_MAX
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
-from holdfast.proxy.protocol.commit_tracking import OutgoingMessages, build_committed_response, build_discard_sequences
+from holdfast.proxy.protocol.commit_tracking import OutgoingMessages, build_committed_response
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss, classify_connection_loss, is_session_error
 from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.message_actions import (
@@ -53,11 +53,11 @@ from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import CommitTracking, is_committing, record_token_row, send_outcome
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
-from holdfast.proxy.session.injected_messages import register_injected
-from holdfast.proxy.session.placement import Placement, get_preamble
+from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
 from holdfast.proxy.session.read_retry import ReadRetry, is_retryable, record_request, record_response
 from holdfast.proxy.session.read_routing import ReadRouter
+from holdfast.proxy.session.sequences import discard_sequences, must_discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.throttle.admission import AdmissionFuture
@@ -376,10 +376,10 @@ class Session(FastPath):
             if action is not MessageAction.FORWARD:
                 return action
             self._admission_control.record_statement_start()
-            if self.pool_handle is not None and self.response_queue.is_between_statements:
-                self._discard_foreign_sequences(
-                    self.pool_handle, self.requests.get_sql(kind, buffer, start, end) or b""
-                )
+            if must_discard_sequences(self, kind, buffer, start, end):
+                if self.response_queue.head is not None:  # earlier messages are not sent yet, and may fail
+                    return self._stall_for([], buffer[start:end])
+                self._send_to_server(discard_sequences(self))
             if self.server is not None and (self.pool_handle is not None or self.state.stale) and kind != m.EXECUTE:
                 probes = self._preflight.verify_shape(buffer[start:end], self.server.backend_state)
                 if probes is not None:
@@ -426,13 +426,6 @@ class Session(FastPath):
     def _stall_for(self, injected: OutgoingMessages, message: bytes) -> MessageAction:
         self._replacement_bytes = self._preflight.begin_stall(injected, message)
         return MessageAction.STALL
-
-    def _discard_foreign_sequences(self, pool_handle: PoolHandle, sql: bytes) -> None:
-        """Keep ``currval()`` and ``lastval()`` from returning what another client left on a shared connection."""
-        lowered = sql.lower()
-        uses_sequence_state = b"currval" in lowered or b"lastval" in lowered
-        if uses_sequence_state and pool_handle.may_release(self.state) and get_preamble(self) is not None:
-            self._send_to_server(register_injected(self.response_queue, build_discard_sequences()))
 
     def _forward(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
         self._preflight.is_proxy_batch = False
