@@ -70,6 +70,15 @@ def test_outcome_in_current_epoch_requires_backend_exit() -> None:
     assert rule(replace(QUERY, epoch=6)) == "token.early"
 
 
+@pytest.mark.parametrize("pid", [0, -1])
+def test_outcome_without_pid_is_unknown_only_in_current_epoch(pid: int) -> None:
+    current = TokenEvidence(3, (), True, frozenset(), {3: SCAN})
+    for token, final_rule in (("a", "token.committed"), ("b", "token.rolled-back"), ("c", "token.absent")):
+        query = replace(QUERY, token=token, pid=pid)
+        assert decide_token(query, current, {}).outcome is TransactionOutcome.UNKNOWN
+        assert rule(query) == final_rule
+
+
 def test_partial_scan_does_not_prove_absence() -> None:
     late = replace(EVIDENCE, scans={3: replace(SCAN, start=Lsn(1001))})
     assert rule(QUERY, late) == "token.committed"
