@@ -7,8 +7,11 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg.generators import execute
+from psycopg.pq import DiagnosticField, TransactionStatus
 
-from tests.support.proxy.cluster import Pair, fetch, until, wait_until_active
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from tests.support.proxy.cluster import Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import Server
 
@@ -91,6 +94,52 @@ async def test_commit_of_lost_transaction_fails(pair: Pair) -> None:
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
         assert await fetch(connection, "select 1") == 1
         await connection.close()
+
+
+@pytest.mark.parametrize("pool_mode", ["session", "transaction"])
+async def test_extended_rollback_of_lost_transaction_succeeds_but_commit_fails(
+    cluster: Cluster, shared_primary: Server, pool_mode: str
+) -> None:
+    await cluster.serve(shared_primary, 1)
+    counters = (await cluster.start(pool_mode=pool_mode)).endpoints[EndpointKind.WRITE].counters
+
+    async def lose_server() -> None:
+        before = counters.servers_lost
+        sql = "select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'lost'"
+        await asyncio.to_thread(shared_primary.query, sql + " and state like 'idle in transaction%'")
+        await until(lambda: counters.servers_lost > before)
+
+    async def call(method: str, *arguments: object) -> bytes | None:
+        """Call a libpq function, and return the SQLSTATE of its result."""
+        getattr(connection.pgconn, method)(*arguments)
+        result: psycopg.pq.abc.PGresult = (await connection.wait(execute(connection.pgconn)))[0]
+        return result.error_field(DiagnosticField.SQLSTATE)
+
+    prepare = ("send_prepare", b"", b"rollback")
+    scenarios: list[tuple[list[tuple[Any, ...]], bytes | None]] = [
+        ([("send_query_params", b"rollback", [])], None),
+        ([("send_query_prepared", b"earlier", [])], None),
+        (
+            [
+                ("send_prepare", b"later", b"abort"),
+                ("send_describe_prepared", b"later"),
+                ("send_query_prepared", b"later", []),
+            ],
+            None,
+        ),
+        ([prepare, ("send_query", b"commit")], b"57P01"),
+        ([prepare, ("send_query_params", b"commit", [])], b"57P01"),
+        ([prepare, (), ("send_query", b"commit")], b"57P01"),  # () loses the second server too
+    ]
+    async with await cluster.connect(application_name="lost") as connection:
+        assert await call("send_prepare", b"earlier", b"rollback") is None
+        for steps, sqlstate in scenarios:
+            await connection.execute("begin")
+            await lose_server()
+            results = [await (call(*step) if step else lose_server()) for step in steps]
+            assert results == [*[None] * (len(steps) - 1), sqlstate], steps
+            assert connection.info.transaction_status == TransactionStatus.IDLE
+            assert await fetch(connection, "select 1") == 1
 
 
 async def test_loss_inside_transaction_reports_rollback(pair: Pair) -> None:

@@ -72,6 +72,11 @@ class RequestTracker:
             return self.portals.get(portal, (None, ()))[0]
         return None
 
+    def get_described_sql(self, buffer: bytes, start: int) -> bytes | None:
+        """Return the SQL of the statement or portal that the Describe message at `start` names, if it exists."""
+        (name,), _ = m.read_strings(buffer, 1, start + 6)
+        return self.texts.get(name) if buffer[start + 5] == _STATEMENT else self.portals.get(name, (None, ()))[0]
+
     def on_complete(
         self, state: SessionState, kind: int, head: PendingResponse, buffer: bytes, start: int, end: int
     ) -> DroppedStatements | None:

@@ -355,18 +355,17 @@ class Session(FastPath):
         if kind == m.SYNC and self.response_queue.is_between_statements:
             self.client.write(m.ready_for_query(self.response_queue.status))
             return MessageAction.DROP
+        if self._lost_transaction_reason is not None and kind in WORK_STARTING_MESSAGES:
+            action = self._handle_lost_transaction(self._lost_transaction_reason, kind, buffer, start, end)
+            if action is not MessageAction.FORWARD:
+                return action
         server = self.server
         if kind in WORK_STARTING_MESSAGES and not self.permit.is_admitted:
             self._admission_control.classify(kind, buffer, start, end)
-        if (
-            server is None
-            and self.pool_handle is not None
-            and kind in WORK_STARTING_MESSAGES
-            and self._lost_transaction_reason is None
-        ):
+        if server is None and self.pool_handle is not None and kind in WORK_STARTING_MESSAGES:
             server = self._try_acquire_pooled(self.pool_handle)
         if server is None or self._must_reacquire_server(server):
-            action = self._handle_without_server(kind, buffer, start, end)
+            action = self._handle_without_server(kind)
             if action is not MessageAction.FORWARD:
                 return action
         if kind in WORK_STARTING_MESSAGES:
@@ -474,7 +473,7 @@ class Session(FastPath):
         is_bound = self.state.pins or (self._placement is not None and self._placement.is_bound)
         return not is_bound and self.endpoint.has_better_target(server)
 
-    def _handle_without_server(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
+    def _handle_without_server(self, kind: int) -> MessageAction:
         """Decide on a message that has no usable server. No response is pending."""
         if self.server is None and kind in IGNORED_WHEN_IDLE:
             return MessageAction.DROP
@@ -483,8 +482,6 @@ class Session(FastPath):
                 return MessageAction.FORWARD
             self.client.write(m.ready_for_query(self.response_queue.status))
             return MessageAction.DROP
-        if self._lost_transaction_reason is not None:
-            return self._report_lost_transaction(kind, buffer, start, end)
         return MessageAction.WAIT
 
     def _get_stale_results(self) -> StaleResults:
@@ -510,6 +507,7 @@ class Session(FastPath):
 
     def _fail_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
         """Answer a statement with ``report``, or with a stale result for ``batch``. The session continues."""
+        self._lost_transaction_reason = None  # any error tells the client that its transaction has failed
         may_be_cached = batch and self.endpoint.stale_cache.is_enabled
         stale_result = self._get_stale_results().find_fallback(report, batch) if may_be_cached else None
         if self._retry is not None:
@@ -527,16 +525,29 @@ class Session(FastPath):
             self._is_discarding = True
         return MessageAction.DROP
 
-    def _report_lost_transaction(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        """Answer the first statement after an open transaction was lost with its server."""
-        reason, self._lost_transaction_reason = self._lost_transaction_reason or "", None
-        control = TransactionControl.OTHER
-        if kind == m.QUERY and (controls := classify_controls(buffer[start + 5 : end - 1])):
-            control = controls[0]
-        if control is TransactionControl.ROLLBACK:
-            return MessageAction.WAIT  # the next server gets a failed transaction to roll back
-        is_commit = control is TransactionControl.COMMIT
-        self.response_queue.status = m.IDLE if is_commit else m.IN_FAILED_TRANSACTION
+    def _handle_lost_transaction(self, reason: str, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
+        """Report the loss of an idle transaction to the client, unless the message is part of a ROLLBACK.
+
+        The next server gets a failed transaction to roll back. The loss stays unreported until the ROLLBACK runs,
+        because the client may only prepare it, and a COMMIT would then roll back without an error.
+        """
+        sql = self.requests.get_sql(kind, buffer, start, end)
+        if kind == m.DESCRIBE:
+            sql = self.requests.get_described_sql(buffer, start)
+        control = next(iter(classify_controls(sql or b"")), TransactionControl.OTHER)
+        if control is TransactionControl.ROLLBACK or kind == m.CLOSE or self.response_queue.is_skipping:
+            if kind in (m.QUERY, m.EXECUTE):
+                self._lost_transaction_reason = None
+            return MessageAction.FORWARD
+        if self.response_queue.head is not None:
+            return self._stall_for([], buffer[start:end])
+        if self.server is not None:  # the proxy answers the rest of the batch, which that server would not see
+            server, self.server = self.server, None
+            server.drop()
+            self.requests.clear_portals()
+            self.endpoint.admission.release_unused(self.permit)
+        is_commit = kind == m.QUERY and control is TransactionControl.COMMIT
+        self.replies.queue = ResponseQueue(m.IDLE if is_commit else m.IN_FAILED_TRANSACTION)
         action = self._fail_statement(kind, build_transaction_lost_error(reason))
         if self._is_discarding:
             self._discard(kind, buffer, start, end)
@@ -1013,7 +1024,8 @@ class Session(FastPath):
         if self.state.pins:
             self.terminate(build_pinned_session_error(loss, reason, sorted(self.state.pins)))
             return
-        self._lost_transaction_reason = reason if idle_in_transaction else None
+        if idle_in_transaction or loss.responses:  # otherwise an earlier loss may still be unreported
+            self._lost_transaction_reason = reason if idle_in_transaction else None
         self._is_discarding = loss.awaits_sync
         self.client.write(build_loss_response(loss, reason))
         self.client.pause_reading(False)
