@@ -57,6 +57,13 @@ async def test_only_one_of_many_concurrent_sessions_probes() -> None:
     assert events == ["breaker.opened", "breaker.closed"]
 
 
+async def test_breaker_opens_without_admission_control() -> None:
+    breakers = CircuitBreakers(1000)
+    breakers.apply_policy(DEFAULT_POLICY.with_changes({"admission": False}))
+    await fail(breakers, DEFAULT_POLICY.breaker_failure_threshold)
+    assert not breakers.is_closed(TARGET)
+
+
 async def test_canceled_probe_allows_another_probe() -> None:
     breakers = CircuitBreakers(60_000)
     await fail(breakers, DEFAULT_POLICY.breaker_failure_threshold)

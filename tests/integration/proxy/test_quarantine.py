@@ -455,3 +455,14 @@ async def test_disconnect_mid_batch_does_not_ban_query(pair: Pair) -> None:
     await reader.close()
     await until(lambda: entries(cluster)[ID]["in_flight"] == 0)
     assert entries(cluster)[ID]["state"] == "probation"
+
+
+async def test_query_stays_refused_without_admission_control(running_cluster: Cluster) -> None:
+    proxy = running_cluster.proxy
+    assert proxy is not None
+    await add_to_quarantine(running_cluster, QuarantineState.REFUSED)
+    await running_cluster.dcs.put(KEYS.policy, DEFAULT_POLICY.with_changes({"admission": False}).to_json())
+    await until(lambda: not proxy.routing.policy.admission)
+    async with await running_cluster.connect() as connection:
+        with pytest.raises(psycopg.Error, match="quarantine"):
+            await connection.execute(QUICK)

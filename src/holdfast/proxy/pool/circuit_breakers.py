@@ -45,10 +45,11 @@ class CircuitBreakers:
         self.opened_count = 0
 
     def _build_limits(self, policy: Policy) -> BreakerLimits:
-        failures_max = policy.breaker_failure_threshold if policy.admission else 0
         # A probe is a login and a role check, each limited by the connect timeout.
         return BreakerLimits(
-            failures_max, policy.breaker_open_ms, 2 * self._connect_timeout_ms + policy.breaker_open_ms
+            policy.breaker_failure_threshold,
+            policy.breaker_open_ms,
+            2 * self._connect_timeout_ms + policy.breaker_open_ms,
         )
 
     def apply_policy(self, policy: Policy) -> None:
