@@ -299,8 +299,8 @@ class ProxyTimeouts(BaseModel):
     outcome_request_timeout_ms: int = Field(10_000, ge=1000, le=600_000)
     """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
     max_reconnect_delay_ms: int = Field(200, ge=10, le=10_000)
-    standby_probe_interval_ms: int = Field(500, ge=10, le=60_000)
-    """Interval between probes of failed standbys that receive no client traffic."""
+    server_probe_interval_ms: int = Field(500, ge=10, le=60_000)
+    """Interval between probes of failed servers that receive no client traffic."""
     client_login_timeout_ms: int = Field(60_000, ge=1000, le=600_000)
     """Equivalent of PostgreSQL's authentication_timeout."""
     session_restore_timeout_ms: int = Field(5000, ge=100, le=600_000)

@@ -112,6 +112,7 @@ class Proxy:
         self._event_log = EventLog(dcs, f"proxy {name}", settings.timeouts)
         self.services = OptionalServices(settings.timeouts)
         self._reactor = Reactor()
+        self._healthy_until_s = -math.inf  # monotonic; infinite while the primary is reachable
         self.breakers = CircuitBreakers(
             settings.timeouts.server_connect_timeout_ms, self._record_breaker_event, self._refresh_routing
         )
@@ -231,7 +232,7 @@ class Proxy:
             services += [
                 endpoint.admission.run,
                 partial(endpoint.pools.run, endpoint.kind, self._record_event),
-                endpoint.probe_standbys,
+                endpoint.probe_servers,
             ]
         self._service_tasks = [asyncio.create_task(self.services.run(service)) for service in services]
         log.info("proxy.listening", host=proxy.host, write_port=proxy.write_port, read_port=proxy.read_port)
@@ -431,6 +432,7 @@ class Proxy:
         self._reroute()
 
     def _reroute(self) -> None:
+        self._update_health()
         self.replicas.reroute()
         for session in list(self._sessions.values()):
             session.reroute()
@@ -528,6 +530,20 @@ class Proxy:
         self.settings, self.tls, self.uses_trust_auth = settings, tls, proxy.auth_type == "trust"
         self.requires_tls = proxy.tls_mode in ("require", "verify-ca")
         return self.routing.configure_transport(proxy.server_sockets, server_tls)
+
+    def is_healthy(self) -> bool:
+        """Return whether the primary is reachable, or was so recently that held statements have not timed out yet.
+
+        The delay keeps a load balancer from removing all proxies at once during a failover or switchover.
+        """
+        self._update_health()
+        return time.monotonic() < self._healthy_until_s
+
+    def _update_health(self) -> None:
+        if self.endpoints[EndpointKind.WRITE].has_reachable_target():
+            self._healthy_until_s = math.inf
+        elif self._healthy_until_s == math.inf:
+            self._healthy_until_s = time.monotonic() + self.settings.timeouts.hold_timeout_ms / 1000
 
     def is_serving(self) -> bool:
         """Return whether writes can be served."""

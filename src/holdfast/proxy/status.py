@@ -14,6 +14,8 @@ from holdfast.system.http_server import HttpServer, cache_under_load
 class ProxyStatusSource(Protocol):
     """Source of the data that the HTTP API serves."""
 
+    def is_healthy(self) -> bool: ...
+
     def is_serving(self) -> bool: ...
 
     def status(self) -> dict[str, object]: ...
@@ -22,11 +24,12 @@ class ProxyStatusSource(Protocol):
 
 
 def create_status_server(source: ProxyStatusSource) -> HttpServer:
-    """Create the server. ``/health`` is 200 while the proxy can serve writes, else 503; the others are always 200."""
+    """Create the server. ``/health`` is 200 while the proxy is healthy, else 503; the others are always 200."""
 
     def health() -> web.Response:
-        is_serving = source.is_serving()
-        return web.json_response({"serving": is_serving}, status=200 if is_serving else 503)
+        is_healthy = source.is_healthy()
+        body = {"healthy": is_healthy, "serving": source.is_serving()}
+        return web.json_response(body, status=200 if is_healthy else 503)
 
     status = cache_under_load(lambda: json.dumps(source.status()).encode())
     metrics = cache_under_load(source.metrics)

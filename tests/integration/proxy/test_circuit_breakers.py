@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+import aiohttp
 import psycopg
 import pytest
 
@@ -213,3 +214,42 @@ async def test_policy_sets_or_disables_failure_threshold(cluster: Cluster, unuse
         await cluster.connect()
     assert status(proxy)["n1"] != "closed"
     assert [e.kind for e in await cluster.wait_for_events("breaker")] == ["breaker.opened"]
+
+
+async def fetch_health(port: int) -> int:
+    async with aiohttp.ClientSession() as http, http.get(f"http://127.0.0.1:{port}/health") as response:
+        return response.status
+
+
+async def test_proxy_stays_healthy_while_it_holds_clients(cluster: Cluster, unused_port: int) -> None:
+    await cluster.serve(UnresponsiveServer("n1", 1), 1)
+    proxy = await cluster.start(api_port=unused_port, hold_timeout_ms=600_000)
+    client = asyncio.create_task(cluster.connect())
+    try:
+        await until(lambda: proxy.breakers.opened_count == 1)
+        assert await fetch_health(unused_port) == 200  # the failure has not been detected yet
+        await cluster.open_epoch()
+        await until(lambda: not proxy.is_serving())
+        assert await fetch_health(unused_port) == 200
+    finally:
+        client.cancel()
+        await asyncio.gather(client, return_exceptions=True)
+
+
+async def test_health_fails_while_primary_is_unreachable_and_recovers_without_clients(
+    cluster: Cluster, make_server: ServerMaker, unused_port: int
+) -> None:
+    n1 = await asyncio.to_thread(make_server, "n1")
+    await asyncio.to_thread(n1.kill)
+    await cluster.serve(n1, 1)
+    proxy = await cluster.start(api_port=unused_port, hold_timeout_ms=200)
+
+    async def has_status(expected: int) -> bool:
+        return await fetch_health(unused_port) == expected
+
+    while not proxy.breakers.opened_count:
+        with pytest.raises(psycopg.OperationalError):
+            await cluster.connect()
+    await until(lambda: has_status(503))
+    await asyncio.to_thread(n1.start)
+    await until(lambda: has_status(200))

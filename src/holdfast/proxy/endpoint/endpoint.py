@@ -195,6 +195,10 @@ class Endpoint:
         """Return whether the cluster state provides a server for this port."""
         return bool(self._list_targets())
 
+    def has_reachable_target(self) -> bool:
+        """Return whether there is a target server whose circuit breaker is closed."""
+        return any(map(self.breakers.is_closed, self._list_targets()))
+
     def can_serve(self) -> bool:
         """Return whether there is a target server and the last connection attempt did not fail."""
         return self.has_target() and not self.route_cache.is_failing
@@ -508,11 +512,11 @@ class Endpoint:
         connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
         return await log_in(self.reactor, target, parameters, self.users, connect_timeout_ms)
 
-    async def probe_standbys(self) -> None:
-        """Periodically probe standbys whose circuit breaker is open, so that clients do not wait for the probes."""
+    async def probe_servers(self) -> None:
+        """Periodically probe servers whose circuit breaker is open, so that it closes even without client traffic."""
         while True:
-            await asyncio.sleep(ProxyTimeouts().standby_probe_interval_ms / 1000)
-            targets = [t for t in self._list_targets() if not (t.is_primary or self.breakers.is_closed(t))]
+            await asyncio.sleep(ProxyTimeouts().server_probe_interval_ms / 1000)
+            targets = [t for t in self._list_targets() if not self.breakers.is_closed(t)]
             await asyncio.gather(*map(self._probe, targets))
 
     async def _probe(self, target: ServerTarget) -> None:
