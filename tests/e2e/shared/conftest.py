@@ -15,11 +15,13 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
 from holdfast.model.event import Event
+from holdfast.model.node_report import NodeReport
 from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, run_cluster, wait_until_healthy
-from tests.support.e2e.scenarios import restore_default_policy
+from tests.support.e2e.scenarios import restore_default_policy, wait_for_report
 
 PARAMETERS = {"shared_buffers": "64MB"}
 
@@ -57,10 +59,17 @@ def shared(installation: Installation, find_cluster: Callable[[Installation], Pa
     return asyncio.run(_reset(find_cluster(installation)))
 
 
+def _has_recovered(report: NodeReport) -> bool:
+    """Return whether the alarms from the previous module's faults have cleared."""
+    return report.dcs_connected and not report.alarm and not find_finding(report, CANNOT_PARTICIPATE | STALE_DATA)
+
+
 async def _reset(root: Path) -> SharedCluster:
     cluster = LocalCluster.open(root)
     try:
         await wait_until_healthy(cluster)
+        for node in cluster.nodes:
+            await wait_for_report(cluster, node, _has_recovered)
         await restore_default_policy(cluster)
         async with await connect(cluster.superuser_dsn(await current_leader(cluster), "postgres")) as connection:
             await connection.execute("DROP DATABASE app WITH (FORCE)")
