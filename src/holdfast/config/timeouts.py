@@ -18,6 +18,14 @@ HTTP_KEEPALIVE_S = 75.0
 """Idle time after which an authenticated HTTP connection is closed; longer than clients keep theirs (15 s)."""
 HTTP_ACCEPT_RETRY_S = 0.05
 """Pause in accepting HTTP connections while no file descriptor is free; well below ``peer_timeout_ms``."""
+PROXY_RECORD_LEASE_S = 600
+"""Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
+WORKER_KEEPALIVE_S = 5.0
+"""Interval at which an agent signals a command whose worker has no output."""
+WORKER_CLEANUP_TIMEOUT_S = 30.0
+"""Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
+STREAM_IDLE_TIMEOUT_S = 60.0
+"""Time for which a command waits for the next data of a worker or a download."""
 ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
 """Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
 

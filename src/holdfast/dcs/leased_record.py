@@ -18,9 +18,18 @@ class LeasedRecord:
     """Background publisher of a record's latest value."""
 
     def __init__(
-        self, dcs: Dcs, timeouts: Timeouts, before_write: Callable[[bool], Awaitable[None]] | None = None
+        self,
+        dcs: Dcs,
+        timeouts: Timeouts,
+        before_write: Callable[[bool], Awaitable[None]] | None = None,
+        *,
+        lease_s: int | None = None,
     ) -> None:
-        """``before_write`` is awaited before each write; its argument is true for a new lease."""
+        """``before_write`` is awaited before each write; its argument is true for a new lease.
+
+        ``lease_s`` lets the record outlive its process for longer than ``timeouts.node_lease_s``.
+        """
+        self._lease_s = max(lease_s or 0, timeouts.node_lease_s)
         self._before_write = before_write
         self._dcs = dcs
         self._timeouts = timeouts
@@ -35,6 +44,10 @@ class LeasedRecord:
         if (key, value) != self._desired:
             self._desired = key, value
             self._changed.set()
+
+    def rewrite(self) -> None:
+        """Write the value again, because its key was deleted."""
+        self._changed.set()
 
     async def run(self) -> None:
         """Write changes and renew the lease forever."""
@@ -71,7 +84,7 @@ class LeasedRecord:
         if self._before_write is not None:
             await self._before_write(is_new_lease)
         if self._lease is None:
-            self._lease = await self._dcs.grant_lease(self._timeouts.node_lease_s)
+            self._lease = await self._dcs.grant_lease(self._lease_s)
         if is_new_lease or self._changed.is_set():
             key, value = self._desired
             self._changed.clear()

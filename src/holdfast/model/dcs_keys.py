@@ -13,6 +13,7 @@ class DcsKeys:
         self.addresses = f"{self.prefix}addresses/"
         self.all_participants = f"{self.prefix}elections/"
         self.proxies = f"{self.prefix}proxies/"
+        self.proxy_addresses = f"{self.prefix}proxy-addresses/"
         self.proxy_epochs = f"{self.prefix}proxy-epochs/"
         self.event_log_prefix = f"{self.prefix}journal"
         self.events = f"{self.event_log_prefix}/"
@@ -41,6 +42,9 @@ class DcsKeys:
     def proxy(self, name: str) -> str:
         """Return the key of a proxy's health report."""
         return f"{self.proxies}{name}"
+
+    def proxy_address(self, name: str) -> str:
+        return f"{self.proxy_addresses}{name}"
 
     def quarantined_query(self, fingerprint: str) -> str:
         return f"{self.quarantined_queries}{fingerprint}"

@@ -17,14 +17,15 @@ import structlog
 from pydantic import JsonValue
 
 from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.config.timeouts import PROXY_RECORD_LEASE_S, ProxyTimeouts
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.interface import Dcs, KeyPut, WatchEvent, WatchResync
+from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
 from holdfast.model.ramp import RampAction, RampRequest
+from holdfast.model.topology import ProxyRecord
 from holdfast.model.traffic_series import TrafficSeries
 from holdfast.monitoring.exposition import render_metrics
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
@@ -97,6 +98,7 @@ class Proxy:
         self._apply_settings(settings)
         keys, name = DcsKeys(settings.cluster.name), f"{settings.proxy.host}:{settings.proxy.write_port}"
         self._health_record = LeasedRecord(dcs, settings.timeouts)
+        self._address_record, self._address_key = _create_address_record(settings, dcs)
         health_reporter = HealthReporter(
             name, keys, self._health_record, lambda: self.endpoints[EndpointKind.WRITE].held_count
         )
@@ -215,6 +217,7 @@ class Proxy:
             self._sessions.values(), self.routing, lambda: self.settings.timeouts, self._record_event
         )
         services: list[Service] = [
+            self._publish_address,
             self._event_log.run,
             self._impact.run,
             self._quarantine_records.run,
@@ -256,12 +259,13 @@ class Proxy:
             await endpoint.commit_verifier.close()
         await _cancel_task(self._watch_task)
         await _cancel_task(self._close_idle_task)
-        if await _cancel_task(self._health_report_task):
-            await self._health_record.withdraw()
+        was_publishing = await _cancel_task(self._health_report_task)
         if await _cancel_task(self._read_lease_task):
             await self._read_lease.close()
         self._watch_task = self._close_idle_task = self._health_report_task = self._read_lease_task = None
         await cancel_and_wait(*self._service_tasks)
+        if was_publishing:
+            await asyncio.gather(self._health_record.withdraw(), self._address_record.withdraw())
         if self._service_tasks:
             self._impact.flush()
             await self._event_log.flush()
@@ -327,10 +331,16 @@ class Proxy:
             stop.cancel()
             synced.cancel()
 
+    async def _publish_address(self) -> None:
+        await self.ports.accepting.wait()  # until then, the record belongs to the predecessor
+        await self._address_record.run()
+
     async def _watch_dcs(self) -> None:
         async for change in self._dcs.watch(DcsKeys(self.settings.cluster.name).prefix):
             if isinstance(change, WatchResync):
                 self.dcs_synced.set()
+            elif isinstance(change, KeyDeleted) and change.key == self._address_key and self.ports.accepting.is_set():
+                self._address_record.rewrite()  # a successor that failed has withdrawn it
             self._apply_dcs_change(change)
 
     def _apply_dcs_change(self, change: WatchEvent) -> None:
@@ -583,6 +593,16 @@ class Proxy:
 
     def metrics(self) -> bytes:
         return render_metrics(PROXY_METRICS, self.status()) + render_metrics(POLICY_METRICS, self.routing.policy)
+
+
+def _create_address_record(settings: ProxySettings, dcs: Dcs) -> tuple[LeasedRecord, str]:
+    """Return the record through which commands find this proxy, and its key."""
+    proxy = settings.proxy
+    address = ProxyRecord.build(socket.gethostname(), proxy.host, proxy.write_port, proxy.read_port, proxy.api_port)
+    key = DcsKeys(settings.cluster.name).proxy_address(address.name)
+    record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
+    record.publish(key, address.to_json())
+    return record, key
 
 
 async def _cancel_task(task: asyncio.Task[None] | None) -> bool:

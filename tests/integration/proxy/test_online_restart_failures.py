@@ -19,7 +19,7 @@ from holdfast.proxy.run import Proxy
 from holdfast.proxy.session.serialization import SessionSnapshot
 from tests.integration.proxy.test_online_restart import Connection, OnlineRestart, connect_to_predecessor, restart
 from tests.support.ports import free_port
-from tests.support.proxy.cluster import Cluster, fetch, until
+from tests.support.proxy.cluster import KEYS, Cluster, fetch, until
 from tests.support.proxy.servers import USER
 
 __all__ = ["restart"]  # a fixture
@@ -88,6 +88,27 @@ async def test_old_proxy_keeps_clients_if_new_proxy_dies_before_adopting_any(res
     await until(lambda: bool(restart.old.ports.listeners))
     assert await count_alive(clients) == 20
     assert await serves(restart)
+
+
+async def test_address_record_passes_between_old_and_new_proxy(restart: OnlineRestart) -> None:
+    async def read_revision() -> int:
+        return max((e.revision for e in (await restart.cluster.dcs.list(KEYS.proxy_addresses)).entries), default=0)
+
+    async def wait_for_write(after: int) -> int:
+        while (revision := await read_revision()) <= after:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return revision
+
+    revision = await wait_for_write(0)
+    await restart.cluster.dcs.delete_prefix(KEYS.proxy_addresses)  # as a successor does if it stops
+    revision = await wait_for_write(revision)
+    new = await restart.take_over()
+    revision = await wait_for_write(revision)
+    await restart.old.takeover_server.completed.wait()
+    await restart.old.stop()
+    assert await read_revision() == revision
+    await new.stop()
+    assert await read_revision() == 0
 
 
 async def test_old_proxy_keeps_remaining_clients_if_new_proxy_stops(restart: OnlineRestart) -> None:

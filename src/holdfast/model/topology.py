@@ -1,0 +1,87 @@
+"""The names and addresses of a cluster's processes, as commands discover them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+
+from holdfast.model.cluster_state import ClusterState, NodeRecord
+from holdfast.model.json_record import JsonRecord
+
+
+@dataclass(frozen=True, slots=True)
+class AgentAddress:
+    """The HTTP API of an agent or witness, and the port of its PostgreSQL server (0 for a witness)."""
+
+    api_url: str
+    postgres_port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyRecord(JsonRecord):
+    """The addresses of a proxy, which it publishes under a DCS lease. The ports are given as ``host:port``."""
+
+    name: str
+    write_address: str
+    read_address: str
+    api_url: str | None
+    loopback_host: str | None = None
+    """The name of the proxy's host, if the proxy listens on a loopback address and so is reachable only from there."""
+
+    @classmethod
+    def build(cls, hostname: str, host: str, write_port: int, read_port: int, api_port: int | None) -> ProxyRecord:
+        """Describe a proxy that listens on ``host``. ``hostname`` replaces an address that every machine has."""
+        try:
+            is_wildcard, is_loopback = ip_address(host).is_unspecified, ip_address(host).is_loopback
+        except ValueError:
+            is_wildcard, is_loopback = not host, host == "localhost"
+        host = hostname if is_wildcard else f"[{host}]" if ":" in host else host
+        return cls(
+            f"{hostname if is_loopback else host}:{write_port}",
+            f"{host}:{write_port}",
+            f"{host}:{read_port}",
+            None if api_port is None else f"http://{host}:{api_port}",
+            hostname if is_loopback else None,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterTopology(JsonRecord):
+    """The known processes of a cluster. A node or witness whose agent has never published an address has none."""
+
+    cluster: str
+    nodes: tuple[str, ...] = ()
+    witnesses: tuple[str, ...] = ()
+    addresses: Mapping[str, AgentAddress] = field(default_factory=dict)
+    proxies: tuple[ProxyRecord, ...] = ()
+    is_complete: bool = False
+    """True if the names include a full list of members: that of the cluster state, or of ``cluster.nodes``."""
+
+    @classmethod
+    def from_records(
+        cls, cluster: str, state: ClusterState | None, agents: Iterable[NodeRecord], proxies: Iterable[ProxyRecord]
+    ) -> ClusterTopology:
+        """Combine the contents of the DCS."""
+        addresses = {record.member.node: AgentAddress(record.api_url, record.postgres_port) for record in agents}
+        published = cls(
+            cluster,
+            tuple(sorted(name for name, address in addresses.items() if address.postgres_port)),
+            tuple(sorted(name for name, address in addresses.items() if not address.postgres_port)),
+            addresses,
+            tuple(proxies),
+        )
+        voters = cls(cluster) if state is None else cls(cluster, state.data_nodes, state.witnesses, is_complete=True)
+        return voters.merge(published)
+
+    def merge(self, newer: ClusterTopology) -> ClusterTopology:
+        """Return the processes of both, with the addresses of ``newer`` where they differ."""
+        proxies = {proxy.name: proxy for proxy in (*self.proxies, *newer.proxies)}
+        return ClusterTopology(
+            self.cluster,
+            tuple(dict.fromkeys((*self.nodes, *newer.nodes))),
+            tuple(dict.fromkeys((*self.witnesses, *newer.witnesses))),
+            {**self.addresses, **newer.addresses},
+            tuple(proxies[name] for name in sorted(proxies)),
+            self.is_complete or newer.is_complete,
+        )
