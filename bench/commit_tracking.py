@@ -24,6 +24,7 @@ import psycopg
 from rich.console import Console
 from rich.table import Table
 
+from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 from holdfast.model.cluster_state import EpochPhase
@@ -35,9 +36,8 @@ HEALTHY_TIMEOUT_S = 300.0
 
 
 async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
-    async with cluster.http().get(f"{cluster.proxy_url}/status") as response:
-        results: dict[str, Any] = json.loads(await response.read())["commit_tracking"]
-        return results
+    results: dict[str, Any] = (await read_proxy_status(cluster))["commit_tracking"]
+    return results
 
 
 async def set_commit_tracking(cluster: LocalCluster, on: bool) -> None:

@@ -19,7 +19,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from holdfast.config.policy import NodeTags, Policy
-from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings
+from holdfast.config.settings import ClientApiSettings, NodeSettings, ProxySettings, WitnessSettings
 from holdfast.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
 from holdfast.monitoring.agent_metrics import NODE_METRICS
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
@@ -32,6 +32,7 @@ ENVIRONMENT = {
     "HOLDFAST_PG_BINDIR": "Directory of `postgres` and `initdb`. Default: the newest installed or downloaded version.",
     "HOLDFAST_ETCD": "Path of `etcd`. Default: the installed or downloaded program.",
     "HOLDFAST_COMMAND": "Name of the command in messages; set by `./holdfast`.",
+    "HOLDFAST_CONFIG": "Configuration file of the cluster commands, unless `--config` or `--dir` is given.",
     "HOLDFAST_PORTS": "Port range (`first-last`) of a new local cluster. Default: below 32000, and 6432 for writes.",
     "HOLDFAST_PYTHON": "Python 3.11 or later with which `./holdfast` creates its environment.",
     "HOLDFAST_INSTALLER": "Installer for `./holdfast`: `uv`, `venv` or `pip`. Default: the first one available.",
@@ -65,7 +66,7 @@ SETTING_COLUMNS = ("Setting", "Type", "Default", "Range", "Description")
 
 
 def render_settings_page() -> str:
-    """Return the settings page. Every setting appears once."""
+    """Return the settings page. Every setting of a process appears once."""
     sections: dict[str, Any] = {
         name: field.annotation for model in PROCESSES.values() for name, field in model.model_fields.items()
     }
@@ -86,6 +87,8 @@ def render_settings_page() -> str:
     ]
     for title, names in BASIC_SETTINGS.items():
         lines += ["", f"### {title}", "", *render_table(SETTING_COLUMNS, [rows.pop(name) for name in names])]
+    lines += ["", "### Commands (in addition to `cluster.name` and `[dcs]`)", ""]
+    lines += render_table(SETTING_COLUMNS, list(describe_settings("api.", ClientApiSettings).values()))
     lines += ["", "## Advanced"]
     for section, model in sections.items():
         if advanced := [rows[name] for name in groups[section] if name in rows]:

@@ -137,5 +137,7 @@ async def test_frozen_proxy_or_primary_agent_is_reported(cluster: LocalCluster, 
     process = cluster.read_supervisor_state().processes[name].process
     assert process is not None
     with frozen(psutil.Process(process.pid)):
-        await wait_for_findings(cluster, (name, code))
+        await wait_for_findings(
+            cluster, (f"proxy {cluster.topology.proxies[0].name}" if name == "proxy" else name, code)
+        )
     await wait_for_findings(cluster)

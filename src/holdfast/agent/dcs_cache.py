@@ -25,6 +25,7 @@ from holdfast.model.errors import HostEnvironmentError, StoredStateError
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import ProxyContactResult, ProxyHealthReport
 from holdfast.model.scheduled_switchover import PlannedSwitchover
+from holdfast.model.topology import ProxyRecord
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
@@ -56,6 +57,7 @@ class DcsCache:
         self.nodes: dict[str, NodeRecord] = {}
         """Node records. They are kept after their DCS lease expires, so that an unresponsive node is still polled."""
         self.proxies: dict[str, ProxyHealthReport] = {}
+        self.proxy_addresses: dict[str, ProxyRecord] = {}
         self.proxy_epochs: dict[str, int] = {}
         """The newest epoch that each running proxy has applied."""
         self._participants: dict[str, ElectionParticipant] = {}
@@ -159,6 +161,7 @@ class DcsCache:
         self.clear_lease()
         self._participants.clear()
         self.proxies.clear()
+        self.proxy_addresses.clear()
         self.scheduled_switchover = None
         self.proxy_epochs.clear()
         for entry in entries:
@@ -190,6 +193,9 @@ class DcsCache:
                 self.proxies[key] = report
                 if report.outcome is not ProxyContactResult.RESPONSIVE:
                     self._on_proxy_failure_report()
+            elif key.startswith(keys.proxy_addresses):
+                self.proxy_addresses[key] = ProxyRecord.from_json(entry.value)
+                return False
             elif key.startswith(keys.all_participants):
                 self._participants[key] = ElectionParticipant.from_json(entry.value)
             elif key.startswith(keys.proxy_epochs):
@@ -224,4 +230,5 @@ class DcsCache:
         else:
             self._participants.pop(key, None)
             self.proxies.pop(key, None)
+            self.proxy_addresses.pop(key, None)
             self.proxy_epochs.pop(key, None)

@@ -80,8 +80,9 @@ class AgentApi:
     ) -> None:
         """Create the server without listening.
 
-        ``token`` authorizes every route, ``read_token`` only those that change nothing. ``events`` holds event counts
-        by kind. ``clock`` timestamps responses. ``progress`` samples replication for proxies that verify commits.
+        ``token`` authorizes every route, ``read_token`` only those that change nothing and return no table data.
+        ``events`` holds event counts by kind. ``clock`` timestamps responses. ``progress`` samples replication for
+        proxies that verify commits.
         """
         self._settings = settings
         self._token = token
@@ -91,7 +92,10 @@ class AgentApi:
         self._sample_replication = progress
         self._event_counts = events
         self._exposition = cache_under_load(self._render_metrics)
-        service_routes = [HttpRoute(*route, self._read_tokens) for route in routes]
+        service_routes = [
+            HttpRoute(method, path, handler, (token,) if needs_cluster_token else self._read_tokens)
+            for method, path, handler, needs_cluster_token in routes
+        ]
         self.server = HttpServer(self._list_pages(), self._list_routes() + service_routes, self._clock_headers)
 
     def _list_pages(self) -> dict[str, PublicHandler]:

@@ -30,6 +30,7 @@ from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.model.requester import Requester
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.server_view import ServerStatus
+from holdfast.model.topology import ClusterTopology
 
 NOT_READY_MESSAGE = "the agent is still starting: try again"
 CONCURRENT_CHANGE_MESSAGE = "the cluster state changed during the request: check `holdfast status` and try again"
@@ -90,6 +91,14 @@ class ClusterControl:
         cluster_state = self._dcs_cache.cluster_state
         leader = cluster_state.leader if cluster_state is not None else None
         return None if leader is None else self._dcs_cache.nodes.get(leader.node)
+
+    def build_topology(self, configured: ClusterTopology) -> ClusterTopology:
+        """Return the processes last seen in the DCS, and without a cluster state also the ``configured`` ones."""
+        cache = self._dcs_cache
+        cached = ClusterTopology.from_records(
+            configured.cluster, cache.cluster_state, cache.nodes.values(), cache.proxy_addresses.values()
+        )
+        return cached if cached.is_complete else cached.merge(configured)
 
     async def switchover(self, to: str | None) -> tuple[bool, str]:
         """Start a switchover from this node to ``to``, or to the best standby if None."""

@@ -33,7 +33,7 @@ def build_node_record(settings: NodeSettings, o: Observation | None, epoch: int)
         epoch=epoch,
         postgres_host=settings.postgres.host,
         postgres_port=settings.postgres.port,
-        api_url=f"http://{settings.api.host}:{settings.api.port}",
+        api_url=settings.api.url,
     )
 
 

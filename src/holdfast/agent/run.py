@@ -6,8 +6,10 @@ import asyncio
 import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
+from pathlib import Path
 
 import structlog
+from aiohttp import web
 
 from holdfast.agent.crash_reporter import CrashReporter
 from holdfast.agent.dependencies import AgentDependencies
@@ -20,21 +22,21 @@ from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness
-from holdfast.api.service import ServiceRoute
+from holdfast.agent.worker_service import WorkerService
+from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.forensics.capture import service as capture
 from holdfast.forensics.capture.manager import CaptureCollector
-from holdfast.forensics.capture.repository import read_captures
 from holdfast.forensics.capture.scheduler import CaptureManager
 from holdfast.forensics.lost import service as lost
 from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
-from holdfast.model.capture import CaptureManifest
 from holdfast.model.errors import ConfigurationError, HoldfastError
-from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.model.topology import AgentAddress, ClusterTopology
 from holdfast.outcome import service as outcome
 from holdfast.postgres.installation import find_installation
+from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.server import Server
 from holdfast.system.http_server import read_token_file
@@ -52,7 +54,6 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
     ``bootstrap`` allows this node to create the cluster if none exists.
     """
     token = read_token_file(settings.api.token_file, "api.token_file")
-    name = settings.node.name
     server, version = _create_server(settings)
     instance = server.instance
     collector = CaptureCollector(instance, settings.capture)
@@ -88,12 +89,13 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         CrashReporter(agent, server.crashes),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
+    routes = build_service_routes(settings, agent, instance, collector.directory, outcomes, warmer)
     try:
         api = AgentApi(
             settings.api,
             token,
             agent,
-            build_service_routes(lost_reports, partial(read_captures, collector.directory, name), outcomes, warmer),
+            routes,
             events=agent.event_log.counts,
             clock=dcs.clock.tick,
             read_token=_load_read_token(settings.api),
@@ -105,15 +107,35 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
 
 
 def build_service_routes(
-    lost_reports: Callable[[], list[LostTransactionReport]] = list,
-    captures: Callable[[], list[CaptureManifest]] = list,
+    settings: NodeSettings | WitnessSettings,
+    voter: Agent | Witness,
+    instance: Instance | None = None,
+    captures_dir: Path | None = None,
     outcomes: outcome.OutcomeService | None = None,
     warmer: prewarm.PrewarmService | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
+    if isinstance(settings, NodeSettings):
+        name, address = settings.node.name, AgentAddress(settings.api.url, settings.postgres.port)
+        itself = ClusterTopology(settings.cluster.name, nodes=(name,), addresses={name: address})
+    else:
+        name, address = settings.witness.name, AgentAddress(settings.api.url)
+        itself = ClusterTopology(settings.cluster.name, witnesses=(name,), addresses={name: address})
+    configured = settings.cluster.to_topology().merge(itself)
+
+    async def handle_topology(request: web.Request) -> web.Response:
+        return web.json_response(body=voter.control.build_topology(configured).to_json())
+
+    def get_environment() -> WorkerEnvironment:
+        assert instance is not None
+        assert captures_dir is not None
+        return WorkerEnvironment(instance.build_superuser_conninfo(), captures_dir.absolute())
+
     return [
-        *lost.build_routes(lost_reports),
-        *capture.build_routes(captures),
+        ServiceRoute("GET", "/topology", handle_topology),
+        WorkerService(None if instance is None else get_environment).route,
+        *lost.build_routes(None if instance is None else instance.state_dir),
+        *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),
         *outcome.build_routes(outcomes),
     ]
@@ -143,7 +165,7 @@ async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
     witness = Witness(settings, dcs, client, sql_probe, event_log)
     log.info("witness.started", name=settings.witness.name)
     read_token = _load_read_token(settings.api)
-    routes = build_service_routes()
+    routes = build_service_routes(settings, witness)
     api = AgentApi(
         settings.api, token, witness, routes, clock=dcs.clock.tick, read_token=read_token, events=event_log.counts
     )

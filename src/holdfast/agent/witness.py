@@ -71,9 +71,8 @@ class Witness:
 
     async def run(self) -> None:
         """Run until `stop`. Raises HostEnvironmentError if the DCS cannot be reached at startup."""
-        api = self._settings.api
         member = Member(self._name, NO_INCARNATION)
-        self._publisher.publish(NodeRecord(member, NodeState.WITNESS, 0, "", 0, f"http://{api.host}:{api.port}"))
+        self._publisher.publish(NodeRecord(member, NodeState.WITNESS, 0, "", 0, self._settings.api.url))
         async with asyncio.TaskGroup() as group:
             helper_tasks = [
                 group.create_task(self._dcs_cache.run()),

@@ -1,26 +1,33 @@
-"""Typed client for the HTTP API of one agent."""
+"""Typed client for the HTTP API of one agent. Every request of a command to an agent or a proxy is sent here."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from pydantic import TypeAdapter
 
+from holdfast.config.timeouts import STREAM_IDLE_TIMEOUT_S
 from holdfast.model.capture import CaptureManifest
-from holdfast.model.errors import ConfigurationError, HoldfastError, StoredStateError
+from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, StoredStateError
 from holdfast.model.event import Event
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
+from holdfast.model.topology import ClusterTopology
 
 if TYPE_CHECKING:
-    from aiohttp import ClientSession
+    from aiohttp import ClientSession, ClientWebSocketResponse
 
 T = TypeVar("T")
+
+WORKER_PATH: Final = "/worker"
+CHUNK_BYTES: Final = 64 * 1024
+"""Unit in which files and a worker's messages are transferred, so that no single step delays the agent's HA loop."""
 
 
 class AgentUnavailableError(HoldfastError):
@@ -40,10 +47,40 @@ class AgentReply:
     message: str
 
 
+class WorkerChannel:
+    """A stream of lines to and from a worker process. Reading and writing raise `AgentUnavailableError`."""
+
+    def __init__(self, socket: ClientWebSocketResponse[Any]) -> None:
+        self._socket = socket
+        self._received = bytearray()
+
+    async def write_line(self, line: bytes) -> None:
+        line += b"\n"
+        with _translate_errors():
+            for start in range(0, len(line), CHUNK_BYTES):
+                await self._socket.send_bytes(line[start : start + CHUNK_BYTES])
+
+    async def read_line(self) -> bytearray:
+        searched = 0
+        while (end := self._received.find(b"\n", searched)) < 0:
+            searched = len(self._received)
+            with _translate_errors():
+                message = await self._socket.receive(STREAM_IDLE_TIMEOUT_S)
+            if not isinstance(message.data, bytes):
+                raise AgentUnavailableError("the agent or its worker process has exited")
+            self._received += message.data
+        line, self._received = self._received[:end], self._received[end + 1 :]
+        return line
+
+    async def close(self) -> None:
+        await self._socket.close()
+
+
 @dataclass(frozen=True, slots=True)
 class AgentClient:
     """The agent at ``url``. Every method raises `AgentUnavailableError` if it gets no usable response.
 
+    Methods that return the agent's data raise `ConfigurationError` if the token is refused.
     The caller owns ``session``, whose timeout applies unless a method takes another.
     """
 
@@ -68,6 +105,40 @@ class AgentClient:
 
     async def fetch_lost_reports(self) -> list[LostTransactionReport]:
         return await self._get("/lost", TypeAdapter(list[LostTransactionReport]).validate_json)
+
+    async def fetch_topology(self) -> ClusterTopology:
+        return await self._get("/topology", ClusterTopology.from_json)
+
+    async def fetch_proxy_status(self) -> dict[str, Any]:
+        """Return the status of the proxy that ``url`` names instead of an agent."""
+        return await self._get("/status", TypeAdapter(dict[str, Any]).validate_json)
+
+    async def download(self, path: str, name: str) -> AsyncIterator[bytes]:
+        """Yield the contents of the file ``name``. Raises `HostEnvironmentError` if the agent cannot open it."""
+        from aiohttp import ClientTimeout
+
+        timeout = ClientTimeout(connect=self.session.timeout.total, sock_read=STREAM_IDLE_TIMEOUT_S)
+        with _translate_errors():
+            url, query = self._build_url(path), {"name": name}
+            async with self.session.get(url, headers=self.headers, params=query, timeout=timeout) as response:
+                if response.status == HTTPStatus.NOT_FOUND:
+                    raise HostEnvironmentError(await response.text())
+                self._check_status(path, response.status)
+                async for chunk in response.content.iter_chunked(CHUNK_BYTES):
+                    yield chunk
+
+    async def connect_worker(self) -> WorkerChannel:
+        """Have the agent start a worker process, which lasts until the channel is closed."""
+        from aiohttp import WSServerHandshakeError
+
+        with _translate_errors():
+            try:
+                return WorkerChannel(await self.session.ws_connect(self._build_url(WORKER_PATH), headers=self.headers))
+            except WSServerHandshakeError as error:
+                if error.status == HTTPStatus.TOO_MANY_REQUESTS:
+                    raise AgentUnavailableError("it is running too many commands; try again later") from error
+                self._check_status(WORKER_PATH, error.status)
+                raise
 
     async def fetch_outcome(self, query: Mapping[str, str], timeout_ms: int) -> OutcomeResult:
         """Look up a transaction by ``xid`` or ``token``, with an optional ``epoch`` and ``lsn``.
@@ -96,8 +167,7 @@ class AgentClient:
 
     async def _get(self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
         status, body = await self._request("GET", path, timeout_ms)
-        if status != HTTPStatus.OK:
-            raise AgentUnavailableError(f"{path} returned HTTP status {status}")
+        self._check_status(path, status)
         try:
             return parse(body)
         except (ValueError, StoredStateError) as error:
@@ -106,14 +176,33 @@ class AgentClient:
     async def _request(
         self, method: str, path: str, timeout_ms: int | None = None, **options: Any
     ) -> tuple[int, bytes]:
-        from aiohttp import ClientError, ClientTimeout
+        from aiohttp import ClientTimeout
 
         if timeout_ms is not None:
             options["timeout"] = ClientTimeout(total=timeout_ms / 1000)
-        try:
-            async with self.session.request(method, self.url + path, headers=self.headers, **options) as response:
+        with _translate_errors(timeout_ms):
+            async with self.session.request(method, self._build_url(path), headers=self.headers, **options) as response:
                 return response.status, await response.read()
-        except TimeoutError as error:
-            raise AgentTimeoutError(f"timed out after {timeout_ms} ms" if timeout_ms else "timed out") from error
-        except (ClientError, OSError) as error:
-            raise AgentUnavailableError(str(error)) from error
+
+    def _build_url(self, path: str) -> str:
+        return self.url + path
+
+    def _check_status(self, path: str, status: int) -> None:
+        if status == HTTPStatus.UNAUTHORIZED and self.headers:
+            raise ConfigurationError(
+                f"the agent at {self.url} refused the token: api.token_file must contain the cluster's token"
+            )
+        if status != HTTPStatus.OK:
+            raise AgentUnavailableError(f"{path} returned HTTP status {status}")
+
+
+@contextmanager
+def _translate_errors(timeout_ms: int | None = None) -> Iterator[None]:
+    from aiohttp import ClientError
+
+    try:
+        yield
+    except TimeoutError as error:
+        raise AgentTimeoutError(f"timed out after {timeout_ms} ms" if timeout_ms else "timed out") from error
+    except (ClientError, OSError) as error:
+        raise AgentUnavailableError(str(error)) from error

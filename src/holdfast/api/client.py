@@ -1,27 +1,33 @@
-"""Client for a running cluster: its DCS, agents, proxies and PostgreSQL servers."""
+"""Client for a running cluster: its DCS, agents and proxies."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import quote
 
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.config.settings import DcsSettings
+from holdfast.config.settings import ClientSettings
 from holdfast.config.timeouts import LocalTimeouts, Timeouts
 from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.errors import (
+    ConfigurationError,
+    DcsUnavailableError,
+    HoldfastError,
+    HostEnvironmentError,
+    StoredStateError,
+)
 from holdfast.model.event import Event
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
+from holdfast.model.topology import ClusterTopology, ProxyRecord
 from holdfast.system.files import read_secret
 
 if TYPE_CHECKING:
@@ -30,61 +36,92 @@ if TYPE_CHECKING:
     from holdfast.dcs.interface import Dcs
 
 
-@dataclass(frozen=True, slots=True)
-class NodeAddress:
-    """The addresses of a node's agent and PostgreSQL server."""
-
-    api_url: str
-    postgres_host: str
-    postgres_port: int
-
-
-@dataclass(frozen=True, slots=True)
-class ProxyAddress:
-    """A proxy's HTTP API, and its read-write and read-only ports as ``host:port``."""
-
-    api_url: str
-    write_address: str
-    read_address: str
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterDescription:
-    """The addresses and credentials of a cluster. A credential file is read only when it is needed."""
-
-    name: str
-    location: str
-    """The source of this description, such as a sandbox directory, for messages."""
-    dcs: DcsSettings
-    nodes: Mapping[str, NodeAddress]
-    witnesses: Mapping[str, str]
-    """API URLs by witness name."""
-    proxies: tuple[ProxyAddress, ...]
-    api_token_file: Path
-    superuser_password_file: Path
-
-
 class ClusterClient:
-    """Connections to one cluster, opened on first use and released by `close`.
+    """Connections to one cluster, opened on first use and released by `close`. Call `discover` first.
 
     Methods that read the DCS raise `DcsUnavailableError`, and `StoredStateError` for an invalid value.
     """
 
-    def __init__(self, description: ClusterDescription) -> None:
-        self.description = description
-        self.name = description.name
-        self.nodes = tuple(description.nodes)
-        self.witnesses = tuple(description.witnesses)
+    def __init__(self, settings: ClientSettings, known: ClusterTopology | None = None) -> None:
+        """``known`` holds the processes that are known without discovery."""
+        self.settings = settings
+        self.name = settings.cluster.name
+        self.location = f"cluster {self.name}"
+        """The cluster's name or directory, for messages."""
+        self.topology = self._known = known or ClusterTopology(self.name)
         self.timeouts = LocalTimeouts()
-        self._keys = DcsKeys(description.name)
+        self._keys = DcsKeys(self.name)
         self._dcs: Dcs | None = None
         self._http: ClientSession | None = None
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return self.topology.nodes
+
+    @property
+    def witnesses(self) -> tuple[str, ...]:
+        return self.topology.witnesses
+
+    async def discover(self) -> None:
+        """Update `topology` from the DCS and, if that is unavailable or has no cluster state, from the agents.
+
+        Raises `DcsUnavailableError` or `ConfigurationError` if no agent's address can be found.
+        """
+        if not self.is_running():
+            return
+        failure = None
+        try:
+            stored = await self._read_topology()
+            self.topology = self._known.merge(stored)
+            if stored.is_complete and stored.addresses:
+                return
+        except DcsUnavailableError as error:
+            failure = error
+        reported = self.settings.cluster.to_topology()
+        urls = dict.fromkeys((*self.settings.api.urls, *(a.api_url for a in self.topology.addresses.values())))
+        for topology in await asyncio.gather(*map(self._fetch_topology, urls)):
+            reported = reported.merge(topology)
+        self.topology = reported.merge(self.topology)
+        if self.topology.addresses:
+            return
+        agents = f"no agent responds at {', '.join(urls)}" if urls else "api.urls names no agent to ask instead"
+        if failure is not None:
+            raise DcsUnavailableError(f"could not find cluster {self.name}: {failure}; {agents}") from failure
+        raise ConfigurationError(
+            f"could not find cluster {self.name}: etcd has no record of its agents, and {agents}. "
+            "Check cluster.name, dcs.endpoints and api.urls"
+        )
+
+    async def _read_topology(self) -> ClusterTopology:
+        state, agents, proxies = None, list[NodeRecord](), list[ProxyRecord]()
+        # An unreadable value must not prevent the commands that report or replace it.
+        with contextlib.suppress(StoredStateError):
+            state = await self.read_cluster_state()
+        for entry in (await self.dcs().list(self._keys.addresses)).entries:
+            with contextlib.suppress(StoredStateError):
+                agents.append(NodeRecord.from_json(entry.value))
+        for entry in (await self.dcs().list(self._keys.proxy_addresses)).entries:
+            with contextlib.suppress(StoredStateError):
+                proxies.append(ProxyRecord.from_json(entry.value))
+        return ClusterTopology.from_records(self.name, state, agents, proxies)
+
+    async def _fetch_topology(self, url: str) -> ClusterTopology:
+        try:
+            topology = await self.client_for(url, self.auth_headers).fetch_topology()
+        except AgentUnavailableError:
+            return ClusterTopology(self.name)
+        if topology.cluster != self.name:
+            raise ConfigurationError(
+                f"the agent at {url} belongs to cluster {topology.cluster}, not {self.name}: "
+                "correct cluster.name or api.urls"
+            )
+        return topology
 
     def dcs(self) -> Dcs:
         if self._dcs is None:
             from holdfast.dcs.etcd import EtcdDcs
 
-            self._dcs = EtcdDcs(self.description.dcs, self.name, Timeouts(), owner="commands")
+            self._dcs = EtcdDcs(self.settings.dcs, self.name, Timeouts(), owner="commands")
         return self._dcs
 
     def http(self) -> ClientSession:
@@ -103,27 +140,36 @@ class ClusterClient:
             self._dcs = None
 
     def api_url(self, node: str) -> str:
-        """Return the base URL of the HTTP API of a node's agent, or of a witness."""
-        return self.description.witnesses.get(node) or self.description.nodes[node].api_url
-
-    @property
-    def proxy_url(self) -> str:
-        """The base URL of the first proxy's HTTP API."""
-        return self.description.proxies[0].api_url
+        """Return the base URL of an agent's or a witness's API. Raises `AgentUnavailableError` if it is unknown."""
+        if node not in self.topology.addresses:
+            raise AgentUnavailableError(f"the agent of {node} has not published its address")
+        return self.topology.addresses[node].api_url
 
     @property
     def auth_headers(self) -> dict[str, str]:
-        return {"Authorization": f"Bearer {read_secret(self.description.api_token_file)}"}
+        return {"Authorization": f"Bearer {read_secret(self.settings.api.token_file)}"}
+
+    def client_for(self, url: str, headers: Mapping[str, str] | None = None) -> AgentClient:
+        """Return a client for the HTTP API at ``url``, which sends no token unless ``headers`` contain one."""
+        return AgentClient(self.http(), url, headers)
 
     def agent_client(self, node: str, headers: Mapping[str, str] | None = None) -> AgentClient:
         """Return a client for a node's agent that sends the API token and ``headers``."""
-        return AgentClient(self.http(), self.api_url(node), {**self.auth_headers, **(headers or {})})
+        return self.client_for(self.api_url(node), {**self.auth_headers, **(headers or {})})
 
-    def superuser_dsn(self, node: str, database: str) -> str:
-        """Return a connection string that bypasses the proxy. It contains the password; never log it."""
-        address, password = self.description.nodes[node], read_secret(self.description.superuser_password_file)
-        server = f"{address.postgres_host}:{address.postgres_port}"
-        return f"postgresql://postgres:{quote(password, safe='')}@{server}/{quote(database, safe='')}"
+    async def download(self, node: str, path: str, name: str, target: Path) -> None:
+        """Copy the file ``name`` of an agent's route ``path`` to the new file ``target``, with mode 0600.
+
+        Raises `HostEnvironmentError` if it cannot be read or written, and `AgentUnavailableError`.
+        """
+        try:
+            with os.fdopen(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                async for chunk in self.agent_client(node).download(path, name):
+                    file.write(chunk)
+        except (HostEnvironmentError, AgentUnavailableError) as error:
+            raise type(error)(f"could not read {name} on the host of {node}: {error}") from error
+        except OSError as error:
+            raise HostEnvironmentError(f"could not write {target}: {error.strerror}") from error
 
     async def read_cluster_state(self) -> ClusterState | None:
         entry = await self.dcs().get(self._keys.cluster_state)
@@ -158,7 +204,7 @@ class ClusterClient:
     async def _fetch_reports(self, names: tuple[str, ...], timeout_ms: int) -> dict[str, NodeReport | None]:
         async def fetch(name: str) -> NodeReport | None:
             try:
-                return await AgentClient(self.http(), self.api_url(name)).fetch_report(timeout_ms)
+                return await self.client_for(self.api_url(name)).fetch_report(timeout_ms)
             except AgentUnavailableError:
                 return None
 
@@ -169,7 +215,7 @@ class ClusterClient:
         with contextlib.suppress(DcsUnavailableError, AgentUnavailableError):
             cluster_state = await self.read_cluster_state()
             leader = cluster_state.leader if cluster_state else None
-            if leader is not None and await AgentClient(self.http(), self.api_url(leader.node)).is_primary():
+            if leader is not None and await self.client_for(self.api_url(leader.node)).is_primary():
                 return leader.node
         return None
 

@@ -1,28 +1,48 @@
-"""Queries on the proxy's HTTP API. They raise `HoldfastError` if the proxy does not respond."""
+"""Queries on the HTTP API of every proxy."""
 
 from __future__ import annotations
 
-import json
+import asyncio
+import socket
+from dataclasses import dataclass
 from typing import Any
 
+from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.model.errors import HoldfastError
+from holdfast.model.topology import ProxyRecord
 
 
-async def read_admission(cluster: ClusterClient) -> dict[str, Any]:
-    """Return the state of admission control by port (``write``, ``read``)."""
-    admission: dict[str, Any] = (await read_proxy_status(cluster))["admission"]
-    return admission
+@dataclass(frozen=True, slots=True)
+class ProxyResponse:
+    """A proxy's ``/status`` document, or None with the ``problem``, which completes a sentence about the proxy."""
+
+    proxy: ProxyRecord
+    status: dict[str, Any] | None = None
+    problem: str = ""
+    was_queried: bool = True
+    """False if the proxy's settings put its API out of this host's reach."""
+
+
+async def query_proxies(cluster: ClusterClient) -> list[ProxyResponse]:
+    """Query all proxies concurrently, and return the responses in the order of their names."""
+    return await asyncio.gather(*(_query(cluster, proxy) for proxy in cluster.topology.proxies))
 
 
 async def read_proxy_status(cluster: ClusterClient) -> dict[str, Any]:
-    from aiohttp import ClientError
+    """Return the status of the first proxy, for drills and benchmarks. Raises `HoldfastError`."""
+    response = await _query(cluster, cluster.topology.proxies[0])
+    if response.status is None:
+        raise HoldfastError(f"proxy {response.proxy.name} {response.problem}: check `holdfast status`")
+    return response.status
 
+
+async def _query(cluster: ClusterClient, proxy: ProxyRecord) -> ProxyResponse:
+    if proxy.api_url is None:
+        return ProxyResponse(proxy, problem="has no proxy.api_port", was_queried=False)
+    if proxy.loopback_host not in (None, socket.gethostname()):
+        return ProxyResponse(proxy, problem="listens only on its host's loopback address", was_queried=False)
     try:
-        async with cluster.http().get(f"{cluster.proxy_url}/status") as response:
-            status: dict[str, Any] = await response.json(content_type=None)
-    except (ClientError, TimeoutError, OSError, json.JSONDecodeError) as error:
-        raise HoldfastError(
-            f"the proxy of {cluster.description.location} does not respond ({error}): check `holdfast status`"
-        ) from error
-    return status
+        return ProxyResponse(proxy, await cluster.client_for(proxy.api_url).fetch_proxy_status())
+    except AgentUnavailableError as error:
+        return ProxyResponse(proxy, problem=f"does not respond ({error})")

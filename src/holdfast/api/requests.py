@@ -99,4 +99,4 @@ async def send_request(cluster: ClusterClient, path: str, body: dict[str, Any]) 
             f"request was not applied: the responding agents ({', '.join(starting)}) have not reached the DCS since "
             "they started. Check the DCS with `holdfast status` and try again"
         )
-    raise HoldfastError(f"no agent responds in {cluster.description.location}: check `holdfast status`")
+    raise HoldfastError(f"no agent responds in {cluster.location}: check `holdfast status`")

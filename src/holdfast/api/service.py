@@ -6,16 +6,24 @@ A service receives an `AgentContext` and the local `Instance`, and imports nothi
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol
+import asyncio
+import os
+import re
+import stat
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, NamedTuple, Protocol
 
 from aiohttp import web
 
+from holdfast.api.agent_client import CHUNK_BYTES
 from holdfast.config.policy import Policy
 from holdfast.config.settings import NodeSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.model.cluster_state import NodeRecord
 from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.json_record import JsonRecord
 from holdfast.system.http_server import Handler
 from holdfast.system.services import OptionalServices
 
@@ -50,11 +58,21 @@ class AgentContext(Protocol):
 
 
 class ServiceRoute(NamedTuple):
-    """An HTTP route that changes nothing. It requires the cluster token or the read-only token."""
+    """An HTTP route that requires the cluster token or the read-only token."""
 
     method: str
     path: str
     handler: Handler
+    needs_cluster_token: bool = False
+    """True if the read-only token is not enough, because the route changes something or returns table data."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerEnvironment(JsonRecord):
+    """The access that an agent gives to its worker processes (`holdfast.api.worker`)."""
+
+    conninfo: str = field(repr=False)
+    captures_dir: Path
 
 
 class NotPrimaryError(HoldfastError):
@@ -65,3 +83,39 @@ def build_error_response(error: HoldfastError) -> web.Response:
     """Return status 400 for an invalid request, 421 if it must be sent to the primary's agent, and otherwise 503."""
     status = {ConfigurationError: 400, NotPrimaryError: 421}.get(type(error), 503)
     return web.json_response({"ok": False, "message": str(error)}, status=status)
+
+
+def build_file_route(path: str, root: Path | None, allowed: str) -> ServiceRoute:
+    """Return a route that sends the file below ``root`` that the query parameter ``name`` names.
+
+    ``name`` must match the regular expression ``allowed``. Without a ``root``, no file exists.
+    """
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        name = request.query.get("name", "")
+        if root is None or not re.fullmatch(allowed, name, re.DOTALL) or ".." in name.split("/") or "\0" in name:
+            raise web.HTTPNotFound(text="no such file can be downloaded")
+        try:
+            file = await asyncio.to_thread(_open_below, root, name)
+        except OSError as error:
+            raise web.HTTPNotFound(text=error.strerror) from error
+        with file:
+            response = web.StreamResponse()
+            await response.prepare(request)
+            while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+                await response.write(chunk)
+        return response
+
+    return ServiceRoute("GET", path, handle, needs_cluster_token=True)
+
+
+def _open_below(root: Path, name: str) -> BinaryIO:
+    """Open a regular file. Its location is checked through the descriptor, so no symbolic link can lead outside."""
+    descriptor = os.open(root / name, os.O_PATH)
+    try:
+        link = Path(f"/proc/self/fd/{descriptor}")
+        if not (link.readlink().is_relative_to(root.resolve()) and stat.S_ISREG(os.fstat(descriptor).st_mode)):
+            raise PermissionError(0, "not a regular file within the directory")
+        return link.open("rb")
+    finally:
+        os.close(descriptor)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,7 +14,7 @@ import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import directory_option, echo, format_timestamp, json_option, print_json
+from holdfast.cli.output import ProgressBars, cluster_options, echo, format_timestamp, json_option, print_json
 from holdfast.model.formatting import format_count, format_duration, pluralize
 
 if TYPE_CHECKING:
@@ -32,14 +35,14 @@ def capture() -> None:
 
 
 @capture.command("list")
-@directory_option
+@cluster_options
 @json_option
 @click.pass_context
-def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
+def list_captures(ctx: click.Context, as_json: bool) -> None:
     """List all captures, oldest first. Exit with status 1 if a node does not respond."""
     from holdfast.forensics.capture.operations import read_captures
 
-    captures, unreachable = run_with_cluster(directory, read_captures)
+    captures, unreachable = run_with_cluster(read_captures)
     if as_json:
         print_json({"captures": [_summarize_capture(c) for c in captures], "unreachable": unreachable})
     else:
@@ -61,12 +64,12 @@ def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
 @node_option
 @epoch_option
 @path_option
-@directory_option
+@cluster_options
 @json_option
-def show(node: str | None, epoch: int | None, path: Path | None, directory: Path, as_json: bool) -> None:
+def show(node: str | None, epoch: int | None, path: Path | None, as_json: bool) -> None:
     """Show the contents and omissions of the newest matching capture."""
 
-    entry = _select_capture(directory, node, epoch, path)
+    entry = _select_capture(node, epoch, path)
     if as_json:
         print_json(json.loads(entry.to_json()))
         return
@@ -77,21 +80,23 @@ def show(node: str | None, epoch: int | None, path: Path | None, directory: Path
 @node_option
 @epoch_option
 @path_option
-@directory_option
+@cluster_options
 @json_option
 @click.pass_context
-def verify(
-    ctx: click.Context, node: str | None, epoch: int | None, path: Path | None, directory: Path, as_json: bool
-) -> None:
+def verify(ctx: click.Context, node: str | None, epoch: int | None, path: Path | None, as_json: bool) -> None:
     """Verify the files of a capture against the checksums in its manifest.
 
-    Run this on the host that stores the capture. No key is needed for an encrypted capture. Exit with status 1 if a
+    The node that stores the capture reads the files. No key is needed for an encrypted capture. Exit with status 1 if a
     file is missing, damaged or unexpected.
     """
+    from holdfast.forensics.capture.operations import verify_on_node
+    from holdfast.forensics.capture.repository import verify_capture
 
-    from holdfast.forensics.capture.repository import verify_capture as compare
-
-    manifest, problems = compare(path or Path(_select_capture(directory, node, epoch, None).directory))
+    if path is not None:
+        manifest, problems = verify_capture(path)
+    else:
+        selected = _select_capture(node, epoch, None)
+        manifest, problems = run_with_cluster(lambda cluster: verify_on_node(cluster, selected))
     if as_json:
         print_json(
             {"directory": manifest.directory, "state": manifest.state.value, "files": len(manifest.files),
@@ -103,6 +108,25 @@ def verify(
         summary = pluralize(len(problems), "problem") if problems else "all match the manifest"
         echo(f"{_format_size(len(manifest.files), manifest.size_bytes)} ({manifest.state}): {summary}")
     ctx.exit(EXIT_FAILED if problems else 0)
+
+
+@capture.command("download")
+@click.option("--output", "target", required=True, type=click.Path(path_type=Path), help="New directory for the copy.")
+@node_option
+@epoch_option
+@cluster_options
+@json_option
+def download(target: Path, node: str | None, epoch: int | None, as_json: bool) -> None:
+    """Copy the newest matching capture from its node into a new directory, which --path accepts."""
+    from holdfast.forensics.capture.operations import download_capture
+
+    selected = _select_capture(node, epoch, None)
+    with _show_progress(hidden=as_json) as progress:
+        run_with_cluster(lambda cluster: download_capture(cluster, selected, target, progress))
+    if as_json:
+        print_json({"target": str(target.absolute()), "files": len(selected.files)})
+    else:
+        echo(f"downloaded {_format_size(len(selected.files), selected.size_bytes)} into {target}")
 
 
 @capture.command("decrypt")
@@ -118,7 +142,7 @@ def verify(
 @node_option
 @epoch_option
 @path_option
-@directory_option
+@cluster_options
 @json_option
 def decrypt(
     identity: Path,
@@ -126,27 +150,40 @@ def decrypt(
     node: str | None,
     epoch: int | None,
     path: Path | None,
-    directory: Path,
     as_json: bool,
 ) -> None:
     """Decrypt a capture into a new directory. Single files can also be decrypted with `age -d`."""
-    from holdfast.forensics.capture.repository import decrypt_capture as open_all
+    from holdfast.forensics.capture.operations import download_and_decrypt
+    from holdfast.forensics.capture.repository import decrypt_capture
 
-    source = path or Path(_select_capture(directory, node, epoch, None).directory)
-    written = open_all(source, identity, target)
+    if path is not None:
+        written = decrypt_capture(path, identity, target)
+    else:
+        selected = _select_capture(node, epoch, None)
+        with _show_progress(hidden=as_json) as progress:
+            written = run_with_cluster(lambda c: download_and_decrypt(c, selected, identity, target, progress))
     if as_json:
         print_json({"target": str(target.absolute()), "files": len(written)})
     else:
         echo(f"decrypted {pluralize(len(written), 'file')} into {target}; protect them, as they contain table data")
 
 
-def _select_capture(directory: Path, node: str | None, epoch: int | None, path: Path | None) -> CaptureManifest:
+@contextmanager
+def _show_progress(*, hidden: bool) -> Iterator[Callable[[int, int], None]]:
+    bars = ProgressBars(hidden=hidden)
+    try:
+        yield partial(bars.show, "downloading")
+    finally:
+        bars.finish()
+
+
+def _select_capture(node: str | None, epoch: int | None, path: Path | None) -> CaptureManifest:
     from holdfast.forensics.capture.operations import read_captures, select_capture
     from holdfast.forensics.capture.repository import read_capture
 
     if path is not None:
         return read_capture(path)
-    return select_capture(*run_with_cluster(directory, read_captures), node, epoch)
+    return select_capture(*run_with_cluster(read_captures), node, epoch)
 
 
 def _print_capture(entry: CaptureManifest) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import ProgressBars, directory_option, echo, expand_commands, json_option, print_json
+from holdfast.cli.output import ProgressBars, cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.model.formatting import pluralize
 
 if TYPE_CHECKING:
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
 )
 @click.option("--indexes", is_flag=True, help="Also check the standbys' B-tree indexes. Requires amcheck.")
 @click.option("--keep-reading", is_flag=True, help="Do not exclude an inconsistent standby from reads.")
-@directory_option
+@cluster_options
 @json_option
 @click.pass_context
 def consistency(
@@ -43,7 +42,6 @@ def consistency(
     time_fraction: float,
     indexes: bool,
     keep_reading: bool,
-    directory: Path,
     as_json: bool,
 ) -> None:
     """Compare every row on the standbys with the primary, while the cluster is running.
@@ -76,7 +74,7 @@ def consistency(
         finally:
             bars.finish()
 
-    results, excluded = run_with_cluster(directory, work)
+    results, excluded = run_with_cluster(work)
     consistent = all(result.is_consistent for result in results)
     if as_json:
         print_json({"consistent": consistent, "excluded": excluded, "nodes": [asdict(result) for result in results]})

@@ -10,7 +10,7 @@ import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@directory_option
+@cluster_options
 @click.option(
     "--report",
     "report_dir",
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 )
 @json_option
 @click.pass_context
-def failover(ctx: click.Context, directory: Path, report_dir: Path, as_json: bool) -> None:
+def failover(ctx: click.Context, report_dir: Path, as_json: bool) -> None:
     """Predict what would happen if the primary or a standby failed now.
 
     The failover rules are applied to the agents' current reports; nothing is changed. Exit with status 1 if no standby
@@ -37,7 +37,7 @@ def failover(ctx: click.Context, directory: Path, report_dir: Path, as_json: boo
     """
     from holdfast.ops.failover_check import read_forecast
 
-    forecast = run_with_cluster(directory, lambda c: read_forecast(c, _estimate_from_drills(c, report_dir)))
+    forecast = run_with_cluster(lambda c: read_forecast(c, _estimate_from_drills(c, report_dir)))
     if as_json:
         print_json(asdict(forecast))
     else:

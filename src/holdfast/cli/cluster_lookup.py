@@ -1,13 +1,15 @@
-"""Resolution of ``--dir`` to a cluster client."""
+"""Resolution of ``--config`` and ``--dir`` to a cluster client."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from holdfast.cli.exit_status import run_async
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.cli.output import CONFIG_ENV_VAR, DEFAULT_CONFIG, DEFAULT_DIRECTORY, get_cluster_option
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -15,25 +17,68 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def run_with_cluster(directory: Path, operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
-    """Run ``operation`` with a client for the cluster in ``directory``, then close the client.
+def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
+    """Discover the cluster that the command's `cluster_options` select, and run ``operation`` with a client for it.
 
     Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if it is stopped and the DCS is needed.
     """
-    from holdfast.sandbox.cluster import LocalCluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
-    cluster = LocalCluster.open(directory)
+    source, path = _select_source()
+    cluster = _open_cluster(source, path)
 
     async def run() -> T:
         try:
+            await cluster.discover()
             return await operation(cluster)
         except DcsUnavailableError as error:
             if cluster.is_running():
                 raise
-            raise HoldfastError(f"the cluster in {directory} is not running: start it with `holdfast up`") from error
+            raise HoldfastError(f"the cluster in {path} is not running: start it with `holdfast up`") from error
         finally:
             await cluster.close()
 
     return run_async(run())
+
+
+def read_config(path: Path, source: str = "--config") -> str:
+    """Return the text of a configuration file. Raises `ConfigurationError`, which names ``source``."""
+    try:
+        return path.read_text()
+    except UnicodeDecodeError as error:
+        raise ConfigurationError(f"{source} {path}: not a text file ({error.reason})") from error
+    except OSError as error:
+        raise ConfigurationError(f"{source} {path}: {error.strerror}") from error
+
+
+def _select_source() -> tuple[str, Path]:
+    """Return the option or variable that selects the cluster, and its value."""
+    if (option := get_cluster_option()) is not None:
+        return option
+    if variable := os.environ.get(CONFIG_ENV_VAR):
+        return CONFIG_ENV_VAR, Path(variable)
+    if os.path.isdir(DEFAULT_DIRECTORY):
+        return "--dir", DEFAULT_DIRECTORY
+    try:
+        DEFAULT_CONFIG.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        raise ConfigurationError(
+            f"no cluster is selected, and neither ./{DEFAULT_DIRECTORY} nor {DEFAULT_CONFIG} exists. Name a "
+            f"configuration file with --config or {CONFIG_ENV_VAR}, name a local cluster with --dir, or create one "
+            "with `holdfast up`"
+        ) from None
+    except OSError:
+        pass  # reported when the file is read
+    return "configuration file", DEFAULT_CONFIG
+
+
+def _open_cluster(source: str, path: Path) -> ClusterClient:
+    if source == "--dir":
+        from holdfast.sandbox.cluster import LocalCluster
+
+        return LocalCluster.open(path)
+    from holdfast.api.client import ClusterClient
+    from holdfast.config.settings import parse_client_settings
+
+    return ClusterClient(parse_client_settings(read_config(path, source), path))

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import TerminatedError, run_async
-from holdfast.model.errors import ConfigurationError
 from holdfast.system.clock import BootTimeLoop
 
 if TYPE_CHECKING:
@@ -29,13 +29,7 @@ _config_option = click.option(
 def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
     from holdfast.config.settings import parse_settings
 
-    try:
-        text = path.read_text()
-    except UnicodeDecodeError as error:
-        raise ConfigurationError(f"--config {path}: not a text file ({error.reason})") from error
-    except OSError as error:
-        raise ConfigurationError(f"--config {path}: {error.strerror}") from error
-    return parse_settings(text, settings_type, str(path))
+    return parse_settings(read_config(path), settings_type, str(path))
 
 
 @click.command()

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import StepPrinter, directory_option, expand_commands, json_option, print_json
+from holdfast.cli.output import StepPrinter, cluster_options, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -22,14 +21,14 @@ def dcs() -> None:
 
 
 @dcs.command()
-@directory_option
+@cluster_options
 @click.option("--dry-run", is_flag=True, help="Show the plan without writing it.")
 @click.option(
     "--ignore", "ignored", multiple=True, metavar="NODE", help="Proceed without this node; the risks are shown first."
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option
-def rebuild(directory: Path, dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -> None:
+def rebuild(dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -> None:
     """Rebuild the cluster state from the agents, after the DCS was lost or restored from a backup.
 
     While the cluster state is missing or older than their promised epoch, agents raise an alarm and neither promote nor
@@ -54,7 +53,7 @@ def rebuild(directory: Path, dry_run: bool, ignored: tuple[str, ...], yes: bool,
             steps("the primary accepts writes")
         return proposal
 
-    _print_result(run_with_cluster(directory, run), as_json, done=not dry_run)
+    _print_result(run_with_cluster(run), as_json, done=not dry_run)
 
 
 def _print_proposal(proposal: RebuildProposal) -> None:

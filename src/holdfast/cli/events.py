@@ -6,13 +6,12 @@ import re
 import time
 from dataclasses import asdict
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
@@ -49,7 +48,7 @@ def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None
 @click.option("--audit", is_flag=True, help="Only operator actions, with user and address.")
 @click.option("--last", metavar="N", type=click.IntRange(1), help="Only the newest N events.")
 @click.option("--follow", is_flag=True, help="Print new events until Ctrl-C; with --json, one per line.")
-@directory_option
+@cluster_options
 @json_option
 def show_events(
     since_ms: float | None,
@@ -59,7 +58,6 @@ def show_events(
     audit: bool,
     last: int | None,
     follow: bool,
-    directory: Path,
     as_json: bool,
 ) -> None:
     """Print the event log.
@@ -71,11 +69,11 @@ def show_events(
 
     event_filter = EventFilter(since_ms, until_ms, kinds, sources, audit)
     if follow:
-        run_with_cluster(directory, lambda cluster: _follow(cluster, event_filter, last, as_json))
+        run_with_cluster(lambda cluster: _follow(cluster, event_filter, last, as_json))
         return
     from holdfast.api.events import read_events
 
-    events, from_dcs = run_with_cluster(directory, read_events)
+    events, from_dcs = run_with_cluster(read_events)
     matching = filter_events(events, event_filter, last)
     if as_json:
         print_json([asdict(event) for event in matching])

@@ -14,7 +14,7 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.lost import print_clients
-from holdfast.cli.output import directory_option, echo, expand_commands, format_timestamp, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, expand_commands, format_timestamp, json_option, print_json
 from holdfast.cli.playbook import render_steps
 from holdfast.cli.rules import print_timeline
 from holdfast.model.formatting import format_duration
@@ -72,14 +72,14 @@ def incident() -> None:
 
 
 @incident.command("list")
-@directory_option
+@cluster_options
 @json_option
-def list_incidents(directory: Path, as_json: bool) -> None:
+def list_incidents(as_json: bool) -> None:
     """List the failovers and switchovers in the event log, oldest first.
 
     An incident's number is the epoch that ended it. The event log keeps the newest 10,000 events.
     """
-    incident_log = _read_incidents(directory)
+    incident_log = _read_incidents()
     if as_json:
         print_json([_summarize_incident(i) for i in incident_log.incidents])
         return
@@ -96,7 +96,7 @@ def list_incidents(directory: Path, as_json: bool) -> None:
 @number_argument
 @objectives_options
 @click.option("--follow", is_flag=True, help="Show only the steps, and refresh them until they finish.")
-@directory_option
+@cluster_options
 @json_option
 def show(
     number: int | None,
@@ -104,7 +104,6 @@ def show(
     rpo_ms: int | None,
     availability: float | None,
     follow: bool,
-    directory: Path,
     as_json: bool,
 ) -> None:
     """Show an incident: summary, steps, timing, probable causes, recommendations and timeline.
@@ -116,9 +115,9 @@ def show(
     if follow:
         if as_json:
             raise click.UsageError("--follow cannot be combined with --json.")
-        run_with_cluster(directory, lambda cluster: _follow(cluster, number))
+        run_with_cluster(lambda cluster: _follow(cluster, number))
         return
-    log = _read_incidents(directory)
+    log = _read_incidents()
     selected, objectives = log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability)
     if as_json:
         print_json({**_serialize_incident(selected, objectives), "source": "dcs" if log.from_dcs else "agents"})
@@ -137,7 +136,7 @@ def show(
     help="File to write: Markdown if it ends in .md, otherwise HTML. May be given once for each format.",
 )
 @objectives_options
-@directory_option
+@cluster_options
 @json_option
 def report(
     number: int | None,
@@ -145,7 +144,6 @@ def report(
     rto_ms: int | None,
     rpo_ms: int | None,
     availability: float | None,
-    directory: Path,
     as_json: bool,
 ) -> None:
     """Write an incident report as self-contained HTML or as Markdown.
@@ -158,7 +156,7 @@ def report(
     by_format = {"markdown" if path.suffix.lower() == ".md" else "html": path for path in outputs}
     if len(by_format) < len(outputs):
         raise click.UsageError("--output may be given only once for each format.")
-    log = _read_incidents(directory)
+    log = _read_incidents()
     selected, objectives = log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability)
     lost_reports = log.get_lost_reports(selected)
     written = {}
@@ -166,7 +164,7 @@ def report(
         render = render_incident_html if kind == "html" else render_incident_markdown
         write_report_file(path, render(selected, log.cluster, lost_reports, objectives))
         written[kind] = str(path.absolute())
-    run_with_cluster(directory, lambda cluster: _record_report(cluster, selected.number, list(written.values())))
+    run_with_cluster(lambda cluster: _record_report(cluster, selected.number, list(written.values())))
     if as_json:
         print_json({"incident": selected.number, **written})
         return
@@ -179,14 +177,14 @@ def report(
 @incident.command("export")
 @number_argument
 @click.option("--everything", is_flag=True, help="Export the entire event log.")
-@directory_option
+@cluster_options
 @json_option
-def export(number: int | None, everything: bool, directory: Path, as_json: bool) -> None:
+def export(number: int | None, everything: bool, as_json: bool) -> None:
     """Print the events of an incident as JSON lines, or with --json as one array.
 
     NUMBER defaults to the latest incident. Check an export with `holdfast incident verify --file`.
     """
-    log = _read_incidents(directory)
+    log = _read_incidents()
     if everything and number is not None:
         raise click.UsageError("--everything cannot be combined with NUMBER.")
     events = log.events if everything else log.get_contiguous_events(log.get_incident(number))
@@ -204,10 +202,10 @@ def export(number: int | None, everything: bool, directory: Path, as_json: bool)
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="Verify an exported file instead of the event log in the DCS.",
 )
-@directory_option
+@cluster_options
 @json_option
 @click.pass_context
-def verify(ctx: click.Context, path: Path | None, directory: Path, as_json: bool) -> None:
+def verify(ctx: click.Context, path: Path | None, as_json: bool) -> None:
     """Verify the event log's hash chains, to detect changed, removed or inserted events.
 
     The log in the DCS is also compared with the agents' recent events. In a file, only the range between the first and
@@ -215,7 +213,7 @@ def verify(ctx: click.Context, path: Path | None, directory: Path, as_json: bool
     """
     from holdfast.incident.event_export import verify_cluster, verify_file
 
-    verification = verify_file(path) if path is not None else run_with_cluster(directory, verify_cluster)
+    verification = verify_file(path) if path is not None else run_with_cluster(verify_cluster)
     if as_json:
         print_json({"intact": verification.intact, **asdict(verification)})
     else:
@@ -267,10 +265,10 @@ def _print_steps(selected: Incident) -> None:
         echo(expand_commands(f"  {line}"))
 
 
-def _read_incidents(directory: Path) -> IncidentLog:
+def _read_incidents() -> IncidentLog:
     from holdfast.incident.operations import read_incident_log
 
-    return run_with_cluster(directory, read_incident_log)
+    return run_with_cluster(read_incident_log)
 
 
 def _resolve_objectives(

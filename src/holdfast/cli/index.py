@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict
 from datetime import datetime
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import ProgressBars, directory_option, echo, expand_commands, json_option, print_json
+from holdfast.cli.output import ProgressBars, cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.model.formatting import pluralize
 
 if TYPE_CHECKING:
@@ -30,13 +29,13 @@ def index() -> None:
 
 
 @index.command("list")
-@directory_option
+@cluster_options
 @json_option
-def list_indexes(directory: Path, as_json: bool) -> None:
+def list_indexes(as_json: bool) -> None:
     """List suggested indexes, newest first, and invalid indexes left by failed builds."""
     from holdfast.tuning.advisor.operations import read_indexes
 
-    report = run_with_cluster(directory, read_indexes)
+    report = run_with_cluster(read_indexes)
     if as_json:
         suggestions = [
             {**asdict(suggested), "cost_ratio": round(suggested.index.cost_ratio, 1)}
@@ -57,9 +56,9 @@ def list_indexes(directory: Path, as_json: bool) -> None:
 
 @index.command("build")
 @click.argument("statement", metavar="ID")
-@directory_option
+@cluster_options
 @json_option
-def build(statement: str, directory: Path, as_json: bool) -> None:
+def build(statement: str, as_json: bool) -> None:
     """Build the index suggested for a statement, without blocking reads or writes.
 
     Ctrl-C cancels the build and drops the partial index. The build is also canceled if another session waits for an
@@ -78,7 +77,7 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
         finally:
             bars.finish()
 
-    name, duration_ms = run_with_cluster(directory, built)
+    name, duration_ms = run_with_cluster(built)
     if as_json:
         print_json({"name": name, "duration_ms": duration_ms})
     else:
@@ -86,13 +85,13 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
 
 
 @index.command("drop-invalid")
-@directory_option
+@cluster_options
 @json_option
-def drop_invalid(directory: Path, as_json: bool) -> None:
+def drop_invalid(as_json: bool) -> None:
     """Drop invalid indexes left by failed builds. Indexes that Holdfast did not create are kept."""
     from holdfast.tuning.advisor.operations import drop_invalid_indexes
 
-    dropped = run_with_cluster(directory, drop_invalid_indexes)
+    dropped = run_with_cluster(drop_invalid_indexes)
     if as_json:
         print_json({"dropped": dropped})
     else:

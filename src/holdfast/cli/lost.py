@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.cli.reconcile import reconcile
 from holdfast.model.errors import ConfigurationError
 
@@ -40,10 +39,10 @@ lost.add_command(reconcile)
 
 
 @lost.command("show")
-@directory_option
+@cluster_options
 @json_option
 @click.pass_context
-def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
+def show(ctx: click.Context, as_json: bool) -> None:
     """List the transactions found after the divergence point when a former primary rejoined.
 
     The output states that no acknowledged commit was lost only if the WAL and the event log prove it; otherwise it
@@ -63,7 +62,7 @@ def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
             await read_attribution(cluster),
         )
 
-    reports, unreachable, loss_assessment, synchronous, attribution = run_with_cluster(directory, work)
+    reports, unreachable, loss_assessment, synchronous, attribution = run_with_cluster(work)
     if as_json:
         listed = [_serialize_report(a, quorum_required=a in synchronous) for a in reports]
         proved = {"nothing_lost": loss_assessment.nothing_lost, "doubts": loss_assessment.doubts}
@@ -78,18 +77,18 @@ def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
 @click.option("--table", metavar="DATABASE.SCHEMA.TABLE", help="Only the rows of this table.")
 @node_option
 @epoch_option
-@directory_option
+@cluster_options
 @json_option
-def rows(table: str | None, node: str | None, epoch: int | None, directory: Path, as_json: bool) -> None:
+def rows(table: str | None, node: str | None, epoch: int | None, as_json: bool) -> None:
     """Show the rows that lost transactions inserted, updated or deleted, with their old and new values.
 
-    The rows were extracted before the former primary rejoined. They are stored on its host, readable only by their
-    owner, in the evidence directory that `holdfast lost show` prints: `rows/` has one JSON Lines file per table.
+    The rows were extracted before the former primary rejoined. They are downloaded from its agent, which stores them
+    in the evidence directory that `holdfast lost show` prints: `rows/` has one JSON Lines file per table.
     """
     from holdfast.forensics.lost.operations import read_salvaged_rows
 
-    report = _select_report_with_rows(directory, node, epoch)
-    salvaged_rows = list(read_salvaged_rows(report, table))
+    report = _select_report_with_rows(node, epoch)
+    salvaged_rows = run_with_cluster(lambda cluster: read_salvaged_rows(cluster, report, table))
     notes = report.salvage.notes if report.salvage is not None else ()
     if as_json:
         chosen = {"node": report.member.node, "epoch": report.epoch}
@@ -104,17 +103,17 @@ def rows(table: str | None, node: str | None, epoch: int | None, directory: Path
 @lost.command("sql")
 @node_option
 @epoch_option
-@directory_option
+@cluster_options
 @json_option
-def script(node: str | None, epoch: int | None, directory: Path, as_json: bool) -> None:
+def script(node: str | None, epoch: int | None, as_json: bool) -> None:
     """Print an SQL script that reapplies the lost rows. Holdfast never runs it; review it first.
 
     Each statement checks the row's old values, so it skips a row that has changed since, or a key that is in use.
     """
     from holdfast.forensics.lost.operations import read_script
 
-    report = _select_report_with_rows(directory, node, epoch)
-    text = read_script(report)
+    report = _select_report_with_rows(node, epoch)
+    text = run_with_cluster(lambda cluster: read_script(cluster, report))
     notes = report.salvage.notes if report.salvage is not None else ()
     if as_json:
         print_json({"node": report.member.node, "epoch": report.epoch, "notes": notes, "sql": text})
@@ -124,12 +123,12 @@ def script(node: str | None, epoch: int | None, directory: Path, as_json: bool) 
         echo(f"incomplete: {note}", err=True)
 
 
-def _select_report_with_rows(directory: Path, node: str | None, epoch: int | None) -> LostTransactionReport:
+def _select_report_with_rows(node: str | None, epoch: int | None) -> LostTransactionReport:
     """Return the one matching report with salvaged rows. Raises `ConfigurationError` if there are none or several."""
     from holdfast.forensics.lost.loss_proof import find_duplicate_reports
     from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 
-    reports, unreachable = run_with_cluster(directory, read_lost_reports)
+    reports, unreachable = run_with_cluster(read_lost_reports)
     with_rows = [a for a in reports if a.salvage is not None]
     matching = [a for a in with_rows if node in (None, a.member.node) and epoch in (None, a.epoch)]
     matching = matching if node is not None else drop_duplicate_reports(matching)

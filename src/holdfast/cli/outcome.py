@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.model.commit_token import parse_token
 from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome, parse_epoch, parse_lsn, parse_xid
 
@@ -28,7 +27,7 @@ _XID = re.compile(r"[0-9]+|0x[0-9a-fA-F]+")
 @click.option("--epoch", metavar="N", help="Epoch of the transaction: the primary's timeline at that time.")
 @click.option("--lsn", metavar="LSN", help="LSN that pg_logical_emit_message returned for the token.")
 @click.option("--token", "is_token", is_flag=True, help="Treat the argument as a token even if it is numeric.")
-@directory_option
+@cluster_options
 @json_option
 @click.pass_context
 def outcome(
@@ -37,7 +36,6 @@ def outcome(
     epoch: str | None,
     lsn: str | None,
     is_token: bool,
-    directory: Path,
     as_json: bool,
 ) -> None:
     """Report whether a transaction is committed, aborted, lost, in progress or unknown, with the evidence.
@@ -66,7 +64,7 @@ def outcome(
         async def work(cluster: ClusterClient) -> OutcomeResult:
             return await find_outcome(cluster, xid, in_epoch)
 
-    answer = run_with_cluster(directory, work)
+    answer = run_with_cluster(work)
     if as_json:
         print_json(json.loads(answer.to_json()))
     else:

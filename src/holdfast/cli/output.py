@@ -7,11 +7,14 @@ import os
 import re
 import shlex
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from holdfast.model.quoting import escape_for_terminal
 
@@ -19,13 +22,35 @@ if TYPE_CHECKING:
     from click._termui_impl import ProgressBar
 
 DEFAULT_DIRECTORY = Path("holdfast-data")
+DEFAULT_CONFIG = Path("/etc/holdfast/holdfast.toml")
+CONFIG_ENV_VAR = "HOLDFAST_CONFIG"
 
-_DIRECTORY_KEY = "holdfast.directory"
+CommandT = TypeVar("CommandT", bound=Callable[..., Any])
+
+_CLUSTER_OPTION_KEY = "holdfast.cluster_option"
 
 
-def _remember_directory(ctx: click.Context, parameter: click.Parameter, value: Path) -> Path:
-    ctx.meta[_DIRECTORY_KEY] = value
+def _remember_option(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> Path | None:
+    if value is not None and ctx.get_parameter_source(parameter.name or "") is not ParameterSource.DEFAULT:
+        if _CLUSTER_OPTION_KEY in ctx.meta:
+            raise click.UsageError("--config and --dir are mutually exclusive.")
+        ctx.meta[_CLUSTER_OPTION_KEY] = parameter.opts[0], value
     return value
+
+
+def get_cluster_option() -> tuple[str, Path] | None:
+    """Return ``--config`` or ``--dir`` with its value, if the current command was given one."""
+    ctx = click.get_current_context(silent=True)
+    return None if ctx is None else ctx.meta.get(_CLUSTER_OPTION_KEY)
+
+
+def cluster_options(command: CommandT) -> CommandT:
+    """Add the options that select a cluster. `run_with_cluster` reads them, so the command receives no argument."""
+    option = partial(click.option, expose_value=False, callback=_remember_option)
+    config_help = f"Configuration file of the commands or of an agent.  [default: ${CONFIG_ENV_VAR}, {DEFAULT_CONFIG}]"
+    directory_help = f"Directory of a local cluster.  [default: {DEFAULT_DIRECTORY}, if it exists]"
+    command = option("--dir", type=click.Path(file_okay=False, path_type=Path), help=directory_help)(command)
+    return option("--config", type=click.Path(dir_okay=False, path_type=Path), help=config_help)(command)
 
 
 directory_option = click.option(
@@ -34,7 +59,7 @@ directory_option = click.option(
     type=click.Path(file_okay=False, path_type=Path),
     default=DEFAULT_DIRECTORY,
     show_default=True,
-    callback=_remember_directory,
+    callback=_remember_option,
     help="Directory of the cluster.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON on standard output instead of text.")
@@ -55,26 +80,27 @@ def echo(text: str = "", *, err: bool = False) -> None:
 
 
 def expand_commands(text: str) -> str:
-    """Make the backquoted commands in a message ready to paste, with the current command name and ``--dir``."""
-    return _COMMAND.sub(lambda match: f"`{get_command_name()} {match[1]}{_format_dir_option(match[1])}`", text)
+    """Make the backquoted commands in a message ready to paste, with the current command name and cluster."""
+    return _COMMAND.sub(lambda match: f"`{get_command_name()} {match[1]}{_format_cluster_option(match[1])}`", text)
 
 
 _COMMAND = re.compile(r"`holdfast ([^`]+)`")
 
 
-def _format_dir_option(arguments: str) -> str:
-    """Return the ``--dir`` option that a suggested command needs to address the current cluster."""
-    ctx = click.get_current_context(silent=True)
-    directory = ctx.meta.get(_DIRECTORY_KEY, DEFAULT_DIRECTORY) if ctx is not None else DEFAULT_DIRECTORY
-    if ctx is None or directory == DEFAULT_DIRECTORY or " --dir" in arguments:
+def _format_cluster_option(arguments: str) -> str:
+    """Return the option that a suggested command needs to address the current cluster."""
+    selected = get_cluster_option()
+    if selected is None or " --dir" in arguments or " --config" in arguments:
         return ""
+    ctx, (option, path) = click.get_current_context(), selected
     command: click.Command | None = ctx.find_root().command
     for word in arguments.split():
         if not isinstance(command, click.Group):
             break
         command = command.get_command(ctx, word)
-    accepts_dir = command is not None and any("--dir" in parameter.opts for parameter in command.params)
-    return f" --dir {shlex.quote(str(directory))}" if accepts_dir else ""
+    accepted = {name for parameter in command.params for name in parameter.opts} if command is not None else set()
+    # The daemons have no --dir, and their --config names another kind of file.
+    return f" {option} {shlex.quote(str(path))}" if {"--dir", option} <= accepted else ""
 
 
 class StepPrinter:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.model.errors import ConfigurationError
 
 
@@ -19,13 +18,13 @@ def policy() -> None:
 
 
 @policy.command("show")
-@directory_option
+@cluster_options
 @json_option
-def show(directory: Path, as_json: bool) -> None:
+def show(as_json: bool) -> None:
     """Show the current policy with a description of each setting."""
     from holdfast.config.policy import Policy
 
-    current = run_with_cluster(directory, lambda cluster: cluster.read_policy())
+    current = run_with_cluster(lambda cluster: cluster.read_policy())
     if as_json:
         print_json(current.model_dump(mode="json"))
         return
@@ -43,40 +42,40 @@ def show(directory: Path, as_json: bool) -> None:
 
 @policy.command("set")
 @click.argument("changes", nargs=-1, required=True, metavar="NAME=VALUE...")
-@directory_option
+@cluster_options
 @json_option
-def set_policy(changes: tuple[str, ...], directory: Path, as_json: bool) -> None:
+def set_policy(changes: tuple[str, ...], as_json: bool) -> None:
     """Validate policy changes and apply them to all nodes.
 
     NAME is a setting listed by `holdfast policy show`, NODE.TAG, or classes.CLASS.SETTING. Examples:
     `durability=degrading`, `synchronous_node_count=2`, `n3.promotable=false`, `classes.background.users=etl,reports`.
     An empty VALUE resets a setting, or a whole class (`classes.background=`), to its default.
     """
-    submit_request(directory, "/policy", parse_changes(changes), as_json)
+    submit_request("/policy", parse_changes(changes), as_json)
 
 
 @click.command()
-@directory_option
+@cluster_options
 @json_option
-def pause(directory: Path, as_json: bool) -> None:
+def pause(as_json: bool) -> None:
     """Enter maintenance mode: agents take no action until `holdfast resume`."""
-    submit_request(directory, "/policy", {"paused": True}, as_json)
+    submit_request("/policy", {"paused": True}, as_json)
 
 
 @click.command()
-@directory_option
+@cluster_options
 @json_option
-def resume(directory: Path, as_json: bool) -> None:
+def resume(as_json: bool) -> None:
     """Leave maintenance mode and resume automatic failover."""
-    submit_request(directory, "/policy", {"paused": False}, as_json)
+    submit_request("/policy", {"paused": False}, as_json)
 
 
 @click.command()
-@directory_option
+@cluster_options
 @json_option
-def approve(directory: Path, as_json: bool) -> None:
+def approve(as_json: bool) -> None:
     """Approve a pending failover (when the policy has promotion=approved)."""
-    submit_request(directory, "/approve", {}, as_json)
+    submit_request("/approve", {}, as_json)
 
 
 def parse_changes(assignments: tuple[str, ...]) -> dict[str, Any]:
@@ -130,11 +129,11 @@ def _format_value(value: object) -> str:
     return "-" if value is None or value == "" else str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def submit_request(directory: Path, path: str, body: dict[str, Any], as_json: bool) -> None:
+def submit_request(path: str, body: dict[str, Any], as_json: bool) -> None:
     """Send an operator request to an agent, and print its reply."""
     from holdfast.api.requests import send_request
 
-    message = run_with_cluster(directory, lambda cluster: send_request(cluster, path, body))
+    message = run_with_cluster(lambda cluster: send_request(cluster, path, body))
     if as_json:
         print_json({"ok": True, "message": message})
     else:

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict
 from datetime import datetime
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.cli.policy import submit_request
 
 if TYPE_CHECKING:
@@ -29,13 +28,13 @@ def quarantine() -> None:
 
 
 @quarantine.command("list")
-@directory_option
+@cluster_options
 @json_option
-def list_queries(directory: Path, as_json: bool) -> None:
+def list_queries(as_json: bool) -> None:
     """List quarantined statements and the evidence against them, newest first."""
     from holdfast.api.quarantine import read_quarantined_queries
 
-    queries = run_with_cluster(directory, read_quarantined_queries)
+    queries = run_with_cluster(read_quarantined_queries)
     if as_json:
         print_json([asdict(query) for query in queries])
         return
@@ -65,20 +64,20 @@ def show_fingerprint(sql: str, as_json: bool) -> None:
 
 @quarantine.command("release")
 @click.argument("query_id", metavar="ID")
-@directory_option
+@cluster_options
 @json_option
-def release(query_id: str, directory: Path, as_json: bool) -> None:
+def release(query_id: str, as_json: bool) -> None:
     """Release a statement from quarantine."""
-    submit_request(directory, "/quarantine", {"query": query_id, "decision": "release"}, as_json)
+    submit_request("/quarantine", {"query": query_id, "decision": "release"}, as_json)
 
 
 @quarantine.command("keep")
 @click.argument("query_id", metavar="ID")
-@directory_option
+@cluster_options
 @json_option
-def keep(query_id: str, directory: Path, as_json: bool) -> None:
+def keep(query_id: str, as_json: bool) -> None:
     """Refuse the statement until the operator releases it. This ban does not expire."""
-    submit_request(directory, "/quarantine", {"query": query_id, "decision": "keep"}, as_json)
+    submit_request("/quarantine", {"query": query_id, "decision": "keep"}, as_json)
 
 
 def _format_query(query: QuarantinedQuery) -> Iterator[str]:

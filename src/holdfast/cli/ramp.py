@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import directory_option, json_option, print_json
+from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.cli.policy import submit_request
+from holdfast.model.errors import HoldfastError
 
 
 @click.group()
@@ -23,50 +24,63 @@ def ramp() -> None:
 
 
 @ramp.command("show")
-@directory_option
+@cluster_options
 @json_option
-def show(directory: Path, as_json: bool) -> None:
-    """Show in-flight, waiting and rejected statements by class, and the current ramp step."""
-    from holdfast.api.proxy_status import read_admission
+@click.pass_context
+def show(ctx: click.Context, as_json: bool) -> None:
+    """Show each proxy's in-flight, waiting and rejected statements by class, and its current ramp step.
 
-    admission = run_with_cluster(directory, read_admission)
+    Exit with status 1 if a proxy cannot be queried.
+    """
+    from holdfast.api.proxy_status import query_proxies
+
+    responses = run_with_cluster(query_proxies)
+    if not responses:
+        raise HoldfastError("no proxy has published its address: start one, or see `holdfast status`")
+    admission = {r.proxy.name: r.status["admission"] for r in responses if r.status is not None}
+    problems = {r.proxy.name: r.problem for r in responses if r.status is None}
     if as_json:
-        print_json(admission)
-        return
-    for port, state in admission.items():
-        click.echo("\n".join(_format_port(port, state)))
+        print_json({"proxies": admission, "unreachable": list(problems)})
+    else:
+        for name, ports in admission.items():
+            echo(f"proxy {name}")
+            for port, state in ports.items():
+                click.echo("\n".join(f"  {line}" for line in _format_port(port, state)))
+        for name, problem in problems.items():
+            echo(f"proxy {name} {problem}", err=True)
+    ctx.exit(EXIT_FAILED if problems else 0)
 
 
 @ramp.command("hold")
-@directory_option
+@cluster_options
 @json_option
-def hold(directory: Path, as_json: bool) -> None:
+def hold(as_json: bool) -> None:
     """Hold the ramp at its current step until `holdfast ramp resume`."""
-    submit_request(directory, "/ramp", {"action": "hold"}, as_json)
+    submit_request("/ramp", {"action": "hold"}, as_json)
 
 
 @ramp.command("resume")
-@directory_option
+@cluster_options
 @json_option
-def resume(directory: Path, as_json: bool) -> None:
+def resume(as_json: bool) -> None:
     """Resume a held ramp."""
-    submit_request(directory, "/ramp", {"action": "resume"}, as_json)
+    submit_request("/ramp", {"action": "resume"}, as_json)
 
 
 @ramp.command("faster")
-@directory_option
+@cluster_options
 @json_option
-def faster(directory: Path, as_json: bool) -> None:
+def faster(as_json: bool) -> None:
     """Advance the ramp by one step now."""
-    submit_request(directory, "/ramp", {"action": "faster"}, as_json)
+    submit_request("/ramp", {"action": "faster"}, as_json)
 
 
 @ramp.command("end")
-@directory_option
+@cluster_options
 @json_option
-def end(directory: Path, as_json: bool) -> None:
+def end(as_json: bool) -> None:
     """End the ramp and remove its limit."""
-    submit_request(directory, "/ramp", {"action": "end"}, as_json)
+    submit_request("/ramp", {"action": "end"}, as_json)
 
 
 def _format_port(port: str, state: dict[str, Any]) -> Iterator[str]:

@@ -12,7 +12,7 @@ import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.model.formatting import format_count, pluralize
 
@@ -63,7 +63,7 @@ _PROGRESS_INTERVAL_S = 2.0
     type=click.Path(dir_okay=False, path_type=Path),
     help="Write all findings that need action to this file as JSON lines.",
 )
-@directory_option
+@cluster_options
 @json_option
 @click.pass_context
 def reconcile(
@@ -78,7 +78,6 @@ def reconcile(
     null: str,
     sql_file: Path | None,
     list_file: Path | None,
-    directory: Path,
     as_json: bool,
 ) -> None:
     """Compare lost rows with an external ledger, and classify them: re-apply, refund, review or ignore.
@@ -100,16 +99,16 @@ def reconcile(
     progress = _ProgressPrinter(hidden=as_json)
     with _FindingsFile(list_file) as findings_file:
 
-        async def work(cluster: ClusterClient) -> ReconcileResult:
+        async def work(cluster: ClusterClient) -> tuple[ReconcileResult, int]:
             try:
-                return await reconcile_ledger(
+                result = await reconcile_ledger(
                     cluster, request, lambda finding: findings_file.add(_serialize_finding(finding)), progress.show
                 )
             finally:
                 progress.finish()
+            return result, await write_script(cluster, sql_file, result) if sql_file is not None else 0
 
-        result = run_with_cluster(directory, work)
-    rolled_back = write_script(sql_file, result) if sql_file is not None else 0
+        result, rolled_back = run_with_cluster(work)
     if as_json:
         print_json(_serialize_result(result, sql_file, list_file, rolled_back))
     else:

@@ -6,14 +6,13 @@ import asyncio
 import json
 from collections.abc import Iterator
 from datetime import datetime
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
+from holdfast.cli.output import cluster_options, expand_commands, json_option, print_json
 from holdfast.model.findings import Severity
 from holdfast.model.quoting import escape_for_terminal
 
@@ -25,17 +24,17 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@directory_option
+@cluster_options
 @click.option("--watch", is_flag=True, help="Refresh until Ctrl-C.")
 @json_option
 @click.pass_context
-def status(ctx: click.Context, directory: Path, watch: bool, as_json: bool) -> None:
+def status(ctx: click.Context, watch: bool, as_json: bool) -> None:
     """Show the nodes, the quorum and the current fault tolerance. Exit with status 1 if the cluster is unhealthy."""
     from holdfast.ops.status import read_status
 
     if watch:
-        run_with_cluster(directory, lambda cluster: _watch(cluster, as_json))
-    snapshot = run_with_cluster(directory, read_status)
+        run_with_cluster(lambda cluster: _watch(cluster, as_json))
+    snapshot = run_with_cluster(read_status)
     _show(snapshot, as_json)
     ctx.exit(0 if snapshot.healthy else EXIT_FAILED)
 
@@ -52,10 +51,12 @@ async def _watch(cluster: ClusterClient, as_json: bool) -> None:
         while True:
             _show(await read_status(cluster), as_json)
             await asyncio.sleep(interval_s)
+            await cluster.discover()
     with Live(console=console, auto_refresh=False) as live:
         while True:
             live.update(_render_status(await read_status(cluster)), refresh=True)
             await asyncio.sleep(interval_s)
+            await cluster.discover()
 
 
 def _show(snapshot: ClusterStatus, as_json: bool) -> None:
@@ -86,10 +87,10 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
             "" if is_primary else "yes" if node.streaming else "no",
             "leader" if is_primary else "yes" if node.in_quorum else "no",
             "alive" if node.agent_alive else Text("no response", style="red"),
-            str(node.postgres_port),
+            str(node.postgres_port or "-"),
         )
     return Group(
-        f"{snapshot.directory}: {_format_state(snapshot)}",
+        f"{snapshot.location}: {_format_state(snapshot)}",
         table,
         *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in _collect_notices(snapshot)),
         Text("health      ok") if snapshot.healthy else Text("health      NOT OK", style="bold red"),
@@ -100,7 +101,7 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
         *_format_caches(snapshot),
         *_format_scheduled_switchover(snapshot),
         *_render_voters(snapshot),
-        f"write       {snapshot.write_address}    read  {snapshot.read_address}",
+        *(f"write       {proxy.write_address}    read  {proxy.read_address}" for proxy in snapshot.proxies),
         *_format_section("metrics", [f"{url}  {name}" for name, url in snapshot.metrics.items()]),
     )
 
@@ -144,7 +145,7 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
     for problem in snapshot.problems:
         yield problem, "bold red" if "ALARM" in problem else "yellow"
     if snapshot.running and not snapshot.supervised:
-        yield f"the supervisor is not running: restart it with `holdfast up --dir {snapshot.directory}`", "red"
+        yield f"the supervisor is not running: restart it with `holdfast up --dir {snapshot.location}`", "red"
     if snapshot.paused:
         yield "PAUSED: agents take no action until `holdfast resume`", "bold"
     for name in snapshot.unreadable_nodes:

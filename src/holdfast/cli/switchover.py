@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, datetime
-from pathlib import Path
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import StepPrinter, directory_option, json_option, print_json
+from holdfast.cli.output import StepPrinter, cluster_options, json_option, print_json
 
 
 @click.command()
-@directory_option
+@cluster_options
 @click.option("--to", "target", default=None, help="Standby to promote.  [default: the most suitable one]")
 @click.option("--dry-run", is_flag=True, help="Show the steps, or why the switchover would be refused.")
 @click.option("--at", "when", default=None, help="Schedule the switchover for HH:MM or an ISO 8601 time, and exit.")
 @click.option("--cancel", is_flag=True, help="Cancel the switchover scheduled with --at.")
 @json_option
-def switchover(
-    directory: Path, target: str | None, dry_run: bool, when: str | None, cancel: bool, as_json: bool
-) -> None:
+def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool, as_json: bool) -> None:
     """Switch the primary role to a standby. The proxy holds new statements until the switchover completes.
 
     A transaction that is still open after the drain timeout fails, as does a session whose state cannot be moved
@@ -34,27 +31,27 @@ def switchover(
         raise click.UsageError("--dry-run, --at and --cancel are mutually exclusive, and --cancel takes no --to.")
     at = switching.parse_time(when, datetime.now(UTC)) if when is not None else None
     if cancel:
-        _print_result(as_json, run_with_cluster(directory, switching.cancel_switchover))
+        _print_result(as_json, run_with_cluster(switching.cancel_switchover))
     elif at is not None:
-        planned = run_with_cluster(directory, lambda cluster: switching.schedule_switchover(cluster, target, at))
+        planned = run_with_cluster(lambda cluster: switching.schedule_switchover(cluster, target, at))
         _print_result(as_json, planned, at=at.isoformat())
     elif dry_run:
-        lines = run_with_cluster(directory, lambda cluster: switching.dry_run_switchover(cluster, target))
+        lines = run_with_cluster(lambda cluster: switching.dry_run_switchover(cluster, target))
         if as_json:
             print_json({"ok": True, "dry_run": True, "message": lines[0], "steps": lines[1:]})
         else:
             click.echo("\n".join(lines))
     else:
-        _switch_over(directory, target, as_json)
+        _switch_over(target, as_json)
 
 
-def _switch_over(directory: Path, target: str | None, as_json: bool) -> None:
+def _switch_over(target: str | None, as_json: bool) -> None:
     from holdfast.ops.switchover import switch_over
 
     steps = StepPrinter(quiet=as_json)
     steps(f"requesting a switchover to {target or 'the most suitable standby'}")
     started_at = time.monotonic()
-    message = run_with_cluster(directory, lambda cluster: switch_over(cluster, target))
+    message = run_with_cluster(lambda cluster: switch_over(cluster, target))
     if as_json:
         duration_ms = round((time.monotonic() - started_at) * 1000)
         print_json({"ok": True, "message": message, "duration_ms": duration_ms})

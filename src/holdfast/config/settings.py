@@ -1,7 +1,8 @@
-"""Models of the configuration files of the agent, the witness and the proxy."""
+"""Models of the configuration files of the agent, the witness, the proxy and the commands."""
 
 from __future__ import annotations
 
+import contextlib
 import tomllib
 from ipaddress import ip_network
 from pathlib import Path
@@ -22,6 +23,7 @@ from holdfast.config.validation import (
 )
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError
+from holdfast.model.topology import ClusterTopology
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -32,6 +34,13 @@ PoolMode = Literal["session", "transaction"]
 ClientTlsMode = Literal["disable", "allow", "require", "verify-ca"]
 ServerTlsMode = Literal["disable", "prefer", "require", "verify-ca", "verify-full"]
 ClusterName = Annotated[str, Field(pattern=CLUSTER_NAME_PATTERN)]
+
+
+def _normalize_urls(urls: tuple[str, ...], example: str) -> tuple[str, ...]:
+    for url in urls:
+        if not url.startswith(("http://", "https://")):
+            raise ValueError(f"{url!r} is not a URL: write it as {example}")
+    return tuple(url.rstrip("/") for url in urls)
 
 
 class DcsSettings(Section):
@@ -53,10 +62,7 @@ class DcsSettings(Section):
     @field_validator("endpoints")
     @classmethod
     def _validate_urls(cls, value: tuple[str, ...]) -> tuple[str, ...]:
-        for url in value:
-            if not url.startswith(("http://", "https://")):
-                raise ValueError(f"{url!r} is not a URL: write it as http://host:2379 or https://host:2379")
-        return tuple(url.rstrip("/") for url in value)
+        return _normalize_urls(value, "http://host:2379 or https://host:2379")
 
 
 class PostgresSettings(Section):
@@ -115,6 +121,10 @@ class ApiSettings(Section):
     read_token_file: Path | None = None
     """File with a read-only token for applications and proxies (GET /outcome)."""
 
+    @property
+    def url(self) -> str:
+        return f"http://{self.host}:{self.port}"
+
 
 class NodeIdentity(Section):
     """``[node]``: identity of this node."""
@@ -142,6 +152,9 @@ class ClusterSettings(Section):
         if duplicates:
             raise ValueError(f"{', '.join(duplicates)} is listed twice: list every node once")
         return value
+
+    def to_topology(self) -> ClusterTopology:
+        return ClusterTopology(self.name, self.nodes, self.witnesses, is_complete=bool(self.nodes))
 
 
 class FencingSettings(Section):
@@ -319,7 +332,7 @@ class ListenerSettings(Section):
     read_port: Port = Field(ge=1, le=65535)
     """Read-only port, routed to a standby or, if none is available, to the primary."""
     api_port: Port | None = Field(None, ge=1, le=65535)
-    """HTTP port for /health, /status and /metrics."""
+    """HTTP port for /health, /status and /metrics. `holdfast status` needs it to check the proxy."""
     agent_token_file: Path | None = None
     """File with the agents' `api.read_token_file` token; needed to verify interrupted commits and for
     `commit_tracking`."""
@@ -402,6 +415,28 @@ class ProxySettings(Section):
     timeouts: Timeouts = Timeouts()
 
 
+class ClientApiSettings(Section):
+    """``[api]``: access to the agents."""
+
+    token_file: Path
+    """File with a copy of the cluster's token. A relative path starts at the directory of the configuration file."""
+    urls: tuple[str, ...] = ()
+    """URLs of agents, which are asked for the cluster's addresses if etcd is unavailable or has lost its data."""
+
+    @field_validator("urls")
+    @classmethod
+    def _validate_urls(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        return _normalize_urls(value, "http://host:8008")
+
+
+class ClientSettings(Section):
+    """Configuration of the commands that act on a cluster, such as ``holdfast status``."""
+
+    cluster: ClusterSettings = ClusterSettings()
+    api: ClientApiSettings
+    dcs: DcsSettings
+
+
 SettingsT = TypeVar("SettingsT", bound=BaseModel)
 
 
@@ -414,6 +449,26 @@ def parse_settings(text: str, model: type[SettingsT], origin: str) -> SettingsT:
     except ValidationError as error:
         problems = "; ".join(_format_error(model, e) for e in error.errors())
         raise ConfigurationError(f"{origin}: {problems}") from error
+
+
+def parse_client_settings(text: str, path: Path) -> ClientSettings:
+    """Parse the file at ``path``, which may also be that of an agent or a witness. Raises `ConfigurationError`."""
+    sections: set[str] = set()
+    with contextlib.suppress(tomllib.TOMLDecodeError):  # reported below
+        sections = set(tomllib.loads(text))
+    if "proxy" in sections:
+        raise ConfigurationError(f"{path} configures a proxy, which lacks the cluster's token: use an agent's file")
+    voter: NodeSettings | WitnessSettings
+    if "node" in sections:
+        voter = parse_settings(text, NodeSettings, str(path))
+    elif "witness" in sections:
+        voter = parse_settings(text, WitnessSettings, str(path))
+    else:
+        client = parse_settings(text, ClientSettings, str(path))
+        api = ClientApiSettings(token_file=path.parent / client.api.token_file, urls=client.api.urls)
+        return client.model_copy(update={"api": api})
+    api = ClientApiSettings(token_file=voter.api.token_file, urls=(voter.api.url,))
+    return ClientSettings(cluster=voter.cluster, api=api, dcs=voter.dcs)
 
 
 def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:

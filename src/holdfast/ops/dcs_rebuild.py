@@ -29,6 +29,11 @@ class RebuildProposal:
 async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> RebuildProposal:
     """Plan a rebuild without the ``ignored`` nodes. Raises `HoldfastError` listing the reasons if it is unsafe."""
     entry = await cluster.dcs().get(DcsKeys(cluster.name).cluster_state)
+    if not cluster.topology.is_complete:  # a node that is down and unknown could have the newest WAL
+        raise HoldfastError(
+            f"cannot tell whether the cluster has nodes besides {', '.join(cluster.nodes)}: "
+            "list all members in cluster.nodes and cluster.witnesses in the configuration file"
+        )
     existing, parse_error = None, None
     if entry is not None:
         try:

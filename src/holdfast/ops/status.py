@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from holdfast.api.client import ClusterClient
-from holdfast.api.proxy_status import read_proxy_status
+from holdfast.api.proxy_status import ProxyResponse, query_proxies
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.ha.durability import is_async
 from holdfast.ha.failover_forecast import ClusterForecast, ClusterSnapshot, NodeReports, build_forecast
@@ -19,12 +19,13 @@ from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.repair_backoff import PROMOTED_EXTERNALLY
 from holdfast.ha.sync_standbys import parse_effective_quorum
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.server_view import ServerStatus
+from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.ops.proxy_warnings import describe_restrictions
 from holdfast.ops.switchover import read_scheduled_switchover
 
@@ -42,7 +43,7 @@ class NodeStatus:
     in_quorum: bool
     """True if the quorum names the node's current data directory, and that was not promoted outside Holdfast."""
     agent_alive: bool
-    postgres_port: int
+    postgres_port: int | None
     alarm: str | None
     progress: str | None = None
     """The progress of a running clone or rewind."""
@@ -73,9 +74,10 @@ class VoterStatus:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and a working proxy."""
+    """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and working proxies."""
 
-    directory: str
+    location: str
+    """The name of the cluster, or the directory of a local one."""
     running: bool
     supervised: bool
     dcs_reachable: bool
@@ -95,8 +97,7 @@ class ClusterStatus:
     tolerates_primary: bool
     tolerates_standbys: int
     tolerates: str
-    write_address: str
-    read_address: str
+    proxies: tuple[ProxyRecord, ...]
     healthy: bool
     nodes: tuple[NodeStatus, ...]
     voters: tuple[VoterStatus, ...]
@@ -105,7 +106,7 @@ class ClusterStatus:
     blockers: tuple[str, ...]
     """Conditions that would block a failover now, or that reduce fault tolerance."""
     proxy_restrictions: tuple[str, ...]
-    """Active circuit breakers, quarantines, admission limits and pool shortages in the proxy."""
+    """Active circuit breakers, quarantines, admission limits and pool shortages in the proxies."""
     problems: tuple[str, ...]
     """The last errors of crashing processes and of nodes that fail to join."""
     policy: dict[str, Any] = field(default_factory=dict)
@@ -115,7 +116,7 @@ class ClusterStatus:
     metrics: dict[str, str] = field(default_factory=dict)
     """Metrics URLs by process name."""
     findings: dict[str, tuple[HealthFinding, ...]] = field(default_factory=dict)
-    """Findings about the proxy, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
+    """Findings about proxies, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -142,14 +143,13 @@ async def _read_dcs(cluster: ClusterClient) -> _DcsContents:
 
 
 async def read_status(cluster: ClusterClient) -> ClusterStatus:
-    """Query the DCS, the agents and the proxy. An unavailable component is reported in the result, not raised."""
+    """Query the DCS, the agents and the proxies. An unavailable component is reported in the result, not raised."""
     supervised, running = cluster.is_supervised(), cluster.is_running()
     reports = await cluster.fetch_voter_reports()  # first, so that a slow agent cannot make the DCS data stale
     cluster_state, records, policy, plan, lease, reachable = await _read_dcs(cluster) if running else _DcsContents()
-    description = cluster.description
+    topology = cluster.topology
     nodes = tuple(
-        _build_node_status(n, records.get(n), cluster_state, reports, address.postgres_port)
-        for n, address in description.nodes.items()
+        _build_node_status(n, records.get(n), cluster_state, reports, topology.addresses.get(n)) for n in cluster.nodes
     )
     leader = cluster_state.leader if cluster_state else None
     voters = cluster_state.voters if cluster_state else cluster.nodes
@@ -158,11 +158,11 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
     quorum = cluster_state.committed.quorum if cluster_state else None
     max_loss_bytes = policy.max_failover_lag_bytes if quorum and is_async(quorum) else None
-    restrictions, proxy_findings = await _check_proxy(cluster, serving=leader is not None) if running else ((), ())
-    proxy_alarm = any(finding.severity is Severity.ALARM for finding in proxy_findings)
-    findings = _collect_findings(reports, cluster.nodes) | ({"proxy": proxy_findings} if proxy_findings else {})
+    responses = await query_proxies(cluster) if running else []
+    proxy_findings = check_proxies(responses, serving=leader is not None)
+    proxy_alarm = any(finding.severity is Severity.ALARM for found in proxy_findings.values() for finding in found)
     return ClusterStatus(
-        directory=description.location,
+        location=cluster.location,
         running=running,
         supervised=supervised,
         dcs_reachable=running and reachable,
@@ -180,20 +180,19 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         tolerates=_summarize_tolerance(
             cluster_state, prediction, tolerated, max_loss_bytes, policy, reports, running, reachable
         ),
-        write_address=description.proxies[0].write_address,
-        read_address=description.proxies[0].read_address,
+        proxies=topology.proxies,
         healthy=supervised and reachable and not proxy_alarm and snapshot is not None and is_healthy(snapshot),
         nodes=nodes,
         voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters) if running else (),
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
-        proxy_restrictions=restrictions,
-        findings=findings if running else {},
+        proxy_restrictions=describe_all_restrictions(responses),
+        findings=_collect_findings(reports, cluster.nodes) | proxy_findings if running else {},
         problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),
         policy=policy.flatten() if running and reachable else {},
         policy_changes=policy.get_non_default_values(),
-        metrics=_build_metrics_urls(cluster, reports) if running else {},
+        metrics=_build_metrics_urls(topology) if running else {},
     )
 
 
@@ -239,17 +238,37 @@ def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str,
     }
 
 
-def _build_metrics_urls(cluster: ClusterClient, voters: Iterable[str]) -> dict[str, str]:
-    urls = {"proxy": cluster.proxy_url, **{name: cluster.api_url(name) for name in voters}}
-    return {name: f"{url}/metrics" for name, url in urls.items()}
+def _build_metrics_urls(topology: ClusterTopology) -> dict[str, str]:
+    urls = {f"proxy {proxy.name}": proxy.api_url for proxy in topology.proxies}
+    urls |= {name: address.api_url for name, address in topology.addresses.items()}
+    return {name: f"{url}/metrics" for name, url in urls.items() if url is not None}
 
 
-async def _check_proxy(cluster: ClusterClient, *, serving: bool) -> tuple[tuple[str, ...], tuple[HealthFinding, ...]]:
-    """Return the restrictions that the proxy applies, and the findings about it and its sessions."""
-    try:
-        proxy = await read_proxy_status(cluster)
-    except HoldfastError:
-        return (), (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
+def describe_all_restrictions(responses: Sequence[ProxyResponse]) -> tuple[str, ...]:
+    """Describe the restrictions of every proxy, each with the proxy's name if there are several."""
+    return tuple(
+        f"{text} [proxy {response.proxy.name}]" if len(responses) > 1 else text
+        for response in responses
+        if response.status is not None
+        for text in describe_restrictions(response.status)
+    )
+
+
+def check_proxies(responses: Sequence[ProxyResponse], *, serving: bool) -> dict[str, tuple[HealthFinding, ...]]:
+    """Return the findings about the proxies and their sessions, by ``proxy NAME``."""
+    if not responses:
+        return {"proxy": (HealthCondition.PROXY_UNAVAILABLE.describe("No proxy has published its address."),)}
+    findings = {f"proxy {response.proxy.name}": _check_proxy(response, serving=serving) for response in responses}
+    return {name: found for name, found in findings.items() if found}
+
+
+def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[HealthFinding, ...]:
+    proxy = response.status
+    if not response.was_queried:
+        hint = f"It {response.problem}."
+        return (HealthFinding("proxy_not_checked", Severity.WARNING, "the proxy cannot be checked from here", hint),)
+    if proxy is None:
+        return (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
     alarm = None
     if not proxy["dcs_connected"]:
         alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
@@ -259,7 +278,7 @@ async def _check_proxy(cluster: ClusterClient, *, serving: bool) -> tuple[tuple[
         HealthFinding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
         for message in proxy.get("durability_opt_outs", ())
     )
-    return describe_restrictions(proxy), (alarm, *warnings) if alarm else warnings
+    return (alarm, *warnings) if alarm else warnings
 
 
 def _describe_wait(
@@ -428,8 +447,9 @@ def _build_node_status(
     record: NodeRecord | None,
     cluster_state: ClusterState | None,
     reports: dict[str, NodeReport | None],
-    postgres_port: int,
+    address: AgentAddress | None,
 ) -> NodeStatus:
+    postgres_port = None if address is None else address.postgres_port
     report = reports[name]
     members = cluster_state.committed.quorum.members if cluster_state else frozenset()
     if report is None:

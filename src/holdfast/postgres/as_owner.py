@@ -7,7 +7,9 @@ does not contain that code, which could reset the role. A ``SECURITY DEFINER`` f
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 
 import psycopg
@@ -56,6 +58,23 @@ def build_text_expression(expression: str) -> str:
     return f'CASE WHEN pg_catalog.num_nulls({expression}) = 0 THEN pg_catalog.concat({expression}) END COLLATE "C"'
 
 
+@dataclass(frozen=True, slots=True)
+class OwnerFunction:
+    """A function that `OwnerReader` has created. Unless it ``takes_query``, it runs one fixed query."""
+
+    name: str
+    takes_query: bool
+
+    def __post_init__(self) -> None:
+        if not re.fullmatch(r"pg_temp_[0-9]+\.holdfast_read_[0-9]+", self.name):  # it may come from a request
+            raise ValueError(f"{self.name!r} is not a reader function")
+
+    def build_call(self, oid: int, name_parts: tuple[str, str], query: str) -> str:
+        """Return the statement for `fetch_bound`, given the arguments that `OwnerReader.get_function` received."""
+        arguments = f"{quote_regclass(*name_parts)}::text, {oid:d}::oid, {quote_literal(query)}::text"
+        return f"SELECT * FROM {self.name}({arguments if self.takes_query else ''})"
+
+
 class OwnerReader:
     """Temporary functions on a primary through which queries run as the owner of their table.
 
@@ -72,7 +91,11 @@ class OwnerReader:
         self._schema = ""
 
     async def bind(self, oid: int, name_parts: tuple[str, str], query: str) -> str:
-        """Return the statement for `fetch_bound` that runs ``query``, which selects one column of type ``text[]``.
+        """Return the statement for `fetch_bound` that runs ``query``. See `get_function`."""
+        return (await self.get_function(oid, name_parts, query)).build_call(oid, name_parts, query)
+
+    async def get_function(self, oid: int, name_parts: tuple[str, str], query: str) -> OwnerFunction:
+        """Return a function that runs ``query``, which selects one column of type ``text[]``.
 
         ``name_parts`` are the schema and name by which the query refers to table ``oid``. Raises PostgresError if the
         table no longer has that name.
@@ -87,15 +110,14 @@ class OwnerReader:
                 await self._switch_role(role)
             if sees_all_rows:
                 self._direct_function = self._direct_function or await self._create_function(_DIRECT_FUNCTION_SQL)
-                arguments = f"{regclass}::text, {oid:d}::oid, {quote_literal(query)}::text"
-                return f"SELECT * FROM {self._schema}.{self._direct_function}({arguments})"
+                return OwnerFunction(f"{self._schema}.{self._direct_function}", takes_query=True)
             await self.drop_views(keep=_MAX_VIEWS)
             self._views[query] = await self._create_function(_VIEW_FUNCTION_SQL, query)
             cursor = await self._primary.execute(f"SELECT to_regclass({regclass})::oid = {oid:d}::oid".encode())
             if await cursor.fetchone() != (True,):
                 await self.drop_views()
                 raise PostgresError(f"table {name} was renamed or dropped")
-        return f"SELECT * FROM {self._schema}.{self._views[query]}()"
+        return OwnerFunction(f"{self._schema}.{self._views[query]}", takes_query=False)
 
     async def drop_views(self, keep: int = 0) -> None:
         """Drop all but the newest ``keep`` views. While a view exists, its table cannot be dropped without CASCADE."""

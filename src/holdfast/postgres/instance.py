@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Literal, TypeVar
 
 import structlog
+from psycopg.conninfo import make_conninfo
 
 from holdfast.config.settings import PostgresSettings
 from holdfast.config.timeouts import Timeouts
@@ -381,9 +382,7 @@ class Instance:
         settings: Mapping[str, str] | None = None,
     ) -> SuperuserSession:
         """Return a new session, which the caller must close."""
-        self.password = self.password or read_secret(
-            self.settings.superuser_password_file, "postgres.superuser_password_file"
-        )
+        self._load_password()
         return SuperuserSession(
             self._get_session_host,
             self.settings.port,
@@ -393,6 +392,17 @@ class Instance:
             database,
             settings,
             self.installation.major,
+        )
+
+    def build_superuser_conninfo(self) -> str:
+        """Return a connection string without a database. It contains the password; never log it."""
+        self._load_password()
+        host, port = self._get_session_host(), self.settings.port
+        return make_conninfo(host=host, port=port, user="postgres", password=self.password, gssencmode="disable")
+
+    def _load_password(self) -> None:
+        self.password = self.password or read_secret(
+            self.settings.superuser_password_file, "postgres.superuser_password_file"
         )
 
     def _get_session_host(self) -> str:

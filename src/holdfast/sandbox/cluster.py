@@ -17,7 +17,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.model.node_report import NodeReport
 from holdfast.sandbox import prerequisites
-from holdfast.sandbox.configs import build_description, compute_settings_hash, write_configs
+from holdfast.sandbox.configs import build_client_settings, build_topology, compute_settings_hash, write_configs
 from holdfast.sandbox.diagnostics import ClusterStartupError, Diagnostics, StartupMonitor, read_last_error
 from holdfast.sandbox.layout import (
     APP_DATABASE,
@@ -52,7 +52,8 @@ class LocalCluster(ClusterClient):
     """The cluster in a sandbox directory: a `ClusterClient` that also controls the cluster's processes."""
 
     def __init__(self, layout: ClusterLayout, file: ClusterFile) -> None:
-        super().__init__(build_description(layout, file))
+        super().__init__(build_client_settings(layout, file), build_topology(file))
+        self.location = str(layout.root)
         self.layout = layout
         self.file = file
         self.detached = False
@@ -111,7 +112,12 @@ class LocalCluster(ClusterClient):
     def dsn(self, port: int, user: str, secret: str, database: str, host: str = LOOPBACK) -> str:
         """Return a connection string. It contains the password; never log it."""
         password = self.layout.read_secret(secret)
-        return f"postgresql://{user}:{password}@{host}:{port}/{quote(database, safe='')}"
+        return f"postgresql://{user}:{quote(password, safe='')}@{host}:{port}/{quote(database, safe='')}"
+
+    def superuser_dsn(self, node: str, database: str) -> str:
+        """Return a connection string that bypasses the proxy, for drills and tests. Commands use the agents instead."""
+        port = self.file.ports.nodes[node].postgres
+        return self.dsn(port, "postgres", "superuser", database, self.file.address(node))
 
     @property
     def write_dsn(self) -> str:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+import socket
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
 
-from holdfast.api.client import ClusterDescription, NodeAddress, ProxyAddress
 from holdfast.config.settings import (
     ApiSettings,
+    ClientApiSettings,
+    ClientSettings,
     ClusterSettings,
     DcsSettings,
     ListenerSettings,
@@ -23,6 +26,7 @@ from holdfast.config.settings import (
     WitnessSettings,
 )
 from holdfast.config.toml_writer import to_toml
+from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.sandbox.layout import APP_USER, LOOPBACK, PROXY_NAME, ClusterFile, ClusterLayout
 from holdfast.system.files import write_atomically
 
@@ -49,25 +53,28 @@ def build_dcs_settings(file: ClusterFile, nearest: str | None = None) -> DcsSett
     return DcsSettings(endpoints=tuple(f"http://{address}:{file.ports.etcd_client}" for address in addresses))
 
 
-def build_description(layout: ClusterLayout, file: ClusterFile) -> ClusterDescription:
-    ports = file.ports
-    return ClusterDescription(
-        name=file.cluster,
-        location=str(layout.root),
+def build_topology(file: ClusterFile) -> ClusterTopology:
+    """Return the processes that cluster.json defines, which are known even while they are stopped."""
+    ports, hostname = file.ports, socket.gethostname()
+    addresses = {
+        name: AgentAddress(f"http://{file.address(name)}:{ports.nodes[name].api}", ports.nodes[name].postgres)
+        for name in file.nodes
+    }
+    if file.witness is not None:
+        addresses[file.witness] = AgentAddress(f"http://{file.address(file.witness)}:{ports.witness_api}")
+    proxies = tuple(
+        ProxyRecord.build(hostname, file.address(name), ports.write, ports.read, ports.proxy_api)
+        for name in file.proxies
+    )
+    return replace(_build_cluster_settings(file).to_topology(), addresses=addresses, proxies=proxies)
+
+
+def build_client_settings(layout: ClusterLayout, file: ClusterFile) -> ClientSettings:
+    urls = tuple(address.api_url for address in build_topology(file).addresses.values())
+    return ClientSettings(
+        cluster=ClusterSettings(name=file.cluster),
+        api=ClientApiSettings(token_file=layout.secret_file("api-token"), urls=urls),
         dcs=build_dcs_settings(file),
-        nodes={
-            name: NodeAddress(
-                f"http://{file.address(name)}:{ports.nodes[name].api}", file.address(name), ports.nodes[name].postgres
-            )
-            for name in file.nodes
-        },
-        witnesses={file.witness: f"http://{file.address(file.witness)}:{ports.witness_api}"} if file.witness else {},
-        proxies=tuple(
-            ProxyAddress(f"http://{host}:{ports.proxy_api}", f"{host}:{ports.write}", f"{host}:{ports.read}")
-            for host in map(file.address, file.proxies)
-        ),
-        api_token_file=layout.secret_file("api-token"),
-        superuser_password_file=layout.secret_file("superuser"),
     )
 
 
@@ -149,6 +156,8 @@ def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
     for name in file.proxies:
         text = to_toml(build_proxy_settings(layout, file, name), f"The proxy: holdfast proxy --config {name}.toml")
         write_atomically(layout.proxy_config(name), text, None, synced=True)
+    text = to_toml(build_client_settings(layout, file), "The commands: holdfast status --config client.toml")
+    write_atomically(layout.client_config, text, None, synced=True)
 
 
 def compute_settings_hash(layout: ClusterLayout, file: ClusterFile) -> str:

@@ -210,6 +210,10 @@ class ClusterLayout:
         return self.root / "config"
 
     @property
+    def client_config(self) -> Path:
+        return self.config / "client.toml"
+
+    @property
     def secrets(self) -> Path:
         return self.root / "secrets"
 

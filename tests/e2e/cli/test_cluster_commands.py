@@ -1,4 +1,7 @@
-"""A local cluster operated through the command line."""
+"""A local cluster operated through the command line.
+
+Cluster commands get only a copy of the client configuration and of the token, as on an operator's own machine.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,8 @@ import json
 import re
 import shutil
 import signal
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -17,8 +22,6 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.api.client import ClusterClient
-from holdfast.api.events import read_agent_events
 from holdfast.api.requests import describe_requester
 from holdfast.model.cluster_state import Member
 from holdfast.model.dcs_keys import DcsKeys
@@ -31,11 +34,11 @@ from holdfast.model.lost_transactions import (
 )
 from holdfast.model.lsn import Lsn
 from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
-from holdfast.ops.status import read_status
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import ProcessHandle, find_postmaster
 from holdfast.sql.fingerprint import fingerprint
 from tests.support.cli.runner import DEADLINE_S, assert_refused, holdfast
+from tests.support.ports import free_port
 from tests.support.sandbox.fixtures import processes_below
 from tests.support.sandbox.supervision import until
 
@@ -55,9 +58,17 @@ class Running:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.cluster = LocalCluster.open(root)
+        layout, self.client_file = self.cluster.layout, root.parent / "operator" / "client.toml"
+        self.client_file.parent.mkdir()
+        token = shutil.copy(layout.secret_file("api-token"), self.client_file.parent)
+        text = layout.client_config.read_text().replace(str(layout.secret_file("api-token")), Path(token).name)
+        assert str(root) not in text
+        self.client_file.write_text(text)
+        self.config = ("--config", self.client_file)
 
-    def status(self) -> dict[str, Any]:
-        done = holdfast("status", "--dir", self.root, "--json")
+    def status(self, *, local: bool = False) -> dict[str, Any]:
+        """Return the status. Only the ``local`` one includes the supervisor and the processes' logs."""
+        done = holdfast("status", *(("--dir", self.root) if local else self.config), "--json")
         result: dict[str, Any] = json.loads(done.stdout)
         assert done.returncode == (0 if result["healthy"] else 1)
         return result
@@ -111,7 +122,7 @@ def test_status_shows_roles_and_tolerated_failures(running: Running) -> None:
     assert result["tolerates"] == "the primary or one standby may fail"
     assert {node["name"]: node["role"] for node in result["nodes"]}[result["primary"]] == "primary"
     assert all(node["agent_alive"] for node in result["nodes"])
-    text = holdfast("status", "--dir", running.root).stdout
+    text = holdfast("status", *running.config).stdout
     assert "tolerates   the primary or one standby may fail" in text
 
 
@@ -177,7 +188,7 @@ def test_cluster_survives_killed_supervisor(running: Running) -> None:
     state.supervisor.send_signal(signal.SIGKILL)
     assert state.supervisor.wait(DEADLINE_S)
     running.write("without a supervisor")
-    result = running.status()
+    result = running.status(local=True)
     assert (result["running"], result["supervised"], result["healthy"]) == (True, False, False)
     assert result["primary"] is not None
     text = holdfast("status", "--dir", running.root, environment={"HOLDFAST_COMMAND": "./holdfast"}).stdout
@@ -193,22 +204,27 @@ def test_cluster_survives_killed_supervisor(running: Running) -> None:
 def test_switchover_promotes_requested_standby(running: Running) -> None:
     before = running.wait_until_healthy()
     target = next(node["name"] for node in before["nodes"] if node["name"] != before["primary"])
-    assert run_json("switchover", "--dir", running.root, "--to", target)["ok"] is True
+    assert run_json("switchover", *running.config, "--to", target)["ok"] is True
     after = running.wait_until_healthy()
     assert after["primary"] == target
     assert after["epoch"] == before["epoch"] + 1
-    assert_refused(holdfast("switchover", "--dir", running.root, "--to", "n9"), "--to n9", "n1, n2, n3")
+    assert_refused(holdfast("switchover", *running.config, "--to", "n9"), "--to n9", "n1, n2, n3")
 
 
 def test_admission_policy_and_ramp_commands_take_effect(running: Running) -> None:
     running.wait_until_healthy()
-    place = ("--dir", running.root)
+    place = running.config
     wanted = ("max_concurrent_statements=50", "classes.background.users=etl, reports", "classes.nightly.weight=3")
     assert run_json("policy", "set", *wanted, *place)["ok"] is True
     shown = holdfast("policy", "show", *place).stdout
     assert re.search(r'classes.background +weight=10 +max_concurrency_percent=30 .*users=\["etl", "reports"\]', shown)
-    until(lambda: run_json("ramp", "show", *place)["write"]["limit"] == 50, "the limit applies", deadline_s=DEADLINE_S)
-    assert set(run_json("ramp", "show", *place)["read"]["classes"]) == {"critical", "normal", "background", "nightly"}
+
+    def read_admission() -> Any:
+        (admission,) = run_json("ramp", "show", *place)["proxies"].values()
+        return admission
+
+    until(lambda: read_admission()["write"]["limit"] == 50, "the limit applies", deadline_s=DEADLINE_S)
+    assert set(read_admission()["read"]["classes"]) == {"critical", "normal", "background", "nightly"}
     assert "write: limit 50; 0 in flight, 0 waiting" in holdfast("ramp", "show", *place).stdout
     for action in ("hold", "resume", "faster", "end"):
         assert action in run_json("ramp", action, *place)["message"]
@@ -232,7 +248,7 @@ def test_admission_policy_and_ramp_commands_take_effect(running: Running) -> Non
 
 def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> None:
     running.wait_until_healthy()
-    place = ("--dir", running.root)
+    place = running.config
     assert run_json("quarantine", "list", *place) == []
     assert "no statements are quarantined" in holdfast("quarantine", "list", *place).stdout
     assert_refused(
@@ -269,7 +285,7 @@ def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> 
 
 def has_unreplicated_commits(running: Running) -> bool:
     """Return True if commits were in flight at a crash, which happens by chance."""
-    return any(report["transactions"] for report in run_json("lost", "show", "--dir", running.root)["reports"])
+    return any(report["transactions"] for report in run_json("lost", "show", *running.config)["reports"])
 
 
 def test_drill_passes_on_running_cluster(running: Running) -> None:
@@ -290,11 +306,11 @@ def test_drill_passes_on_running_cluster(running: Running) -> None:
 
 def test_incident_commands_describe_switchover_and_crash(running: Running, tmp_path: Path) -> None:
     running.wait_until_healthy()
-    planned, crash = run_json("incident", "list", "--dir", running.root)[-2:]
+    planned, crash = run_json("incident", "list", *running.config)[-2:]
     assert (planned["switchover"], crash["switchover"]) == (True, False)
     proved = not has_unreplicated_commits(running)
     assert (crash["nothing_lost"], crash["old_primary"]) == (proved, planned["new_primary"])
-    shown_output = run_json("incident", "show", crash["number"], "--rto", "30s", "--dir", running.root)
+    shown_output = run_json("incident", "show", crash["number"], "--rto", "30s", *running.config)
     assert shown_output["causes"][0]["description"].startswith("PostgreSQL exited")
     assert sum(each["held"] for each in shown_output["impact"]["classes"]) == shown_output["impact"]["held"] > 0
     assert sum(part["ms"] for part in shown_output["phases"]) == pytest.approx(
@@ -302,54 +318,54 @@ def test_incident_commands_describe_switchover_and_crash(running: Running, tmp_p
     )
     assert any("holdfast drill run primary-crash" in g["command"] for g in shown_output["recommendations"])
     assert "RTO met" in shown_output["against_objectives"][0]
-    assert run_json("policy", "set", "objective_rpo_ms=0", "--dir", running.root)["ok"]
-    text_output = holdfast("incident", "show", crash["number"], "--dir", running.root).stdout
+    assert run_json("policy", "set", "objective_rpo_ms=0", *running.config)["ok"]
+    text_output = holdfast("incident", "show", crash["number"], *running.config).stdout
     assert ("RPO met: no acknowledged commit was lost" if proved else "RPO unknown: ") in text_output
     assert re.search(r"by class\n  class +held .*\n  normal +\d", text_output)
-    assert crash["summary"][0] in holdfast("incident", "show", "--dir", running.root).stdout
+    assert crash["summary"][0] in holdfast("incident", "show", *running.config).stdout
     steps = {s["step"]["letter"]: s for s in shown_output["steps"]}
     assert {steps[letter]["state"] for letter in "FAIV"} == {"done"}
     assert (steps["F"]["evidence"]["leader"], steps["V"]["evidence"]["nothing_lost"]) == (crash["new_primary"], proved)
     assert steps["R"]["state"] != "done"
     page, text = tmp_path / "incident.html", tmp_path / "incident.md"
-    written = run_json("incident", "report", "--output", page, "--output", text, "--dir", running.root)
+    written = run_json("incident", "report", "--output", page, "--output", text, *running.config)
     assert written == {"incident": crash["number"], "html": str(page), "markdown": str(text)}
     assert all(crash["summary"][0] in file.read_text() for file in (page, text))
-    shown = holdfast("incident", "show", "--dir", running.root).stdout
+    shown = holdfast("incident", "show", *running.config).stdout
     assert "✓ R report            " in shown
     assert f"done: written by {describe_requester()}: {page}, {text}" in shown
-    lines = holdfast("incident", "export", planned["number"], "--dir", running.root).stdout.splitlines()
+    lines = holdfast("incident", "export", planned["number"], *running.config).stdout.splitlines()
     assert "switchover.started" in {json.loads(line)["kind"] for line in lines}
-    assert_refused(holdfast("incident", "show", 99, "--dir", running.root), "incident 99 not found", "incident list")
+    assert_refused(holdfast("incident", "show", 99, *running.config), "incident 99 not found", "incident list")
 
 
 def test_audit_events_record_author_and_origin(running: Running) -> None:
     running.wait_until_healthy()
     over_ssh = {"SSH_CONNECTION": "192.0.2.7 50123 192.0.2.1 22"}
     for limit in ("51", ""):
-        change = ("policy", "set", f"max_concurrent_statements={limit}", "--dir", running.root)
+        change = ("policy", "set", f"max_concurrent_statements={limit}", *running.config)
         assert holdfast(*change, environment=over_ssh).returncode == 0
     requester = {"author": describe_requester(), "address": "127.0.0.1", "origin": "192.0.2.7"}
-    result = run_json("events", "--audit", "--last", 2, "--dir", running.root)
+    result = run_json("events", "--audit", "--last", 2, *running.config)
     assert [event["detail"] for event in result] == [
         {**requester, "changes": {"max_concurrent_statements": limit}} for limit in (51, None)
     ]
-    shown_output = holdfast("events", "--audit", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
+    shown_output = holdfast("events", "--audit", "--kind", "policy.*", "--last", 1, *running.config).stdout
     assert f"received a policy change by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in shown_output
-    everything = run_json("events", "--dir", running.root)
+    everything = run_json("events", *running.config)
     assert [e["timestamp"] for e in everything] == sorted(
         (e["timestamp"] for e in everything), key=lambda s: tuple(s.values())
     )
     assert {"n1", "n2", "n3", "commands"} <= {event["source"] for event in everything}
-    assert run_json("events", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", "--dir", running.root) == []
-    opened = run_json("events", "--source", "n*", "--kind", "epoch.opened", "--since", "1d", "--dir", running.root)
+    assert run_json("events", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", *running.config) == []
+    opened = run_json("events", "--source", "n*", "--kind", "epoch.opened", "--since", "1d", *running.config)
     assert {event["kind"] for event in opened} == {"epoch.opened"}
-    assert_refused(holdfast("events", "--since", "soon", "--dir", running.root), "--since", "'soon'")
+    assert_refused(holdfast("events", "--since", "soon", *running.config), "--since", "'soon'")
 
 
 def test_incident_verify_detects_changed_and_removed_events(running: Running, tmp_path: Path) -> None:
     running.wait_until_healthy()
-    place = ("--dir", running.root)
+    place = running.config
     result = run_json("incident", "verify", *place)
     assert result["intact"] is True
     assert {"n1", "n2", "n3"} <= {chain["source"] for chain in result["chains"]}
@@ -399,12 +415,12 @@ def test_incident_verify_detects_changed_and_removed_events(running: Running, tm
 
 def test_lost_show_claims_proof_only_without_unreplicated_commits(running: Running) -> None:
     assert running.wait_until_healthy()["epoch"] > 1
-    result = run_json("lost", "show", "--dir", running.root)
+    result = run_json("lost", "show", *running.config)
     proved = not has_unreplicated_commits(running)
     assert (result["nothing_lost"], result["unreachable"]) == (proved, [])
     assert all("did not wait for the quorum" in doubt for doubt in result["doubts"])
     assert all(report["quorum_required"] for report in result["reports"])
-    assert ("No acknowledged commit was lost" in holdfast("lost", "show", "--dir", running.root).stdout) is proved
+    assert ("No acknowledged commit was lost" in holdfast("lost", "show", *running.config).stdout) is proved
 
 
 SALVAGED = SalvageResult(True, 1, {"app.public.t": "rows/app.public.t.jsonl"}, (), 5)
@@ -417,7 +433,7 @@ ROW = {
 }  # fmt: skip
 
 
-def test_lost_commands_show_salvaged_rows_and_script(running: Running) -> None:
+def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path: Path) -> None:
     """Place a report on the agent's disk, for an epoch that the event log does not cover."""
     running.wait_until_healthy()
     evidence = running.cluster.layout.node("n2") / "state" / "evidence" / "epoch-901-0000000c"
@@ -430,26 +446,31 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running) -> None:
         (evidence / "lost.json").write_bytes(report.to_json())
         (evidence / RECOVERY_SCRIPT).write_text("BEGIN;\n-- as it was written\nCOMMIT;\n")
         (evidence / "rows" / "app.public.t.jsonl").write_text(json.dumps(ROW) + "\n")
-        where = ("--dir", running.root, "--node", "n2", "--epoch", "901")
-        shown = run_json("lost", "show", "--dir", running.root)
+        where = (*running.config, "--node", "n2", "--epoch", "901")
+        shown = run_json("lost", "show", *running.config)
         assert shown["nothing_lost"] is False
         assert "n2 may have acknowledged 1 transactions that are not in epoch 901" in shown["doubts"]
         listed = shown["reports"][-1]
         assert (listed["node"], listed["proved_unacknowledged"], listed["rows"]["rows"]) == ("n2", False, 1)
-        summary = holdfast("lost", "show", "--dir", running.root).stdout
+        summary = holdfast("lost", "show", *running.config).stdout
         assert "rows: 1 changes in 1 tables extracted in 0.0 s\n  incomplete: one row is missing\n" in summary
         result = run_json("lost", "rows", *where)
         assert (result["is_complete"], result["rows"]) == (False, [{"table": "app.public.t", **ROW}])
         shown_output = holdfast("lost", "rows", *where, "--table", "app.public.t").stdout
         assert shown_output == """app.public.t  xid 7  update  (id '1', note NULL) -> (id '1', note "it's new")\n"""
         assert_refused(holdfast("lost", "rows", *where, "--table", "app.public.u"), "app.public.u", "app.public.t")
-        assert_refused(holdfast("lost", "sql", "--dir", running.root, "--epoch", "7"), "--node n2 --epoch 901")
+        assert_refused(holdfast("lost", "sql", *running.config, "--epoch", "7"), "--node n2 --epoch 901")
         script = holdfast("lost", "sql", *where)
         assert (script.stdout, script.stderr) == (
             (evidence / RECOVERY_SCRIPT).read_text(),
             "incomplete: one row is missing\n",
         )
         assert run_json("lost", "sql", *where)["sql"] == script.stdout
+        running.write("reconciled")
+        (ledger := tmp_path / "ledger.csv").write_text("text\nreconciled\nnever written\n")
+        arguments = ("--ledger", ledger, "--table", "app.public.messages", "--key", "text")
+        done = holdfast("lost", "reconcile", *arguments, *running.config)
+        assert (done.returncode, "never written" in done.stdout, "reconciled" in done.stdout) == (1, True, False), done
         (evidence / RECOVERY_SCRIPT).unlink()
         assert_refused(holdfast("lost", "sql", *where), "could not read", "the host of n2")
     finally:
@@ -466,21 +487,55 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running) -> None:
 )  # fmt: skip
 def test_json_option_prints_only_json_on_stdout(running: Running, command: str) -> None:
     running.wait_until_healthy()
-    done = holdfast(*command.split(), "--dir", running.root, "--json")
+    done = holdfast(*command.split(), *(("--dir", running.root) if command == "up" else running.config), "--json")
     assert done.returncode in (0, 1), done.stderr
     assert isinstance(json.loads(done.stdout), dict | list)
 
 
-async def test_client_built_from_description_operates_cluster(running: Running) -> None:
+def test_variable_and_agent_file_select_the_same_cluster(running: Running) -> None:
     before = running.wait_until_healthy()
-    client = ClusterClient(running.cluster.description)
-    try:
-        await client.wait_until_serving(lambda message: None)
-        status = await read_status(client)
-        assert (status.primary, status.epoch, status.problems) == (before["primary"], before["epoch"], ())
-        assert await read_agent_events(client)
-    finally:
-        await client.close()
+    for file in (running.client_file, running.cluster.layout.node_config("n2")):
+        status = json.loads(holdfast("status", "--json", environment={"HOLDFAST_CONFIG": str(file)}).stdout)
+        assert (status["primary"], status["metrics"]) == (before["primary"], before["metrics"])
+
+
+@pytest.mark.extended
+def test_one_agent_reveals_the_cluster_while_etcd_is_unreachable(running: Running) -> None:
+    before = running.wait_until_healthy()
+    file = running.client_file.with_name("without-etcd.toml")
+    text = f'[dcs]\nendpoints = ["http://127.0.0.1:{free_port()}"]\n[api]\ntoken_file = "api-token"\n'
+    file.write_text(text)
+    assert_refused(holdfast("status", "--config", file), "could not find cluster main", "api.urls")
+    file.write_text(f'{text}urls = ["{running.cluster.api_url("n3")}"]\n')
+    status = run_json("status", "--config", file, status=1)
+    assert (status["dcs_reachable"], status["metrics"]) == (False, before["metrics"])
+    assert [node["name"] for node in status["nodes"]] == ["n1", "n2", "n3"]
+    assert {event["source"] for event in run_json("events", "--config", file)} > {"n3"}
+
+
+def test_second_proxy_is_discovered_and_named_after_it_is_killed(running: Running) -> None:
+    (first,) = running.wait_until_healthy()["proxies"]
+    ports, text = running.cluster.file.ports, running.cluster.layout.proxy_config().read_text()
+    for port in (ports.write, ports.read, ports.proxy_api):
+        text = text.replace(f"_port = {port}\n", f"_port = {free_port()}\n")
+    (file := running.root.parent / "second-proxy.toml").write_text(text)
+
+    def list_responding() -> set[str]:
+        return set(json.loads(holdfast("ramp", "show", *running.config, "--json").stdout)["proxies"])
+
+    for ending in (signal.SIGKILL, signal.SIGTERM):
+        command = [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(file)]
+        with subprocess.Popen(command, cwd="/", stderr=subprocess.DEVNULL) as process:
+            try:
+                until(lambda: len(list_responding()) == 2, "both proxies respond", deadline_s=DEADLINE_S)
+                (second,) = {proxy["name"] for proxy in running.wait_until_healthy()["proxies"]} - {first["name"]}
+            finally:
+                process.send_signal(ending)
+        if ending is signal.SIGKILL:
+            status = running.status()
+            assert (status["healthy"], status["findings"][f"proxy {second}"][0]["code"]) == (False, "proxy_unavailable")
+            assert second in run_json("ramp", "show", *running.config, status=1)["unreachable"]
+    assert running.wait_until_healthy()["proxies"] == [first]
 
 
 def test_down_and_up_keep_primary_epoch_and_data(running: Running) -> None:
@@ -519,14 +574,14 @@ def test_crashing_node_is_reported_while_others_serve(running: Running) -> None:
     try:
         assert_refused(holdfast("up", "--dir", running.root), "the cluster is running without ", *fragments)
         running.write("without one node")
-        (problem,) = running.status()["problems"]
+        (problem,) = running.status(local=True)["problems"]
         assert all(word in problem for word in fragments)
         assert broken in holdfast("status", "--dir", running.root).stdout
     finally:
         settings.write_text(original)
     running.wait_until_healthy()
     until(
-        lambda: running.status()["problems"] == [],
+        lambda: running.status(local=True)["problems"] == [],
         "the problem is cleared",
         deadline_s=DEADLINE_S,
     )

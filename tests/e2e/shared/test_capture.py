@@ -34,7 +34,7 @@ pytestmark = [
 MESSAGE = b"only in the divergent WAL"
 
 
-async def test_killed_primary_is_captured_before_rewind(policy_cluster: LocalCluster) -> None:
+async def test_killed_primary_is_captured_before_rewind(policy_cluster: LocalCluster, tmp_path: Path) -> None:
     before = await make_asynchronous(policy_cluster)
     old = before.committed.leader.node
     async with await connect(policy_cluster.superuser_dsn(old, "app")) as connection:
@@ -63,10 +63,14 @@ async def test_killed_primary_is_captured_before_rewind(policy_cluster: LocalClu
     kinds = [e.kind for e in events if e.source == old]
     assert kinds.index("capture.done") < kinds.index("rewind.started")
     assert any(capture.directory in line for line in build_incidents(events)[-1].evidence)
-    arguments = ("capture", "verify", "--node", old, "--dir", policy_cluster.layout.root, "--json")
-    done = await asyncio.to_thread(holdfast, *arguments)
+    arguments = ("--node", old, "--config", policy_cluster.layout.client_config, "--json")
+    done = await asyncio.to_thread(holdfast, "capture", "verify", *arguments)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["is_intact"] is True
+    done = await asyncio.to_thread(holdfast, "capture", "download", "--output", tmp_path / "copy", *arguments)
+    assert done.returncode == 0, done.stderr
+    copy, problems = verify_capture(tmp_path / "copy")
+    assert (copy.files, problems) == (capture.files, [])
 
 
 async def test_killed_primary_without_divergent_wal_is_captured_before_start(policy_cluster: LocalCluster) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from typing import Any
 
 import pytest
 
+from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 from holdfast.model.cluster_state import EpochPhase
@@ -25,9 +25,8 @@ CRASHES = 2
 
 
 async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
-    async with cluster.http().get(f"{cluster.proxy_url}/status") as answer:
-        status: dict[str, Any] = json.loads(await answer.read())["commit_tracking"]
-        return status
+    status: dict[str, Any] = (await read_proxy_status(cluster))["commit_tracking"]
+    return status
 
 
 async def enable_tracking(cluster: LocalCluster) -> None:

@@ -36,7 +36,9 @@ async def wait_until_alarmed(cluster: LocalCluster) -> None:
 
 
 async def rebuild_dcs(cluster: LocalCluster, *arguments: str) -> dict[str, object]:
-    done = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--json", *arguments)
+    done = await asyncio.to_thread(
+        holdfast, "dcs", "rebuild", "--config", cluster.layout.client_config, "--json", *arguments
+    )
     assert done.returncode == 0, done.stderr
     result: dict[str, object] = json.loads(done.stdout)
     return result
@@ -112,8 +114,9 @@ async def test_rebuild_is_refused_until_unreachable_agent_is_ignored(cluster: Lo
     absent = other_node(cluster, await current_leader(cluster))
     await cluster.dcs().delete(DcsKeys(cluster.name).cluster_state)
     await wait_until_alarmed(cluster)
+    await cluster.dcs().delete(DcsKeys(cluster.name).address(absent))  # only the other agents know it now
     async with cluster_without(cluster, absent):
-        refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--yes")
+        refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--config", cluster.layout.client_config, "--yes")
         assert refused.returncode == 1
         assert f"{absent}: its agent does not answer" in refused.stderr
         dry_run = await asyncio.to_thread(

@@ -82,7 +82,9 @@ async def test_transaction_lost_on_two_nodes_is_salvaged_once(policy_cluster: Lo
     assert [a.member.node for a in drop_duplicate_reports(current)] == [old]
     assert [other.member.node for other in find_duplicate_reports(current).values()] == [old]
     (needed,) = drop_duplicate_reports(current)
-    assert [row.after for row in read_salvaged_rows(needed)] == [{"n": "1"}, {"n": "2"}]
+    assert [row.after for row in await read_salvaged_rows(policy_cluster, needed)] == [{"n": "1"}, {"n": "2"}]
     async with await connect(policy_cluster.superuser_dsn(successor, "app")) as connection:
-        await connection.execute(read_script(needed).replace("\\connect", "-- \\connect").encode())
+        await connection.execute(
+            (await read_script(policy_cluster, needed)).replace("\\connect", "-- \\connect").encode()
+        )
     assert await count(policy_cluster.write_dsn) == 2

@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.api.proxy_status import read_admission
+from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
@@ -29,7 +29,7 @@ async def wait_for_admission(cluster: LocalCluster, wanted: Callable[[dict[str, 
     """Wait until the admission status of the read-write port satisfies ``wanted``, and return it."""
     async with asyncio.timeout(TIMEOUT_S):
         while True:
-            now: dict[str, Any] = (await read_admission(cluster))["write"]
+            now: dict[str, Any] = (await read_proxy_status(cluster))["admission"]["write"]
             if wanted(now):
                 return now
             await asyncio.sleep(0.05)

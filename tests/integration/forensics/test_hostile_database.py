@@ -20,7 +20,6 @@ from holdfast.forensics.consistency.queries import ConsistencyReader
 from holdfast.forensics.lost.salvage.extract import extract_transactions
 from holdfast.forensics.lost.salvage.preamble import FINISH, build_call, build_preamble
 from holdfast.forensics.reconcile.queries import KeyedTable
-from holdfast.forensics.reconcile.values import is_supported_type
 from holdfast.model.errors import PostgresError
 from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.model.lsn import Lsn
@@ -115,20 +114,20 @@ async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: S
     await setup.as_superuser("a", f"CREATE EXTENSION amcheck SCHEMA {quote_identifier(SCHEMA)}")
     counts, keys = {}, {}
     async with (
-        ConsistencyReader.open("a", setup.dsn("a")) as primary,
-        ConsistencyReader.open("b", setup.dsn("b"), primary) as standby,
+        ConsistencyReader.open(setup.dsn("a"), "a") as primary,
+        ConsistencyReader.open(setup.dsn("b"), "b") as standby,
     ):
         for table in await primary.list_tables(DATABASE):
             (chunk,) = table.split_into_chunks()
-            expected, (versions, _) = (
+            expected, on_primary = (
                 await primary.compute_checksum(table, chunk),
                 await primary.read_row_versions(table, chunk),
             )
-            lsn = await primary.read_insert_lsn()
+            versions, lsn = on_primary.versions, await primary.read_insert_lsn()
             await replication.write_heartbeat(setup.primary.instance, 1, None)  # flushes the WAL
             await standby.wait_for_replay(lsn, 60)
-            assert await standby.compute_checksum(table, chunk) == expected
-            assert (await standby.read_row_versions(table, chunk))[0] == versions
+            assert await standby.compute_checksum(table, chunk, expected.function) == expected
+            assert (await standby.read_row_versions(table, chunk, on_primary.function)).versions == versions
             assert len({version.digest for version in versions}) == expected.rows
             checked = await standby.check_indexes(table)
             assert checked is not None
@@ -147,13 +146,11 @@ async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: S
 
     async with KeyedTable.open(setup.dsn("a"), format_name(SCHEMA, TABLE)) as keyed:
         assert await keyed.is_unique(["id", "t"])
-        rows = await keyed.fetch_rows(
-            ["id", "t", COLUMN], [("2", "one", VALUE), ("3", "no label", VALUE)], is_supported_type
-        )
+        rows = await keyed.fetch_rows(["id", "t", COLUMN], [("2", "one", VALUE), ("3", "no label", VALUE)])
         assert rows == [{"id": "2", "t": "one", COLUMN: VALUE, "holdfast_row": "(2,b)", "k0": "0", "twice": "4"}]
     for name in ("public.guarded", "public.revoked"):
         async with KeyedTable.open(setup.dsn("a"), name) as keyed:
-            assert await keyed.fetch_rows(["id"], [("1",)], is_supported_type) == [{"id": "1"}]
+            assert await keyed.fetch_rows(["id"], [("1",)]) == [{"id": "1"}]
     assert "trap ran as" in setup.lab.server_log("b")
     setup.assert_contained()
 
@@ -282,7 +279,7 @@ async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup:
     proposal = await suggest_index(setup.primary.instance, DATABASE, OWNER, query)
     assert proposal is not None
     assert (proposal.schema, proposal.table, proposal.columns) == (SCHEMA, "big%s", (COLUMN,))
-    async with IndexBuilder.open(setup.dsn("a", "postgres"), DATABASE) as builder:
+    async with IndexBuilder.open(setup.dsn("a")) as builder:
         await builder.build(proposal, build_index_name(proposal), lambda progress: None)
         table = await builder.describe_table(SCHEMA, "big%s")
     assert table is not None

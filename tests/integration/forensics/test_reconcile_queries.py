@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.forensics.reconcile.queries import KeyedTable, list_databases
-from holdfast.forensics.reconcile.values import canonicalize, is_supported_type
+from holdfast.forensics.reconcile.queries import KeyedTable
+from holdfast.forensics.reconcile.values import canonicalize
 from holdfast.model.errors import ConfigurationError
 from tests.support.postgres.lab import PASSWORD, Lab
 
@@ -39,27 +39,26 @@ async def test_rows_are_matched_by_value_regardless_of_text_format(lab: Lab) -> 
     connection = await lab.connect("a")
     await connection.execute(TABLES)
     dsn = make_conninfo(connection.info.dsn, password=PASSWORD)
-    assert "postgres" in await list_databases(dsn)
     async with KeyedTable.open(dsn, "public.odd table") as table:
         assert list(table.types) == list(SPELLED)
         for column, text in SPELLED.items():
             value = canonicalize(text, table.types[column])
             assert value is not None, column
             absent = {"m": "no such mood", "n": "1.501", "v": "abcd", "c": "DE FR"}.get(column, value)
-            (row,) = await table.fetch_rows([column], [(value,), (absent,)], is_supported_type)
+            (row,) = await table.fetch_rows([column], [(value,), (absent,)])
             assert row["a key"] == "x"
             printed = row[column]
             assert printed is not None
             assert canonicalize(printed, table.types[column]) == value
             if absent != value:
-                assert await table.fetch_rows([column], [(absent,)], is_supported_type) == []
-        rows = await table.fetch_rows(["a key", "n"], [("x", "1.5"), ("y", "2"), ("y", "1")], is_supported_type)
+                assert await table.fetch_rows([column], [(absent,)]) == []
+        rows = await table.fetch_rows(["a key", "n"], [("x", "1.5"), ("y", "2"), ("y", "1")])
         assert [row["a key"] for row in rows] == ["x", "y"]
         unique = {name: await table.is_unique([name]) for name in ("a key", "n", "l", "v", "at", "u")}
         assert [name for name, holds in unique.items() if holds] == ["at"]
         assert await table.is_unique(["n", "u", "a key"])
     async with KeyedTable.open(dsn, "public.parts") as table:
-        assert await table.fetch_rows(["id"], [("1",)], is_supported_type) == [{"id": "1", "at": "2026-05-05"}]
+        assert await table.fetch_rows(["id"], [("1",)]) == [{"id": "1", "at": "2026-05-05"}]
         assert not await table.is_unique(["id"])
     with pytest.raises(ConfigurationError, match=r"table public\.none does not exist in postgres"):
         async with KeyedTable.open(dsn, "public.none"):

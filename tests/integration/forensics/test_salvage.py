@@ -11,7 +11,7 @@ from typing import Any, Literal
 import pytest
 
 from holdfast.config.timeouts import Timeouts
-from holdfast.forensics.lost.operations import drop_duplicate_reports, read_script
+from holdfast.forensics.lost.operations import drop_duplicate_reports
 from holdfast.forensics.lost.salvage import run
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
 from holdfast.postgres.wal import waldump
@@ -296,7 +296,7 @@ async def test_rows_of_diverged_standby_are_restored_once(
         assert get_notes(partial) == ""
     assert get_notes(complete) == ""
     assert drop_duplicate_reports([partial, complete]) == drop_duplicate_reports([complete, partial]) == [complete]
-    await run_script(lab, "b", read_script(complete))
+    await run_script(lab, "b", (Path(complete.evidence_dir) / RECOVERY_SCRIPT).read_text())
     assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [(1, "uno"), (3, "three"), (4, "four")]
 
 

@@ -28,7 +28,7 @@ NAME = build_index_name(PROPOSAL)
 async def shop(lab: Lab) -> AsyncIterator[IndexBuilder]:
     await lab.primary("a")
     await lab.execute("a", 'CREATE DATABASE "a ""b"" / c"')
-    async with IndexBuilder.open(superuser(lab), DATABASE) as builder, await client(lab) as connection:
+    async with IndexBuilder.open(superuser(lab)) as builder, await client(lab) as connection:
         await connection.execute('CREATE TABLE "The ""Order""" (id serial, "customer no" int, at int)')
         await connection.execute('INSERT INTO "The ""Order""" SELECT i, i, i FROM generate_series(1, 1000) i')
         yield builder
@@ -37,7 +37,7 @@ async def shop(lab: Lab) -> AsyncIterator[IndexBuilder]:
 def superuser(lab: Lab) -> str:
     settings = lab.settings_of("a")
     return psycopg.conninfo.make_conninfo(
-        host=settings.host, port=settings.port, user="postgres", password=PASSWORD, dbname="postgres"
+        host=settings.host, port=settings.port, user="postgres", password=PASSWORD, dbname=DATABASE
     )
 
 
@@ -127,7 +127,7 @@ from holdfast.tuning.advisor.index_builder import IndexBuilder
 from tests.integration.tuning.test_index_builder import DATABASE, NAME, PROPOSAL
 
 async def build() -> None:
-    async with IndexBuilder.open(sys.stdin.readline(), DATABASE) as builder:
+    async with IndexBuilder.open(sys.stdin.readline()) as builder:
         await builder.build(PROPOSAL, NAME, lambda progress: print(progress.phase, flush=True))
 
 asyncio.run(build())
@@ -154,7 +154,7 @@ async def test_server_aborts_build_when_builder_is_killed(shop: IndexBuilder, la
                 await asyncio.sleep(0.1)  # the server checks the client connection every two seconds
         await old.execute("COMMIT")
     assert [left.name for left in leftovers] == [NAME]
-    await shop.drop(leftovers[0])
+    await shop.drop_invalid(leftovers[0])
     assert await shop.list_invalid_indexes() == []
 
 
@@ -170,7 +170,7 @@ async def test_only_own_invalid_indexes_are_listed_and_dropped(shop: IndexBuilde
                 )
         (left,) = await shop.list_invalid_indexes()
         assert (left.schema, left.name, left.table) == ("public", NAME, 'The "Order"')
-        await shop.drop(left)
+        await shop.drop_invalid(left)
         assert await shop.list_invalid_indexes() == []
         cursor = await connection.execute("SELECT count(*) FROM pg_index WHERE NOT indisvalid")
         assert await cursor.fetchone() == (1,)

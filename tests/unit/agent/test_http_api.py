@@ -22,6 +22,7 @@ from tests.support.project_files import ROOT
 from tests.support.proxy.cluster import until
 
 PUBLIC = {"/primary", "/replica", "/health", "/fresh", "/node", "/policy", "/metrics"}
+RETURNS_DATA = {"/worker", "/lost/file", "/captures/file"}
 
 WITNESS_WITH_FEW_FILES = """
 import asyncio, resource, sys
@@ -50,19 +51,22 @@ def compose(settings: WitnessSettings) -> tuple[Witness, AgentApi]:
     dcs, timeouts = MemoryDcs("main"), settings.timeouts
     clients = HttpPeerClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
     witness = Witness(settings, dcs, *clients, EventLog(dcs, "w", timeouts))
-    return witness, AgentApi(settings.api, "operator", witness, build_service_routes(), read_token="reader", events={})
+    return witness, AgentApi(
+        settings.api, "operator", witness, build_service_routes(settings, witness), read_token="reader", events={}
+    )
 
 
 async def test_every_route_requires_a_token_unless_listed_as_public(settings: WitnessSettings) -> None:
     _, api = compose(settings)
     assert set(api.server.pages) == PUBLIC
+    assert {route.path for route in api.server.routes} >= RETURNS_DATA
     await api.start()
     try:
         async with aiohttp.ClientSession(f"http://127.0.0.1:{settings.api.port}") as client:
             for token in ("", "wrong", "reader", "operator", ""):  # the last round reuses an authenticated connection
                 headers = {"Authorization": f"Bearer {token}"} if token else {}
                 for route in api.server.routes:
-                    only_reads = route.method == "GET" or route.path == "/outcomes"
+                    only_reads = (route.method == "GET" and route.path not in RETURNS_DATA) or route.path == "/outcomes"
                     async with client.request(route.method, route.path, headers=headers) as response:
                         is_allowed = token == "operator" or (token == "reader" and only_reads)
                         assert (response.status != 401) == is_allowed, (route.path, token)

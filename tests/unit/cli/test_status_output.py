@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 from dataclasses import replace
-from pathlib import Path
 
 import click
 import pytest
@@ -12,7 +11,7 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from holdfast.cli import _COMMANDS, main
-from holdfast.cli.output import directory_option, expand_commands
+from holdfast.cli.output import cluster_options, expand_commands
 from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status
 from holdfast.config.policy import DEFAULT_POLICY
@@ -22,11 +21,11 @@ from holdfast.ops.status import ClusterStatus, NodeStatus
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
 CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")
 STATUS = ClusterStatus(
-    directory="/data", running=True, supervised=True, dcs_reachable=True, epoch=3, phase="serving", primary="n1",
+    location="/data", running=True, supervised=True, dcs_reachable=True, epoch=3, phase="serving", primary="n1",
     primary_lost=None,
     durability="ANY 1 of n2, n3", quorum="ANY 1", paused=False,
     unreadable_nodes=(), wait_reason=None, tolerates_primary=True,
-    tolerates_standbys=1, tolerates="the primary", write_address="127.0.0.1:1", read_address="127.0.0.1:2",
+    tolerates_standbys=1, tolerates="the primary", proxies=(),
     healthy=True, nodes=(PRIMARY, CLONING), voters=(), votes_needed=2, planned_switchover=None, blockers=(),
     proxy_restrictions=(), problems=(),
 )  # fmt: skip
@@ -76,8 +75,8 @@ def test_failover_in_progress_is_shown() -> None:
 
 
 @click.command()
-@directory_option
-def hinting(directory: Path) -> None:
+@cluster_options
+def hinting() -> None:
     """Print four kinds of hint."""
     click.echo(
         expand_commands("`holdfast approve`, `holdfast policy set a=b`, `holdfast up --dir x`, `holdfast version`")
@@ -91,6 +90,10 @@ def test_hints_include_selected_directory(monkeypatch: pytest.MonkeyPatch) -> No
     assert plain.strip() == "`holdfast approve`, `holdfast policy set a=b`, `holdfast up --dir x`, `holdfast version`"
     assert elsewhere.strip() == (
         "`holdfast approve --dir '/data/my cluster'`, `holdfast policy set a=b --dir '/data/my cluster'`, "
+        "`holdfast up --dir x`, `holdfast version`"
+    )
+    assert CliRunner().invoke(main, ["hinting", "--config", "c.toml"]).output.strip() == (
+        "`holdfast approve --config c.toml`, `holdfast policy set a=b --config c.toml`, "
         "`holdfast up --dir x`, `holdfast version`"
     )
 

@@ -177,7 +177,7 @@ class LossVerifier:
         self.problems += describe_incomplete_salvage(reports)
         rows: dict[TransactionKey, list[operations.SalvagedRow]] = defaultdict(list)
         for report in operations.drop_duplicate_reports(reports):
-            for row in operations.read_salvaged_rows(report):
+            for row in await operations.read_salvaged_rows(self._cluster, report):
                 rows[report.timeline, row.xid].append(row)
         history, ledger_transactions = self._workload.history, self._ledger_transactions()
         dsn = await self._cluster.reader_dsn(self._primary)
@@ -244,7 +244,7 @@ class LossVerifier:
         """Run the salvage scripts and return the number of rows that are still missing or different."""
         for report in operations.drop_duplicate_reports(list(reports)):
             if report.salvage is not None:
-                await self._run_script(operations.read_script(report))
+                await self._run_script(await operations.read_script(self._cluster, report))
         await connection.execute("SET search_path = pg_catalog")
         copies = Counter((r.writer, r.sequence, r.payload) for r in await read_rows(connection, self._workload.schema))
         unrestored = sum(copies[(*key, self._workload.expected_payload(*key))] != 1 for key in lost)

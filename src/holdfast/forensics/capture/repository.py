@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import fcntl
 import hashlib
@@ -178,6 +179,18 @@ def verify_capture(directory: Path) -> tuple[CaptureManifest, list[VerificationP
     return capture, problems
 
 
+class StoredCapture:
+    """A capture that a command has named, in the worker of the node that stores it."""
+
+    def __init__(self, captures_dir: Path, name: str) -> None:
+        if not name.startswith("epoch-") or "/" in name:
+            raise ConfigurationError(f"{name!r} is not the name of a capture. See `holdfast capture list`")
+        self._directory = captures_dir / name
+
+    async def verify(self) -> tuple[CaptureManifest, list[VerificationProblem]]:
+        return await asyncio.to_thread(verify_capture, self._directory)
+
+
 def _verify_file(path: Path, file: CapturedFile) -> str:
     try:
         with path.open("rb") as stored:
@@ -194,16 +207,21 @@ def _verify_file(path: Path, file: CapturedFile) -> str:
     return "" if digest.hexdigest() == file.sha256 else "checksum mismatch"
 
 
+def create_target(target: Path) -> None:
+    """Create a new private directory for a copy of a capture. Raises `ConfigurationError`."""
+    try:
+        target.mkdir(mode=0o700, parents=True)
+    except OSError as error:
+        raise ConfigurationError(f"could not create {target}: {error.strerror}. Specify a new directory") from error
+
+
 def decrypt_capture(directory: Path, identity_file: Path, target: Path) -> list[Path]:
     """Decrypt a capture into the new directory ``target`` and return the paths written.
 
     Raises `ConfigurationError` for invalid arguments, and `HostEnvironmentError` for a wrong key or a write error.
     """
     decryptor, capture = Decryptor(identity_file), read_capture(directory)
-    try:
-        target.mkdir(mode=0o700, parents=True)
-    except OSError as error:
-        raise ConfigurationError(f"could not create {target}: {error.strerror}. Specify a new directory") from error
+    create_target(target)
     written = []
     for file in capture.files:
         stored, plain = (

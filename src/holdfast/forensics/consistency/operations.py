@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import send_request
+from holdfast.api.worker import Worker, start_worker
 from holdfast.config.timeouts import Timeouts
 from holdfast.forensics.consistency import rules
 from holdfast.forensics.consistency.queries import (
@@ -73,12 +73,16 @@ async def compare_standbys(
         if name not in standbys:
             role = "the primary" if name == primary else "not a node of this cluster"
             raise ConfigurationError(f"{name} is {role}; the standbys are {', '.join(standbys)}")
-    return [
-        await _StandbyComparison(
-            cluster, primary, node, cluster_state.committed.epoch, throttle, check_indexes, progress
-        ).run(tables)
-        for node in nodes or standbys
-    ]
+    reports, epoch = [], cluster_state.committed.epoch
+    async with start_worker(cluster, primary) as primary_worker:
+        for node in nodes or standbys:
+            async with start_worker(cluster, node) as worker:
+                workers = {primary: primary_worker, node: worker}
+                comparison = _StandbyComparison(
+                    cluster, workers, primary, node, epoch, throttle, check_indexes, progress
+                )
+                reports.append(await comparison.run(tables))
+    return reports
 
 
 async def exclude_from_reads(cluster: ClusterClient, node: str) -> str:
@@ -89,6 +93,7 @@ async def exclude_from_reads(cluster: ClusterClient, node: str) -> str:
 @dataclass(slots=True)
 class _StandbyComparison:
     cluster: ClusterClient
+    workers: Mapping[str, Worker]
     primary_name: str
     node: str
     timeline: int
@@ -112,11 +117,10 @@ class _StandbyComparison:
             tables_by_database = await self._list_tables(table_names)
             primary_lsn, replayed_lsn = await self._read_lsns()
             for database, tables in tables_by_database.items():
-                async with AsyncExitStack() as stack:
-                    primary, standby = await self._connect_both(stack, database)
-                    for table in tables:
-                        await self._compare_table(primary, standby, table)
-                        await primary.release_table()
+                primary, standby = await self._connect_both(database)
+                for table in tables:
+                    await self._compare_table(primary, standby, table)
+                    await primary.release_table()
         except PostgresError as error:
             raise HoldfastError(f"could not compare {self.node} with {self.primary_name}: {error}") from error
         return ConsistencyReport(
@@ -125,27 +129,23 @@ class _StandbyComparison:
             self._undecided, tuple(self._skipped), self._indexes, tuple(self._damage),
         )  # fmt: skip
 
-    async def _connect_both(self, stack: AsyncExitStack, database: str) -> tuple[ConsistencyReader, ConsistencyReader]:
-        primary = await stack.enter_async_context(self._connect(self.primary_name, database))
-        standby = await stack.enter_async_context(self._connect(self.node, database, primary))
-        return primary, standby
+    async def _connect_both(self, database: str) -> tuple[ConsistencyReader, ConsistencyReader]:
+        return await self._connect(self.primary_name, database), await self._connect(self.node, database)
 
-    def _connect(
-        self, node: str, database: str, primary: ConsistencyReader | None = None
-    ) -> AbstractAsyncContextManager[ConsistencyReader]:
-        return ConsistencyReader.open(node, self.cluster.superuser_dsn(node, database), primary)
+    async def _connect(self, node: str, database: str) -> ConsistencyReader:
+        """Connect through the node's worker, which closes its previous connection."""
+        return await self.workers[node].open(ConsistencyReader, database, node)
 
     async def _list_tables(self, table_names: Sequence[str]) -> dict[str, list[ComparedTable]]:
         by_database: dict[str, list[ComparedTable]] = {}
-        async with self._connect(self.primary_name, "postgres") as connection:
-            databases, self._block_bytes = await connection.list_databases(), await connection.read_block_size()
+        connection = await self._connect(self.primary_name, "postgres")
+        databases, self._block_bytes = await connection.list_databases(), await connection.read_block_size()
         for database in databases:
             if "\N{REPLACEMENT CHARACTER}" in database:
                 self._skipped.append(f"{format_name(database)}: the database name is not valid UTF-8")
                 continue
-            async with self._connect(self.primary_name, database) as connection:
-                all_tables = await connection.list_tables(database)
-                by_database[database] = [t for t in all_tables if not table_names or str(t) in table_names]
+            all_tables = await (await self._connect(self.primary_name, database)).list_tables(database)
+            by_database[database] = [t for t in all_tables if not table_names or str(t) in table_names]
         named = {str(table) for tables in by_database.values() for table in tables}
         missing = [name for name in table_names if name not in named]
         if missing:
@@ -157,9 +157,8 @@ class _StandbyComparison:
         return {database: tables for database, tables in by_database.items() if tables}
 
     async def _read_lsns(self) -> tuple[str, str]:
-        async with AsyncExitStack() as stack:
-            primary, standby = await self._connect_both(stack, "postgres")
-            return str(await primary.read_insert_lsn()), str(await standby.read_replay_lsn())
+        primary, standby = await self._connect_both("postgres")
+        return str(await primary.read_insert_lsn()), str(await standby.read_replay_lsn())
 
     async def _compare_table(
         self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable
@@ -197,7 +196,7 @@ class _StandbyComparison:
         await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
         differing = []
         for chunk, primary_sum in zip(chunks, before, strict=True):
-            standby_sum = await standby.compute_checksum(table, chunk)
+            standby_sum = await standby.compute_checksum(table, chunk, primary_sum.function)
             if standby_sum != primary_sum and standby_sum != await primary.compute_checksum(table, chunk):
                 differing.append(chunk)
             self._rows += primary_sum.rows
@@ -212,16 +211,16 @@ class _StandbyComparison:
         """Compare a chunk row by row, repeatedly, because only a real difference persists."""
         rechecks = rules.RecheckTracker(_MAX_RECHECKS)
         while True:
-            before, oldest_running = await primary.read_row_versions(table, chunk)
+            before = await primary.read_row_versions(table, chunk)
             await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
-            standby_versions, _unused = await standby.read_row_versions(table, chunk)
-            after, _unused = await primary.read_row_versions(table, chunk)
+            on_standby = await standby.read_row_versions(table, chunk, before.function)
+            after = await primary.read_row_versions(table, chunk)
             difference = rechecks.evaluate(
                 rules.compare_snapshots(
-                    rules.build_row_snapshot(before),
-                    oldest_running,
-                    rules.build_row_snapshot(standby_versions),
-                    rules.build_row_snapshot(after),
+                    rules.build_row_snapshot(before.versions),
+                    before.oldest_running,
+                    rules.build_row_snapshot(on_standby.versions),
+                    rules.build_row_snapshot(after.versions),
                 )
             )
             if difference is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import psycopg
@@ -14,7 +14,7 @@ from holdfast.forensics.consistency.rules import RowVersion
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier
-from holdfast.postgres.as_owner import SETTINGS, OwnerReader, build_text_expression, fetch_bound
+from holdfast.postgres.as_owner import SETTINGS, OwnerFunction, OwnerReader, build_text_expression, fetch_bound
 from holdfast.postgres.session import connect, format_error
 
 T = TypeVar("T")
@@ -98,10 +98,20 @@ class BlockRange:
 
 @dataclass(frozen=True, slots=True)
 class ChunkChecksum:
-    """Row count and hash of the visible rows in a block range."""
+    """Row count and hash of the visible rows in a block range, and the function that read them."""
 
     rows: int
     digest: int
+    function: OwnerFunction = field(compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkRows:
+    """Visible rows of a block range, the oldest XID running before the read, and the function that read them."""
+
+    versions: list[RowVersion]
+    oldest_running: int
+    function: OwnerFunction
 
 
 class ComparisonAbortedError(PostgresError):
@@ -117,31 +127,27 @@ class DataCorruptedError(PostgresError):
 
 
 class ConsistencyReader:
-    """Connection to one database on one server."""
+    """Connection to one database on one server.
 
-    def __init__(
-        self, node: str, connection: psycopg.AsyncConnection[tuple[Any, ...]], primary: ConsistencyReader | None
-    ) -> None:
+    Reading a chunk on the primary creates a function there. A standby is given that function, so it can read the chunk
+    only after the primary has read it and `wait_for_replay` has returned.
+    """
+
+    def __init__(self, node: str, connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
         self._node = node
         self._connection = connection
-        self._reader: OwnerReader = OwnerReader(connection) if primary is None else primary._reader
+        self._reader = OwnerReader(connection)
 
     @classmethod
     @asynccontextmanager
-    async def open(
-        cls, node: str, dsn: str, primary: ConsistencyReader | None = None
-    ) -> AsyncIterator[ConsistencyReader]:
-        """Connect to the server. Raises `PostgresError`.
-
-        A standby uses functions that ``primary`` creates, so it can read a chunk only after the primary has read it and
-        `wait_for_replay` has returned.
-        """
+    async def open(cls, dsn: str, node: str) -> AsyncIterator[ConsistencyReader]:
+        """Connect to the server of ``node``. Raises `PostgresError`."""
         try:
             connection = await connect(dsn, _SETTINGS, connect_timeout=10, prepare_threshold=None)
         except psycopg.Error as error:
             raise PostgresError(format_error(error)) from error
         async with connection:
-            yield cls(node, connection, primary)
+            yield cls(node, connection)
 
     async def list_databases(self) -> list[str]:
         return [name for (name,) in await self._fetch(_DATABASES_QUERY)]
@@ -157,20 +163,24 @@ class ConsistencyReader:
         """Return True if the table has been neither dropped nor rewritten."""
         return await self._fetch(_FILENODE_QUERY, (table.oid,)) == [(table.filenode,)]
 
-    async def compute_checksum(self, table: ComparedTable, chunk: BlockRange) -> ChunkChecksum:
-        ((rows, digest),) = await self._read(_CHECKSUM_COLUMNS, table, chunk)
-        return ChunkChecksum(int(rows), int(digest))
+    async def compute_checksum(
+        self, table: ComparedTable, chunk: BlockRange, function: OwnerFunction | None = None
+    ) -> ChunkChecksum:
+        ((rows, digest),), function = await self._read(_CHECKSUM_COLUMNS, table, chunk, function)
+        return ChunkChecksum(int(rows), int(digest), function)
 
-    async def read_row_versions(self, table: ComparedTable, chunk: BlockRange) -> tuple[list[RowVersion], int]:
-        """Return the visible row versions of a chunk and the oldest XID that was running before the read."""
+    async def read_row_versions(
+        self, table: ComparedTable, chunk: BlockRange, function: OwnerFunction | None = None
+    ) -> ChunkRows:
         ((oldest,),) = await self._fetch(_OLDEST_XID_QUERY)
         columns = ", ".join(f"t.{quote_identifier(name)}" for name in table.key)
         key_text = build_text_expression(f"ROW({columns})") if table.key else "''"
         versions = []
-        for ctid, xmin, xmax, digest, key in await self._read(f"{_ROW_COLUMNS}, {key_text}", table, chunk):
+        rows, function = await self._read(f"{_ROW_COLUMNS}, {key_text}", table, chunk, function)
+        for ctid, xmin, xmax, digest, key in rows:
             block, offset = map(int, ctid.strip("()").split(","))
             versions.append(RowVersion(block, offset, int(xmin), int(xmax), int(digest), key))
-        return versions, oldest
+        return ChunkRows(versions, oldest, function)
 
     async def release_table(self) -> None:
         """Drop the temporary objects that depend on the table last read. Raises PostgresError."""
@@ -222,17 +232,19 @@ class ConsistencyReader:
                 errors.append(f"{format_name(table.database, *name)}: {error}")
         return len(indexes), errors
 
-    async def _read(self, values: str, table: ComparedTable, chunk: BlockRange) -> list[list[Any]]:
+    async def _read(
+        self, values: str, table: ComparedTable, chunk: BlockRange, function: OwnerFunction | None
+    ) -> tuple[list[list[Any]], OwnerFunction]:
         """Select ``values``, expressions of type text, from a chunk with the privileges of the table's owner."""
         name = quote_identifier(table.schema, table.name)
         query = f"SELECT ARRAY[{values}] FROM ONLY {name} AS t WHERE t.ctid >= '({chunk.first},0)'::tid"
         if chunk.end is not None:
             query += f" AND t.ctid < '({chunk.end},0)'::tid"
 
-        async def read() -> list[list[Any]]:
-            return await fetch_bound(
-                self._connection, await self._reader.bind(table.oid, (table.schema, table.name), query)
-            )
+        async def read() -> tuple[list[list[Any]], OwnerFunction]:
+            arguments = table.oid, (table.schema, table.name), query
+            used = function or await self._reader.get_function(*arguments)
+            return await fetch_bound(self._connection, used.build_call(*arguments)), used
 
         return await self._retry(read)
 

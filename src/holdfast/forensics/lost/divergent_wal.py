@@ -30,6 +30,8 @@ from holdfast.system.files import write_durably
 
 _log = structlog.get_logger(__name__)
 
+EVIDENCE_DIR = "evidence"
+"""Subdirectory of ``node.state_dir`` with one directory for each report."""
 REPORT_FILE = "lost.json"
 MAX_COPY_BYTES = 1024**3
 """Divergent WAL larger than this is analyzed but not copied."""
@@ -59,7 +61,7 @@ async def build_lost_transaction_report(
     local_history = await asyncio.to_thread(read_history, wal_dir, local_end.timeline) or ()
     divergence = find_divergence_point(local_end, local_history, timeline, history)
     incarnation = instance.layout.read_incarnation() or "00000000"
-    target = instance.state_dir / "evidence" / f"epoch-{timeline}-{incarnation}"
+    target = instance.state_dir / EVIDENCE_DIR / f"epoch-{timeline}-{incarnation}"
     progress("copying divergent WAL", None)
     control = await read_control(instance.installation, instance.layout.data_dir, instance.user)
     omitted = await asyncio.to_thread(
@@ -90,7 +92,7 @@ async def build_lost_transaction_report(
 
 def read_lost_transaction_reports(state_dir: Path) -> list[LostTransactionReport]:
     """Return this node's reports, oldest first. Raises `StoredStateError` if one is invalid."""
-    paths = sorted((state_dir / "evidence").glob(f"*/{REPORT_FILE}"), key=lambda p: p.stat().st_mtime)
+    paths = sorted((state_dir / EVIDENCE_DIR).glob(f"*/{REPORT_FILE}"), key=lambda p: p.stat().st_mtime)
     return [LostTransactionReport.from_json(path.read_bytes()) for path in paths]
 
 

@@ -1,30 +1,24 @@
-"""Retrieval of lost transaction reports from the agents, and of salvaged rows from local files."""
+"""Retrieval of lost transaction reports and salvaged rows from the agents."""
 
 from __future__ import annotations
 
 import json
 import re
+import tempfile
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PurePath
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.api.worker import start_worker
 from holdfast.forensics.lost import loss_proof
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, PostgresError
 from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
-from holdfast.model.quoting import format_name
 
 _RELFILENODE_KEY = re.compile(r"\d+/\d+/\d+")
-_DATABASES_SQL = "SELECT oid, datname FROM pg_database WHERE datallowconn"
-_RELATION_NAMES_SQL = """
-SELECT k.key, current_database(), n.nspname, c.relname
-  FROM unnest(%s::text[]) AS k (key)
-  JOIN pg_class c ON c.oid = pg_filenode_relation(split_part(k.key, '/', 1)::oid, split_part(k.key, '/', 3)::oid)
-  JOIN pg_namespace n ON n.oid = c.relnamespace
-"""
 
 
 async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactionReport], list[str]]:
@@ -81,41 +75,74 @@ class SalvagedRow:
     after: dict[str, str | None] | None
 
 
-def read_salvaged_rows(report: LostTransactionReport, table: str | None = None) -> Iterator[SalvagedRow]:
-    """Yield the salvaged rows by table, in commit order. Must run on the host of the report's node.
+class SalvageCopy:
+    """Private temporary copies of salvaged rows and recovery scripts, which are removed when the context ends.
 
-    Raises `HostEnvironmentError` if a file is unreadable and `ConfigurationError` for an unknown table.
+    A file can be read once it has been downloaded. Downloads raise `HostEnvironmentError` or `AgentUnavailableError`.
     """
-    files = {} if report.salvage is None else report.salvage.files
-    if table is not None and table not in files:
-        raise ConfigurationError(f"no salvaged rows for table {table}; available: {', '.join(files) or 'none'}")
-    for name, file in files.items():
-        if table in (None, name):
-            for line in _read_lines(report, file):
+
+    def __init__(self, cluster: ClusterClient) -> None:
+        self._cluster = cluster
+        self._directory = tempfile.TemporaryDirectory(prefix="holdfast-lost-")
+        self._paths: dict[tuple[str, str, str], Path] = {}
+
+    def __enter__(self) -> SalvageCopy:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._directory.cleanup()
+
+    async def download_rows(self, report: LostTransactionReport, table: str | None = None) -> None:
+        """Download the rows of one table or of all. Raises `ConfigurationError` for an unknown table."""
+        for file in _select_row_files(report, table).values():
+            await self._download(report, file)
+
+    async def download_script(self, report: LostTransactionReport) -> None:
+        await self._download(report, RECOVERY_SCRIPT)
+
+    def read_rows(self, report: LostTransactionReport, table: str | None = None) -> Iterator[SalvagedRow]:
+        """Yield the salvaged rows by table, in commit order."""
+        for name, file in _select_row_files(report, table).items():
+            for line in self._read_lines(report, file):
                 yield SalvagedRow(table=name, **json.loads(line))
 
+    def read_script_lines(self, report: LostTransactionReport) -> Iterator[str]:
+        """Yield the lines of the recovery script, with line endings."""
+        return self._read_lines(report, RECOVERY_SCRIPT)
 
-def read_script(report: LostTransactionReport) -> str:
-    """Return the recovery script of a report. Raises `HostEnvironmentError`."""
-    return "".join(read_script_lines(report))
+    async def _download(self, report: LostTransactionReport, file: str) -> None:
+        node, target = report.member.node, Path(self._directory.name, str(len(self._paths)))
+        await self._cluster.download(node, "/lost/file", f"{PurePath(report.evidence_dir).name}/{file}", target)
+        self._paths[node, report.evidence_dir, file] = target
 
-
-def read_script_lines(report: LostTransactionReport) -> Iterator[str]:
-    """Yield the lines of the recovery script, with line endings. Raises `HostEnvironmentError`."""
-    return _read_lines(report, RECOVERY_SCRIPT)
-
-
-def _read_lines(report: LostTransactionReport, file: str) -> Iterator[str]:
-    path = Path(report.evidence_dir) / file
-    try:
+    def _read_lines(self, report: LostTransactionReport, file: str) -> Iterator[str]:
+        path = self._paths[report.member.node, report.evidence_dir, file]
         # A carriage return may be part of a value.
         with path.open(encoding="utf-8", errors="surrogateescape", newline="\n") as lines:
             yield from lines
-    except OSError as error:
-        raise HostEnvironmentError(
-            f"could not read {path}: {error.strerror}. Run the command on the host of {report.member.node} as the "
-            "agent's user"
-        ) from error
+
+
+def _select_row_files(report: LostTransactionReport, table: str | None) -> dict[str, str]:
+    files = {} if report.salvage is None else report.salvage.files
+    if table is not None and table not in files:
+        raise ConfigurationError(f"no salvaged rows for table {table}; available: {', '.join(files) or 'none'}")
+    return {name: file for name, file in files.items() if table in (None, name)}
+
+
+async def read_salvaged_rows(
+    cluster: ClusterClient, report: LostTransactionReport, table: str | None = None
+) -> list[SalvagedRow]:
+    """Return the salvaged rows by table, in commit order. Raises the errors of `SalvageCopy`."""
+    with SalvageCopy(cluster) as copy:
+        await copy.download_rows(report, table)
+        return list(copy.read_rows(report, table))
+
+
+async def read_script(cluster: ClusterClient, report: LostTransactionReport) -> str:
+    """Return the recovery script of a report. Raises the errors of `SalvageCopy`."""
+    with SalvageCopy(cluster) as copy:
+        await copy.download_script(report)
+        return "".join(copy.read_script_lines(report))
 
 
 async def _resolve_relation_names(
@@ -136,27 +163,16 @@ async def _resolve_relation_names(
 
 async def _query_relation_names(cluster: ClusterClient, keys: Iterable[str]) -> dict[str, str]:
     """Look up relation names on the primary. Dropped relations are omitted, as are all if there is no primary."""
-    import psycopg
+    from holdfast.postgres.catalog import CatalogReader  # loads psycopg, which most commands do not need
 
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
         return {}
     names: dict[str, str] = {}
-    leader = cluster_state.leader.node
-    try:
-        databases = await _run_query(cluster.superuser_dsn(leader, "postgres"), _DATABASES_SQL)
-        for oid, name in databases:
-            database_keys = [key for key in keys if key.split("/")[1] == str(oid)]
-            if database_keys:
-                rows = await _run_query(cluster.superuser_dsn(leader, name), _RELATION_NAMES_SQL, database_keys)
-                names |= {key: format_name(*parts) for key, *parts in rows}
-    except psycopg.Error:
-        return names
+    with suppress(PostgresError, AgentUnavailableError):
+        async with start_worker(cluster, cluster_state.leader.node) as worker:
+            databases = await (await worker.open(CatalogReader, "postgres")).list_databases()
+            for oid, name in databases.items():
+                if database_keys := [key for key in keys if key.split("/")[1] == str(oid)]:
+                    names |= await (await worker.open(CatalogReader, name)).find_relation_names(database_keys)
     return names
-
-
-async def _run_query(dsn: str, query: str, *values: object) -> list[tuple[Any, ...]]:
-    from holdfast.postgres.session import connect
-
-    async with await connect(dsn) as connection:
-        return await (await connection.execute(query.encode(), values or None)).fetchall()

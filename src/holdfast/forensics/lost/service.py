@@ -1,22 +1,30 @@
-"""The agent's hook and HTTP route for lost transactions."""
+"""The agent's hook and HTTP routes for lost transactions."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import re
+from pathlib import Path
 
 import structlog
 from aiohttp import web
 
-from holdfast.api.service import ServiceRoute
-from holdfast.forensics.lost.divergent_wal import build_lost_transaction_report
+from holdfast.api.service import ServiceRoute, build_file_route
+from holdfast.forensics.lost.divergent_wal import (
+    EVIDENCE_DIR,
+    build_lost_transaction_report,
+    read_lost_transaction_reports,
+)
 from holdfast.model.errors import HostEnvironmentError, PostgresError, StoredStateError
-from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
+from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport, WalAnalysisFailure
 from holdfast.model.lsn import WalPosition
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.rejoin import ProgressCallback, RewindSource
 
 log = structlog.get_logger(__name__)
+
+_DOWNLOADABLE = rf"epoch-[^/]+/({re.escape(RECOVERY_SCRIPT)}|rows/[^/]+)"
+"""The files that commands need. The other evidence, such as the server log, stays on the node."""
 
 
 async def report_lost_transactions(
@@ -32,14 +40,15 @@ async def report_lost_transactions(
         return WalAnalysisFailure(str(error))
 
 
-def build_routes(read_reports: Callable[[], list[LostTransactionReport]]) -> list[ServiceRoute]:
-    """Return ``GET /lost``, which calls ``read_reports`` in a thread."""
+def build_routes(state_dir: Path | None) -> list[ServiceRoute]:
+    """Return ``GET /lost`` and ``GET /lost/file``. A witness has no ``state_dir``."""
 
     async def handle(request: web.Request) -> web.Response:
         try:
-            reports = await asyncio.to_thread(read_reports)
+            reports = [] if state_dir is None else await asyncio.to_thread(read_lost_transaction_reports, state_dir)
         except (StoredStateError, OSError) as error:
             raise web.HTTPInternalServerError(text=f"{error}\n") from error
         return web.json_response(body=b"[" + b",".join(report.to_json() for report in reports) + b"]")
 
-    return [ServiceRoute("GET", "/lost", handle)]
+    root = None if state_dir is None else state_dir / EVIDENCE_DIR
+    return [ServiceRoute("GET", "/lost", handle), build_file_route("/lost/file", root, _DOWNLOADABLE)]

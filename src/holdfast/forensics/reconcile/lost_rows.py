@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from holdfast.forensics.lost.operations import SalvagedRow, read_salvaged_rows
+from holdfast.forensics.lost.operations import SalvageCopy, SalvagedRow
 from holdfast.forensics.lost.types import RowValues
 from holdfast.forensics.reconcile.matcher import LostRow, ReconcileSpec
 from holdfast.forensics.reconcile.rules import LostChange, RowImage
@@ -27,6 +27,8 @@ class LostRowSource:
     """Salvaged transactions of all reports, deduplicated and ordered by timeline and commit LSN."""
 
     reports: Sequence[LostTransactionReport]
+    copy: SalvageCopy
+    """The source of the rows, which must be downloaded before they are read."""
     transactions: list[LostTransactionRef] = field(init=False)
     _indexes: dict[tuple[int, int], int] = field(init=False)
 
@@ -49,7 +51,7 @@ class LostRowSource:
         for report in self.reports:
             if report.salvage is None or (table is not None and table not in report.salvage.files):
                 continue
-            for row in read_salvaged_rows(report, table):
+            for row in self.copy.read_rows(report, table):
                 if (index := self._indexes.get((id(report), row.xid))) is not None:
                     yield index, row
 

@@ -9,18 +9,19 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from holdfast.api.client import ClusterClient
+from holdfast.api.worker import Worker, start_worker
 from holdfast.forensics.lost.loss_proof import find_salvage_gaps
-from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
+from holdfast.forensics.lost.operations import SalvageCopy, drop_duplicate_reports, read_lost_reports
 from holdfast.forensics.reconcile import matcher
 from holdfast.forensics.reconcile.ledger_file import ReadProgressCallback
 from holdfast.forensics.reconcile.lost_rows import LostRowSource, LostTransactionRef, compute_digest, make_row_image
-from holdfast.forensics.reconcile.queries import KeyedTable, list_databases
+from holdfast.forensics.reconcile.queries import KeyedTable
 from holdfast.forensics.reconcile.rules import ACTION_REQUIRED, ReconcileAction, RowImage, RowKey, get_action
 from holdfast.forensics.reconcile.seen_keys import SeenKeys
 from holdfast.forensics.reconcile.selection import DependencyTracker, ReapplySelection, select_transactions
-from holdfast.forensics.reconcile.values import is_supported_type
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.quoting import format_name
+from holdfast.postgres.catalog import CatalogReader
 
 LOOKUP_BATCH_SIZE = 1000
 MAX_LISTED = 1000
@@ -103,26 +104,33 @@ async def reconcile(
         raise HoldfastError("cannot reconcile: no primary is available. See `holdfast status`")
     reports, unreachable = await read_lost_reports(cluster)
     missing = find_salvage_gaps(await cluster.events(), reports, unreachable, cluster_state.epoch)
-    lost = LostRowSource(drop_duplicate_reports(reports))
-    table = request.table or _get_only_table(lost.tables)
-    node = cluster_state.leader.node
-    databases = await list_databases(cluster.superuser_dsn(node, "postgres"))
+    with SalvageCopy(cluster) as copy:
+        lost = LostRowSource(drop_duplicate_reports(reports), copy)
+        table = request.table or _get_only_table(lost.tables)
+        async with start_worker(cluster, cluster_state.leader.node) as worker:
+            keyed_table = await _open_table(worker, table)
+            types = await keyed_table.get_column_types()
+            spec = _build_spec(request, table, types)
+            is_unique = await keyed_table.is_unique([pair.column for pair in request.keys])
+            for report in lost.reports:
+                await copy.download_rows(report)
+            result = ReconcileResult(table, is_unique, missing, unreachable, lost.transactions)
+            columns = lost.find_common_columns(table, list(types))
+            rows, kinds = lost.load_table(table, spec, columns)
+            work = _ReconcileRun(keyed_table, spec, columns, rows, kinds, result, on_finding)
+            await work.run(request.ledger, on_progress)
+        result.selection = _add_dependencies(work.build_selection(), lost, work.find_restored())
+    return result
+
+
+async def _open_table(worker: Worker, table: str) -> KeyedTable:
+    databases = (await (await worker.open(CatalogReader, "postgres")).list_databases()).values()
     database = next((d for d in databases if table.startswith(f"{format_name(d)}.") and table.count(".") >= 2), None)
     if database is None:
         raise ConfigurationError(
             f"--table {table}: expected DATABASE.SCHEMA.TABLE; available databases: {', '.join(databases)}"
         )
-    name = table.removeprefix(f"{format_name(database)}.")
-    async with KeyedTable.open(cluster.superuser_dsn(node, database), name) as keyed_table:
-        spec = _build_spec(request, table, keyed_table)
-        is_unique = await keyed_table.is_unique([pair.column for pair in request.keys])
-        result = ReconcileResult(table, is_unique, missing, unreachable, lost.transactions)
-        columns = lost.find_common_columns(table, list(keyed_table.types))
-        rows, kinds = lost.load_table(table, spec, columns)
-        work = _ReconcileRun(keyed_table, spec, columns, rows, kinds, result, on_finding)
-        await work.run(request.ledger, on_progress)
-    result.selection = _add_dependencies(work.build_selection(), lost, work.find_restored())
-    return result
+    return await worker.open(KeyedTable, database, table.removeprefix(f"{format_name(database)}."))
 
 
 def _get_only_table(tables: Sequence[str]) -> str:
@@ -132,13 +140,13 @@ def _get_only_table(tables: Sequence[str]) -> str:
     raise ConfigurationError(f"--table DATABASE.SCHEMA.TABLE is required: {problem}")
 
 
-def _build_spec(request: ReconcileRequest, table: str, keyed_table: KeyedTable) -> matcher.ReconcileSpec:
+def _build_spec(request: ReconcileRequest, table: str, types: dict[str, str]) -> matcher.ReconcileSpec:
     for option, pairs in (("--key", request.keys), ("--compare", request.compared)):
         for pair in pairs:
-            if pair.column not in keyed_table.types:
-                shown = ", ".join(list(keyed_table.types)[:_MAX_COLUMNS_SHOWN])
+            if pair.column not in types:
+                shown = ", ".join(list(types)[:_MAX_COLUMNS_SHOWN])
                 raise ConfigurationError(f"{option} {pair.column}: {table} has no such column; available: {shown}")
-    return matcher.ReconcileSpec(request.keys, request.compared, keyed_table.types)
+    return matcher.ReconcileSpec(request.keys, request.compared, types)
 
 
 def _add_dependencies(selection: ReapplySelection, lost: LostRowSource, restored: frozenset[int]) -> ReapplySelection:
@@ -218,7 +226,7 @@ class _ReconcileRun:
         if not unique_keys:
             return rows_by_key
         columns = [pair.column for pair in self.spec.keys]
-        for row in await self.table.fetch_rows(columns, unique_keys, is_supported_type):
+        for row in await self.table.fetch_rows(columns, unique_keys):
             key = self.spec.get_row_key(row)
             if not isinstance(key, str):
                 rows_by_key[key].append(make_row_image(row, self.spec, self.columns))

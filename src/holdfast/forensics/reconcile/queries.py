@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
 import psycopg
 
 from holdfast.forensics.lost.types import RowValues
+from holdfast.forensics.reconcile.values import is_supported_type
 from holdfast.model.errors import ConfigurationError, PostgresError
 from holdfast.model.quoting import format_name, quote_identifier, quote_literal
 from holdfast.postgres.as_owner import SETTINGS, Connection, OwnerReader, build_text_expression, fetch_bound
 from holdfast.postgres.session import connect
 
 _SETTINGS = {**SETTINGS, "application_name": "holdfast_reconcile", "lock_timeout": "100ms"}
-DATABASES_QUERY = "SELECT datname FROM pg_catalog.pg_database WHERE datallowconn"
 _TABLES_QUERY = """
 SELECT c.oid::bigint, n.nspname, c.relname
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -60,26 +60,27 @@ class KeyedTable:
         except psycopg.Error as error:
             raise PostgresError(f"could not connect to the primary: {str(error).strip()}") from error
         try:
-            tables = await (await session.execute(_TABLES_QUERY)).fetchall()
-            row = next((row for row in tables if format_name(*row[1:]) == name), None)
-            if row is None:
-                raise ConfigurationError(f"--table: table {name} does not exist in {session.info.dbname}")
-            oid, schema, table = row
-            types: dict[str, str] = dict(await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall())
+            with _translate_errors(name):
+                tables = await (await session.execute(_TABLES_QUERY)).fetchall()
+                row = next((row for row in tables if format_name(*row[1:]) == name), None)
+                if row is None:
+                    raise ConfigurationError(f"--table: table {name} does not exist in {session.info.dbname}")
+                oid, schema, table = row
+                types: dict[str, str] = dict(await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall())
             yield cls(schema, table, types, oid, session, OwnerReader(session))
-        except psycopg.Error as error:
-            raise PostgresError(f"could not read {name} on the primary: {str(error).strip()}") from error
         finally:
             await session.close()
 
+    async def get_column_types(self) -> dict[str, str]:
+        return self.types
+
     async def is_unique(self, columns: Sequence[str]) -> bool:
         """Return True if a unique index covers these columns or a subset of them."""
-        row = await (await self._session.execute(_UNIQUE_INDEX_QUERY, (self._oid, list(columns)))).fetchone()
+        with _translate_errors(format_name(self.schema, self.name)):
+            row = await (await self._session.execute(_UNIQUE_INDEX_QUERY, (self._oid, list(columns)))).fetchone()
         return row is not None and bool(row[0])
 
-    async def fetch_rows(
-        self, columns: Sequence[str], keys: Sequence[tuple[str, ...]], is_known_type: Callable[[str], bool]
-    ) -> list[RowValues]:
+    async def fetch_rows(self, columns: Sequence[str], keys: Sequence[tuple[str, ...]]) -> list[RowValues]:
         """Return the rows with the given keys.
 
         Unsupported types are compared as text, so no key value causes an error.
@@ -87,8 +88,8 @@ class KeyedTable:
         column_expressions, key_expressions, arrays = [], [], []
         for number, column in enumerate(columns):
             type_name, value = self.types[column], f"t.{quote_identifier(column)}"
-            column_expressions.append(value if is_known_type(type_name) else build_text_expression(value))
-            key_expressions.append(f"u.k{number}::{type_name}" if is_known_type(type_name) else f"u.k{number}")
+            column_expressions.append(value if is_supported_type(type_name) else build_text_expression(value))
+            key_expressions.append(f"u.k{number}::{type_name}" if is_supported_type(type_name) else f"u.k{number}")
             arrays.append(f"ARRAY[{', '.join(quote_literal(key[number]) for key in keys)}]::text[]")
         name = quote_identifier(self.schema, self.name)
         values = ", ".join(build_text_expression(f"t.{quote_identifier(column)}") for column in self.types)
@@ -97,14 +98,15 @@ class KeyedTable:
             f"SELECT ARRAY[{values}] FROM {name} AS t WHERE ({', '.join(column_expressions)}) "
             f"IN (SELECT {', '.join(key_expressions)} FROM unnest({', '.join(arrays)}) AS u ({aliases}))"
         )
-        rows = await fetch_bound(self._session, await self._reader.bind(self._oid, (self.schema, self.name), query))
-        await self._reader.drop_views()
+        with _translate_errors(format_name(self.schema, self.name)):
+            rows = await fetch_bound(self._session, await self._reader.bind(self._oid, (self.schema, self.name), query))
+            await self._reader.drop_views()
         return [dict(zip(self.types, row, strict=True)) for row in rows]
 
 
-async def list_databases(dsn: str) -> list[str]:
+@contextmanager
+def _translate_errors(table: str) -> Iterator[None]:
     try:
-        async with await connect(dsn) as session:
-            return [str(name) for (name,) in await (await session.execute(DATABASES_QUERY)).fetchall()]
+        yield
     except psycopg.Error as error:
-        raise PostgresError(f"could not connect to the primary: {str(error).strip()}") from error
+        raise PostgresError(f"could not read {table} on the primary: {str(error).strip()}") from error

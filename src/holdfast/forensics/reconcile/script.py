@@ -6,7 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-from holdfast.forensics.lost.operations import read_script_lines
+from holdfast.api.client import ClusterClient
+from holdfast.forensics.lost.operations import SalvageCopy
 from holdfast.forensics.lost.salvage.extract import extract_transactions
 from holdfast.forensics.reconcile.lost_rows import LostTransactionRef
 from holdfast.forensics.reconcile.operations import ReconcileResult
@@ -23,35 +24,37 @@ _HEADER = """\
 """
 
 
-def write_script(path: Path, result: ReconcileResult) -> int:
-    """Write the script atomically with mode 0600. Raises `HostEnvironmentError`.
+async def write_script(cluster: ClusterClient, path: Path, result: ReconcileResult) -> int:
+    """Write the script atomically with mode 0600. Raises `HostEnvironmentError` or `AgentUnavailableError`.
 
     Returns the number of transactions that end with ROLLBACK and need the operator's decision.
     """
+    by_report: dict[int, list[int]] = defaultdict(list)
+    for number in sorted(result.selection.transactions):
+        by_report[id(result.transactions[number].report)].append(number)
     rolled_back = 0
-    try:
-        with open_atomically(path, None) as file:
-            for line in _generate_lines(result):
-                rolled_back += line.startswith("ROLLBACK; --")
-                file.write(line.encode(errors="surrogateescape"))
-    except OSError as error:
-        raise HostEnvironmentError(
-            f"could not write script to {path}: {error.strerror}. Choose another location or free some disk space"
-        ) from error
+    with SalvageCopy(cluster) as copy:
+        for numbers in by_report.values():
+            await copy.download_script(result.transactions[numbers[0]].report)
+        try:
+            with open_atomically(path, None) as file:
+                for line in _generate_lines(result, by_report, copy):
+                    rolled_back += line.startswith("ROLLBACK; --")
+                    file.write(line.encode(errors="surrogateescape"))
+        except OSError as error:
+            raise HostEnvironmentError(
+                f"could not write script to {path}: {error.strerror}. Choose another location or free some disk space"
+            ) from error
     return rolled_back
 
 
-def _generate_lines(result: ReconcileResult) -> Iterator[str]:
-    chosen = sorted(result.selection.transactions)
-    yield _HEADER.format(count=pluralize(len(chosen), "transaction"), table=result.table)
-    by_report: dict[int, list[int]] = defaultdict(list)
-    for number in chosen:
-        by_report[id(result.transactions[number].report)].append(number)
+def _generate_lines(result: ReconcileResult, by_report: dict[int, list[int]], copy: SalvageCopy) -> Iterator[str]:
+    yield _HEADER.format(count=pluralize(len(result.selection.transactions), "transaction"), table=result.table)
     for numbers in by_report.values():
         report = result.transactions[numbers[0]].report
         yield f"\n-- From the WAL of {report.member.node} that epoch {report.epoch} replaced:\n"
         notes = {result.transactions[n].transaction.xid: _format_dependency_notes(result, n) for n in numbers}
-        yield from extract_transactions(read_script_lines(report), notes)
+        yield from extract_transactions(copy.read_script_lines(report), notes)
 
 
 def _format_dependency_notes(result: ReconcileResult, number: int) -> list[str]:

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import psycopg
 from psycopg import sql
-from psycopg.conninfo import make_conninfo
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.quoting import format_name
@@ -80,11 +79,10 @@ class IndexBuilder:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, dsn: str, database: str) -> AsyncIterator[IndexBuilder]:
-        """Connect to ``database``. ``dsn`` must name a superuser; its database is ignored."""
-        conninfo = make_conninfo(dsn, dbname=database)
-        async with await _connect(conninfo) as connection:
-            yield cls(conninfo, connection)
+    async def open(cls, dsn: str) -> AsyncIterator[IndexBuilder]:
+        """Connect to a database. ``dsn`` must name a superuser."""
+        async with await _connect(dsn) as connection:
+            yield cls(dsn, connection)
 
     async def list_databases(self) -> list[str]:
         return [name for (name,) in await self._fetch("SELECT datname FROM pg_database WHERE datallowconn ORDER BY 1")]
@@ -106,8 +104,12 @@ class IndexBuilder:
             if not is_built:
                 await self._clean_up(InvalidIndex(proposal.schema, name, proposal.table))
 
-    async def drop(self, index: InvalidIndex) -> None:
-        """Drop an index concurrently. Raises `BuildYieldedError`."""
+    async def drop_invalid(self, index: InvalidIndex) -> None:
+        """Drop an index concurrently, if `list_invalid_indexes` still returns it. Raises `BuildYieldedError`."""
+        if index in await self.list_invalid_indexes():
+            await self._drop(index)
+
+    async def _drop(self, index: InvalidIndex) -> None:
         name = sql.Identifier(index.schema, index.name)
         await self._execute_monitored(sql.SQL("DROP INDEX CONCURRENTLY IF EXISTS {}").format(name), lambda _: None)
 
@@ -118,7 +120,7 @@ class IndexBuilder:
                 builder = IndexBuilder(self._conninfo, connection)
                 index_exists = await builder._fetch("SELECT FROM pg_class WHERE oid = %s", (self._index_oid,))
                 if index_exists or index in await builder.list_invalid_indexes():
-                    await builder.drop(index)
+                    await builder._drop(index)
         except (PostgresError, TimeoutError):
             return  # `holdfast index list` reports the invalid index
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
 from holdfast.api.requests import record_audit_event
+from holdfast.api.worker import Worker, start_worker
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.model.event import Event
 from holdfast.tuning.advisor.build_rules import IndexBuildProgress, build_index_name, check_free_space
@@ -58,12 +59,11 @@ async def read_indexes(cluster: ClusterClient) -> IndexReport:
     newest = {suggestion.id: suggestion for suggestion in map(_parse_suggestion, events) if suggestion is not None}
     suggestions = sorted(newest.values(), key=lambda suggestion: -suggestion.at_ms)
     try:
-        primary = await _find_primary(cluster)
-        invalid_indexes = await _find_invalid_indexes(cluster, primary)
-        checked = [
-            replace(suggestion, status=await _check_status(cluster, primary, suggestion.index))
-            for suggestion in suggestions
-        ]
+        async with start_worker(cluster, await _find_primary(cluster)) as worker:
+            invalid_indexes = await _find_invalid_indexes(worker)
+            checked = [replace(item, status=await _check_status(worker, item.index)) for item in suggestions]
+    except ConfigurationError:
+        raise
     except HoldfastError:
         return IndexReport(tuple(suggestions))
     return IndexReport(tuple(checked), invalid_indexes)
@@ -83,10 +83,11 @@ async def build_index(
     proposal, name, primary = suggestion.index, build_index_name(suggestion.index), await _find_primary(cluster)
     started_s = time.monotonic()
     try:
-        async with _open_builder(cluster, primary, proposal.database) as builder:
+        async with start_worker(cluster, primary) as worker:
+            builder = await worker.open(IndexBuilder, proposal.database)
             await _prepare_build(cluster, primary, builder, proposal)
             await builder.build(proposal, name, on_progress)
-    except PostgresError as error:
+    except (PostgresError, AgentUnavailableError) as error:
         await record_audit_event(cluster, "index.failed", index=proposal.display_name, reason=str(error))
         raise HoldfastError(
             f"could not build the index on {proposal.display_name}: {error}. "
@@ -108,10 +109,11 @@ async def drop_invalid_indexes(cluster: ClusterClient) -> list[str]:
     """Drop the invalid indexes left by failed builds and return their names. Raises `HoldfastError`."""
     primary, dropped = await _find_primary(cluster), []
     try:
-        for database, invalid_indexes in (await _find_invalid_indexes(cluster, primary)).items():
-            async with _open_builder(cluster, primary, database) as builder:
+        async with start_worker(cluster, primary) as worker:
+            for database, invalid_indexes in (await _find_invalid_indexes(worker)).items():
+                builder = await worker.open(IndexBuilder, database)
                 for invalid_index in invalid_indexes:
-                    await builder.drop(invalid_index)
+                    await builder.drop_invalid(invalid_index)
                     dropped.append(f"{database}.{invalid_index}")
     except PostgresError as error:
         raise HoldfastError(f"could not drop all invalid indexes: {error}. Try again later") from error
@@ -146,13 +148,13 @@ async def _prepare_build(cluster: ClusterClient, primary: str, builder: IndexBui
         raise HoldfastError(f"not enough disk space for the index: {shortfall}. Free some space and retry")
     for invalid_index in await builder.list_invalid_indexes():
         if (invalid_index.schema, invalid_index.name) == (proposal.schema, build_index_name(proposal)):
-            await builder.drop(invalid_index)
+            await builder.drop_invalid(invalid_index)
 
 
-async def _check_status(cluster: ClusterClient, primary: str, proposal: IndexProposal) -> SuggestionStatus:
+async def _check_status(worker: Worker, proposal: IndexProposal) -> SuggestionStatus:
     try:
-        async with _open_builder(cluster, primary, proposal.database) as builder:
-            table = await builder.describe_table(proposal.schema, proposal.table)
+        builder = await worker.open(IndexBuilder, proposal.database)
+        table = await builder.describe_table(proposal.schema, proposal.table)
     except PostgresError:
         return SuggestionStatus.UNKNOWN
     if table is None:
@@ -160,13 +162,11 @@ async def _check_status(cluster: ClusterClient, primary: str, proposal: IndexPro
     return SuggestionStatus.EXISTS if is_covered(table, proposal.columns) else SuggestionStatus.MISSING
 
 
-async def _find_invalid_indexes(cluster: ClusterClient, primary: str) -> dict[str, tuple[InvalidIndex, ...]]:
+async def _find_invalid_indexes(worker: Worker) -> dict[str, tuple[InvalidIndex, ...]]:
     by_database = {}
-    async with _open_builder(cluster, primary, "postgres") as builder:
-        databases = await builder.list_databases()
-    for database in databases:
-        async with _open_builder(cluster, primary, database) as builder:
-            by_database[database] = tuple(await builder.list_invalid_indexes())
+    for database in await (await worker.open(IndexBuilder, "postgres")).list_databases():
+        builder = await worker.open(IndexBuilder, database)
+        by_database[database] = tuple(await builder.list_invalid_indexes())
     return {database: invalid_indexes for database, invalid_indexes in by_database.items() if invalid_indexes}
 
 
@@ -175,7 +175,3 @@ async def _find_primary(cluster: ClusterClient) -> str:
     if cluster_state is None or cluster_state.leader is None:
         raise HoldfastError("no primary is available. See `holdfast status`")
     return cluster_state.leader.node
-
-
-def _open_builder(cluster: ClusterClient, primary: str, database: str) -> AbstractAsyncContextManager[IndexBuilder]:
-    return IndexBuilder.open(cluster.superuser_dsn(primary, "postgres"), database)

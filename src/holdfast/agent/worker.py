@@ -1,0 +1,123 @@
+"""The worker process, which accesses the local server and files for one command (see `holdfast.api.worker`).
+
+The agent never imports this module. The first line of standard input is a `WorkerEnvironment`, and the others are the
+command's requests. At the end of the input, the running call is cancelled and the process exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from typing import Any, Final
+
+from psycopg.conninfo import make_conninfo
+from pydantic import ValidationError
+
+from holdfast.api.service import WorkerEnvironment
+from holdfast.api.worker import encode_error, get_method_types
+from holdfast.forensics.capture.repository import StoredCapture
+from holdfast.forensics.consistency.queries import ConsistencyReader
+from holdfast.forensics.reconcile.queries import KeyedTable
+from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.postgres.catalog import CatalogReader
+from holdfast.system.logging_setup import configure_quiet_logs
+from holdfast.tuning.advisor.index_builder import IndexBuilder
+
+ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
+    CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names),
+    ConsistencyReader: (
+        ConsistencyReader.list_databases,
+        ConsistencyReader.list_tables,
+        ConsistencyReader.has_same_filenode,
+        ConsistencyReader.compute_checksum,
+        ConsistencyReader.read_row_versions,
+        ConsistencyReader.release_table,
+        ConsistencyReader.read_insert_lsn,
+        ConsistencyReader.read_replay_lsn,
+        ConsistencyReader.read_block_size,
+        ConsistencyReader.wait_for_replay,
+        ConsistencyReader.check_indexes,
+    ),
+    IndexBuilder: (
+        IndexBuilder.list_databases,
+        IndexBuilder.describe_table,
+        IndexBuilder.list_invalid_indexes,
+        IndexBuilder.build,
+        IndexBuilder.drop_invalid,
+    ),
+    KeyedTable: (KeyedTable.get_column_types, KeyedTable.is_unique, KeyedTable.fetch_rows),
+    StoredCapture: (StoredCapture.verify,),
+}
+"""Everything that a holder of the cluster token can run. No method may accept SQL or a path."""
+
+_MAX_REQUEST_BYTES: Final = 256 * 1024**2
+_VERSION_HINT: Final = "Use the same version of Holdfast for the command and the agents"
+
+
+class _Dispatcher:
+    def __init__(self, environment: WorkerEnvironment) -> None:
+        self._environment = environment
+        self._stack = AsyncExitStack()
+        self._object: object = None
+
+    async def run(self, requests: asyncio.Queue[bytes]) -> None:
+        async with self._stack:
+            while True:
+                request = json.loads(await requests.get())
+                try:
+                    if "open" in request:
+                        await self._open(request["open"], *request["arguments"])
+                        _send({"result": None})
+                    else:
+                        _send({"result": await self._call(request["call"], request["arguments"])})
+                except HoldfastError as error:
+                    _send(encode_error(error))
+
+    async def _open(self, name: str, target: str, *arguments: str) -> None:
+        self._object = None
+        await self._stack.aclose()
+        cls = next((cls for cls in ALLOWED_METHODS if cls.__name__ == name), None)
+        if cls is None:
+            raise ConfigurationError(f"the agent does not provide {name}. {_VERSION_HINT}")
+        if cls is StoredCapture:
+            self._object = StoredCapture(self._environment.captures_dir, target)
+        else:
+            dsn = make_conninfo(self._environment.conninfo, dbname=target)
+            self._object = await self._stack.enter_async_context(cls.open(dsn, *arguments))
+
+    async def _call(self, name: str, arguments: dict[str, Any]) -> Any:
+        method = next((m for m in ALLOWED_METHODS.get(type(self._object), ()) if m.__name__ == name), None)
+        if method is None:
+            raise ConfigurationError(f"the agent does not provide {name}. {_VERSION_HINT}")
+        types = get_method_types(method)
+        try:
+            values = {key: types.arguments[key].validate_python(value) for key, value in arguments.items()}
+        except (KeyError, ValidationError) as error:
+            raise ConfigurationError(f"the agent refused the arguments of {name}. {_VERSION_HINT}") from error
+        if types.callback is not None:
+            values[types.callback] = lambda value: _send({"progress": types.progress.dump_python(value, mode="json")})
+        return types.result.dump_python(await method(self._object, **values), mode="json")
+
+
+def _send(message: dict[str, Any]) -> None:
+    print(json.dumps(message), flush=True)
+
+
+async def _serve() -> None:
+    reader = asyncio.StreamReader(_MAX_REQUEST_BYTES)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    dispatcher = _Dispatcher(WorkerEnvironment.from_json(await reader.readline()))
+    requests = asyncio.Queue[bytes]()
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(dispatcher.run(requests))
+        while (line := await reader.readline()).endswith(b"\n"):
+            requests.put_nowait(line)
+        task.cancel()
+
+
+if __name__ == "__main__":
+    configure_quiet_logs()  # by default, logs go to standard output
+    asyncio.run(_serve())

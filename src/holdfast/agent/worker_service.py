@@ -1,0 +1,90 @@
+"""The HTTP route that starts a worker process for a command, and relays bytes between the two."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+from aiohttp import WSMsgType, web
+
+from holdfast.api.agent_client import CHUNK_BYTES, WORKER_PATH
+from holdfast.api.service import ServiceRoute, WorkerEnvironment, build_error_response
+from holdfast.config.timeouts import WORKER_CLEANUP_TIMEOUT_S, WORKER_KEEPALIVE_S
+from holdfast.model.errors import HoldfastError
+from holdfast.system.tasks import cancel_and_wait
+
+log = structlog.get_logger(__name__)
+
+MAX_WORKERS: Final = 8
+
+
+class WorkerService:
+    """The workers of one agent. ``get_environment`` is None on a witness, which starts none."""
+
+    def __init__(self, get_environment: Callable[[], WorkerEnvironment] | None) -> None:
+        self._get_environment = get_environment
+        self._count = 0
+        self.route = ServiceRoute("GET", WORKER_PATH, self._handle, needs_cluster_token=True)
+
+    async def _handle(self, request: web.Request) -> web.StreamResponse:
+        if self._get_environment is None:
+            raise web.HTTPNotFound
+        if self._count >= MAX_WORKERS:
+            raise web.HTTPTooManyRequests
+        try:
+            environment = self._get_environment()
+        except HoldfastError as error:
+            return build_error_response(error)
+        socket = web.WebSocketResponse(compress=False, max_msg_size=2 * CHUNK_BYTES)
+        self._count += 1
+        try:
+            await socket.prepare(request)
+            log.info("worker.started", address=request.remote)
+            await _run_worker(socket, environment)
+        except OSError as error:
+            log.warning("worker.failed", error=str(error) or type(error).__name__)
+        finally:
+            self._count -= 1
+        return socket
+
+
+async def _run_worker(socket: web.WebSocketResponse, environment: WorkerEnvironment) -> None:
+    """Run a worker until either side closes. Raises OSError, including TimeoutError if it had to be killed."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "holdfast.agent.worker"),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        cwd="/",
+        start_new_session=True,
+    )
+    assert process.stdin is not None
+    assert process.stdout is not None
+    output = asyncio.create_task(_relay_output(process.stdout, socket))
+    try:
+        process.stdin.write(environment.to_json() + b"\n")
+        async for message in socket:
+            if message.type is WSMsgType.BINARY:
+                process.stdin.write(message.data)
+                await process.stdin.drain()
+        await cancel_and_wait(output)
+        process.stdin.close()
+        await asyncio.wait_for(process.communicate(), WORKER_CLEANUP_TIMEOUT_S)
+    finally:
+        output.cancel()
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+
+
+async def _relay_output(output: asyncio.StreamReader, socket: web.WebSocketResponse) -> None:
+    with contextlib.suppress(ConnectionError):
+        while not output.at_eof():
+            chunk = b""  # an empty message shows that the agent is alive, and makes TCP notice a vanished client
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(WORKER_KEEPALIVE_S):
+                    chunk = await output.read(CHUNK_BYTES)
+            await socket.send_bytes(chunk)
+        await socket.close()

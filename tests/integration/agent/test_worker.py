@@ -1,0 +1,137 @@
+"""Worker processes on a real server, used through the agent's route as a command uses them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from holdfast.agent import worker_service
+from holdfast.agent.worker_service import WorkerService
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
+from holdfast.api.service import WorkerEnvironment
+from holdfast.api.worker import start_worker
+from holdfast.forensics.capture.repository import StoredCapture
+from holdfast.forensics.consistency.queries import ConsistencyReader
+from holdfast.forensics.reconcile.queries import KeyedTable
+from holdfast.model.errors import ConfigurationError, PostgresError
+from holdfast.postgres.as_owner import OwnerFunction
+from holdfast.postgres.catalog import CatalogReader
+from holdfast.tuning.advisor.build_rules import build_index_name
+from holdfast.tuning.advisor.index_builder import IndexBuilder, InvalidIndex
+from holdfast.tuning.advisor.proposal import is_covered
+from holdfast.tuning.advisor.types import IndexProposal
+from tests.support.agent.routes import NODE, serve_routes
+from tests.support.postgres.fixtures import installation, lab, template
+from tests.support.postgres.lab import Lab
+from tests.support.proxy.cluster import until
+
+__all__ = ["installation", "lab", "template"]  # fixtures
+
+pytestmark = pytest.mark.live
+
+ROWS = 5000
+PROPOSAL = IndexProposal("postgres", "public", "orders", ("note",), 100, 1, 0)
+NAME = build_index_name(PROPOSAL)
+
+
+@pytest.fixture
+async def cluster(lab: Lab, tmp_path: Path) -> AsyncIterator[ClusterClient]:
+    instance = (await lab.primary("a")).instance
+    await lab.execute("a", "CREATE TABLE orders (id int PRIMARY KEY, note text)")
+    await lab.execute("a", f"INSERT INTO orders SELECT i, repeat('é', 50) || i FROM generate_series(1, {ROWS}) i")
+    await lab.execute("a", "ANALYZE orders")
+    service = WorkerService(lambda: WorkerEnvironment(instance.build_superuser_conninfo(), tmp_path))
+    async with serve_routes(tmp_path, service.route) as client:
+        yield client
+        await until(lambda: not list_workers())
+
+
+def list_workers() -> list[psutil.Process]:
+    children = psutil.process_iter(["ppid", "cmdline"])
+    own_id = psutil.Process().pid
+    return [p for p in children if p.info["ppid"] == own_id and "holdfast.agent.worker" in (p.info["cmdline"] or ())]
+
+
+async def test_values_and_errors_keep_their_types(cluster: ClusterClient, lab: Lab) -> None:
+    ((key,),) = await lab.execute(
+        "a",
+        "SELECT '1663/' || oid || '/' || pg_relation_filenode('orders') FROM pg_database WHERE datname = 'postgres'",
+    )
+    async with start_worker(cluster, NODE) as worker:
+        with pytest.raises(PostgresError, match='database "none" does not exist'):
+            await worker.open(CatalogReader, "none")
+        catalog = await worker.open(CatalogReader, "postgres")
+        assert (await catalog.list_databases())[int(key.split("/")[1])] == "postgres"
+        assert await catalog.find_relation_names([key]) == {key: "postgres.public.orders"}
+        with pytest.raises(ConfigurationError, match=r"table public\.none does not exist"):
+            await worker.open(KeyedTable, "postgres", "public.none")
+        table = await worker.open(KeyedTable, "postgres", "public.orders")
+        notes = [("é" * 50 + str(number),) for number in range(1, ROWS + 1)]  # many chunks in each direction
+        assert {(row["note"],) for row in await table.fetch_rows(["note"], notes)} == set(notes)
+        builder = await worker.open(IndexBuilder, "postgres")
+        await builder.build(PROPOSAL, NAME, lambda progress: None)
+        await builder.drop_invalid(InvalidIndex("public", NAME, "orders"))  # it is valid, so it must be kept
+        stats = await builder.describe_table("public", "orders")
+        assert stats is not None
+        assert is_covered(stats, PROPOSAL.columns)
+
+
+async def test_worker_refuses_unlisted_classes_methods_and_functions(cluster: ClusterClient) -> None:
+    forged = OwnerFunction("pg_temp_1.holdfast_read_0", takes_query=False)
+    object.__setattr__(forged, "name", "pg_ls_waldir")
+    async with start_worker(cluster, NODE) as worker:
+        with pytest.raises(ConfigurationError, match="does not provide Lab"):
+            await worker.open(Lab, "postgres")
+        with pytest.raises(ConfigurationError, match="not the name of a capture"):
+            await worker.open(StoredCapture, "epoch-1/../..")
+        with pytest.raises(ConfigurationError, match="does not provide _fetch"):
+            await (await worker.open(CatalogReader, "postgres"))._fetch("SELECT 1")
+        reader = await worker.open(ConsistencyReader, "postgres", NODE)
+        table = next(table for table in await reader.list_tables("postgres") if table.name == "orders")
+        (chunk,) = table.split_into_chunks()
+        assert (await reader.compute_checksum(table, chunk)).rows == ROWS
+        with pytest.raises(ConfigurationError, match="refused the arguments of compute_checksum"):
+            await reader.compute_checksum(table, chunk, forged)
+
+
+async def test_disconnect_cancels_the_build_and_drops_its_index(cluster: ClusterClient, lab: Lab) -> None:
+    async def is_building() -> bool:
+        return bool(await lab.execute("a", "SELECT FROM pg_stat_progress_create_index"))
+
+    async def build() -> None:
+        async with start_worker(cluster, NODE) as worker:
+            builder = await worker.open(IndexBuilder, "postgres")
+            await builder.build(PROPOSAL, NAME, lambda progress: phases.append(progress.phase))
+
+    phases: list[str] = []
+    writer = await lab.connect("a")
+    await writer.execute("BEGIN; INSERT INTO orders VALUES (0, '')")
+    building = asyncio.create_task(build())
+    await until(lambda: any("waiting for writers" in phase for phase in phases))
+    building.cancel()
+    await asyncio.gather(building, return_exceptions=True)
+    while await is_building():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    await writer.execute("COMMIT")
+    await until(lambda: not list_workers())
+    assert await lab.execute("a", f"SELECT FROM pg_class WHERE relname = '{NAME}'") == []
+
+
+async def test_worker_limit_and_killed_worker_are_reported(
+    cluster: ClusterClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker_service, "MAX_WORKERS", 1)
+    async with start_worker(cluster, NODE) as worker:
+        catalog = await worker.open(CatalogReader, "postgres")
+        with pytest.raises(AgentUnavailableError, match="too many commands"):
+            async with start_worker(cluster, NODE):
+                pass
+        (process,) = list_workers()
+        process.kill()
+        with pytest.raises(AgentUnavailableError, match=f"lost the connection to the agent of {NODE}"):
+            await catalog.list_databases()
