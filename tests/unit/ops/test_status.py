@@ -123,4 +123,4 @@ def test_node_is_in_quorum_only_with_the_data_directory_that_the_quorum_names() 
         (replace(stopped, member=Member("n2", "0000000a")), False),
         (replace(stopped, member=None), False),
     ):
-        assert _build_node_status("n2", None, make_state(), {"n2": node_report}, 5432).in_quorum is in_quorum
+        assert _build_node_status("n2", None, make_state(), {"n2": node_report}, None).in_quorum is in_quorum
