@@ -20,7 +20,7 @@ async def test_wait_for_replay_fails_only_if_replay_does_not_advance(lab: Lab, m
     dsn = make_conninfo((await lab.connect("b")).info.dsn, password=PASSWORD)
     await lab.execute("a", "CREATE TABLE t (i int)")
     await lab.until_equal(primary, standby)
-    async with ConsistencyReader.open("b", dsn) as reader:
+    async with ConsistencyReader.open(dsn, "b") as reader:
         fetch, target = reader._fetch, Lsn(await reader.read_replay_lsn() + 30_000)
 
         async def advance_then_fetch(query: str, parameters: tuple[str, ...] = ()) -> object:

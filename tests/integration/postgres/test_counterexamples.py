@@ -35,7 +35,7 @@ COUNTEREXAMPLE_TESTS = {
     "direct writer without barrier": (
         "integration/postgres/test_counterexamples.py::test_barrier_blocks_session_opened_before_promotion",
         "integration/postgres/test_failover.py::test_barrier_holds_commit_of_existing_session_until_quorum_is_set",
-        "e2e/test_failover.py::test_no_write_is_acknowledged_before_epoch_is_serving",
+        "e2e/shared/test_failover.py::test_no_write_is_acknowledged_before_epoch_is_serving",
     ),
     "standby names not yet applied": (
         "integration/postgres/test_counterexamples.py::test_standby_names_take_effect_only_after_checkpointer_reload",
