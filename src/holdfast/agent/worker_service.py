@@ -72,7 +72,8 @@ async def _run_worker(socket: web.WebSocketResponse, environment: WorkerEnvironm
                 await process.stdin.drain()
         await cancel_and_wait(output)
         process.stdin.close()
-        await asyncio.wait_for(process.communicate(), WORKER_CLEANUP_TIMEOUT_S)
+        async with asyncio.timeout(WORKER_CLEANUP_TIMEOUT_S):
+            await process.communicate()
     finally:
         output.cancel()
         with contextlib.suppress(ProcessLookupError):
