@@ -27,6 +27,7 @@ _COMMANDS = {
     "incident": "holdfast.cli.incident:incident",
     "index": "holdfast.cli.index:index",
     "lost": "holdfast.cli.lost:lost",
+    "node": "holdfast.cli.node:node",
     "outcome": "holdfast.cli.outcome:outcome",
     "pause": "holdfast.cli.policy:pause",
     "policy": "holdfast.cli.policy:policy",
