@@ -68,7 +68,9 @@ SETTING_COLUMNS = ("Setting", "Type", "Default", "Range", "Description")
 def render_settings_page() -> str:
     """Return the settings page. Every setting of a process appears once."""
     sections: dict[str, Any] = {
-        name: field.annotation for model in PROCESSES.values() for name, field in model.model_fields.items()
+        name: (*get_args(field.annotation), field.annotation)[0]  # an optional section is `Model | None`
+        for model in PROCESSES.values()
+        for name, field in model.model_fields.items()
     }
     groups = {name: describe_settings(f"{name}.", model) for name, model in sections.items()}
     policy = describe_settings("", Policy) | describe_settings("NODE.", NodeTags)
@@ -87,7 +89,7 @@ def render_settings_page() -> str:
     ]
     for title, names in BASIC_SETTINGS.items():
         lines += ["", f"### {title}", "", *render_table(SETTING_COLUMNS, [rows.pop(name) for name in names])]
-    lines += ["", "### Commands (in addition to `cluster.name` and `[dcs]`)", ""]
+    lines += ["", "### Commands (in addition to `cluster.name`, `[dcs]` and `[tls]`)", ""]
     lines += render_table(SETTING_COLUMNS, list(describe_settings("api.", ClientApiSettings).values()))
     lines += ["", "## Advanced"]
     for section, model in sections.items():

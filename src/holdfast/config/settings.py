@@ -43,6 +43,17 @@ def _normalize_urls(urls: tuple[str, ...], example: str) -> tuple[str, ...]:
     return tuple(url.rstrip("/") for url in urls)
 
 
+class TlsSettings(Section):
+    """``[tls]``: verified TLS on every link of the process."""
+
+    ca_file: Path
+    """CA certificates that are trusted to identify servers and clients."""
+    cert_file: Path
+    """Certificate of this host, followed by its intermediate certificates; used as server and as client."""
+    key_file: Path
+    """Unencrypted private key of that certificate."""
+
+
 class DcsSettings(Section):
     """``[dcs]``: connection to etcd."""
 
@@ -284,6 +295,7 @@ class NodeSettings(Section):
     postgres: PostgresSettings
     api: ApiSettings
     dcs: DcsSettings
+    tls: TlsSettings | None = None
     fencing: FencingSettings = FencingSettings()
     isolation: IsolationSettings = IsolationSettings()
     hooks: HookSettings = HookSettings()
@@ -308,6 +320,7 @@ class WitnessSettings(Section):
     witness: WitnessIdentity
     api: ApiSettings
     dcs: DcsSettings
+    tls: TlsSettings | None = None
     fencing: FencingSettings = FencingSettings()
     thresholds: Thresholds = Thresholds()
     timeouts: Timeouts = Timeouts()
@@ -412,6 +425,7 @@ class ProxySettings(Section):
     cluster: ClusterSettings = ClusterSettings()
     proxy: ListenerSettings
     dcs: DcsSettings
+    tls: TlsSettings | None = None
     timeouts: Timeouts = Timeouts()
 
 
@@ -435,6 +449,7 @@ class ClientSettings(Section):
     cluster: ClusterSettings = ClusterSettings()
     api: ClientApiSettings
     dcs: DcsSettings
+    tls: TlsSettings | None = None
 
 
 SettingsT = TypeVar("SettingsT", bound=BaseModel)
@@ -468,7 +483,7 @@ def parse_client_settings(text: str, path: Path) -> ClientSettings:
         api = ClientApiSettings(token_file=path.parent / client.api.token_file, urls=client.api.urls)
         return client.model_copy(update={"api": api})
     api = ClientApiSettings(token_file=voter.api.token_file, urls=(voter.api.url,))
-    return ClientSettings(cluster=voter.cluster, api=api, dcs=voter.dcs)
+    return ClientSettings(cluster=voter.cluster, api=api, dcs=voter.dcs, tls=voter.tls)
 
 
 def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:

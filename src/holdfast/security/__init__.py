@@ -1,0 +1,1 @@
+"""TLS contexts, API tokens and the private certificate authority."""
