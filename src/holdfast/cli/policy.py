@@ -87,9 +87,9 @@ def parse_changes(assignments: tuple[str, ...]) -> dict[str, Any]:
             raise ConfigurationError(
                 f"{assignment!r} is not NAME=VALUE, such as durability=degrading or n2.priority=10"
             )
-        node, dot, tag = name.partition(".")
-        if dot and node == "classes":
-            _apply_class_change(changes.setdefault("classes", {}), assignment, tag, text)
+        node, dot, tag = name.rpartition(".")  # a node's name may contain dots
+        if name.startswith("classes."):
+            _apply_class_change(changes.setdefault("classes", {}), assignment, name.removeprefix("classes."), text)
         elif dot:
             changes.setdefault("nodes", {}).setdefault(node, {})[tag] = _parse_value(text)
         else:

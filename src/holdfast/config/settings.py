@@ -17,6 +17,7 @@ from holdfast.config.validation import (
     HTTP_URL_PATTERN,
     ROLE_PATTERN,
     UPLOAD_URL_PATTERN,
+    ZONE_PATTERN,
     Section,
     format_validation_error,
     suggest_setting,
@@ -34,6 +35,7 @@ PoolMode = Literal["session", "transaction"]
 ClientTlsMode = Literal["disable", "allow", "require", "verify-ca"]
 ServerTlsMode = Literal["disable", "prefer", "require", "verify-ca", "verify-full"]
 ClusterName = Annotated[str, Field(pattern=CLUSTER_NAME_PATTERN)]
+ZoneName = Annotated[str, Field(pattern=ZONE_PATTERN)]
 
 
 def _normalize_urls(urls: tuple[str, ...], example: str) -> tuple[str, ...]:
@@ -141,7 +143,9 @@ class NodeIdentity(Section):
     """``[node]``: identity of this node."""
 
     name: NodeName
-    """Unique node name: 1 to 16 lower-case letters and digits."""
+    """Unique node name: a lower-case host name of at most 48 characters, such as `pg-prod-01` or `db1.example.com`."""
+    zone: ZoneName = ""
+    """Availability zone of the node. The agent copies it to the policy's `NODE.zone` whenever that is not set."""
     state_dir: Path
     """Directory of the agent's persistent state. It must survive a reboot."""
 
@@ -309,6 +313,8 @@ class WitnessIdentity(Section):
 
     name: NodeName
     """Name of the witness; one of `cluster.witnesses`."""
+    zone: ZoneName = ""
+    """Availability zone of the witness, used like `node.zone`."""
     replication_password_file: Path
     """File with the password of role holdfast_replication, used to probe the primary."""
 

@@ -16,14 +16,18 @@ CLUSTER_STATE_FORMAT = 2
 BARRIER_NAME = "holdfast_barrier"
 """Name of a synchronous standby that never connects. No commit is acknowledged while PostgreSQL waits for it."""
 
-NODE_NAME = re.compile(r"\A[a-z][a-z0-9]{0,15}\Z")
+NODE_NAME = re.compile(r"\A(?=.{1,48}\Z)(?!(?:[^.]*\.){7})[a-z][a-z0-9]*(?:[-.][a-z0-9]+)*\Z")
+"""A host name. The limits keep the application name and the slot name within PostgreSQL's 63 bytes."""
 _ANY = re.compile(r"\AANY (\d+) \(([^()]+)\)\Z")
 INCARNATION = re.compile(r"\A[0-9a-f]{8}\Z")
 
 
 def _validate_node_name(name: str) -> str:
     if not NODE_NAME.match(name):
-        raise ValueError("a node's name is 1 to 16 lower-case letters and digits and starts with a letter")
+        raise ValueError(
+            "a node's name is a lower-case host name such as pg-prod-01 or db1.example.com: it starts with a letter, "
+            "has at most 48 characters and 6 dots, and has a letter or digit after each hyphen and dot"
+        )
     return name
 
 
@@ -74,7 +78,10 @@ class Quorum:
         return len(self.members) - self.num_sync + 1
 
     def __str__(self) -> str:
-        return f"ANY {self.num_sync} ({', '.join(sorted(m.application_name for m in self.members))})"
+        """Format as ``synchronous_standby_names``, where a name with a hyphen or dot must be quoted."""
+        names = sorted(m.application_name for m in self.members)
+        listed = ", ".join(name if name.isidentifier() else f'"{name}"' for name in names)
+        return f"ANY {self.num_sync} ({listed})"
 
     @classmethod
     def parse(cls, text: str) -> Quorum | None:

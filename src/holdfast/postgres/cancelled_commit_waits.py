@@ -20,12 +20,13 @@ from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.postgres.config import BARRIER, REPLICATION_ROLE, SLOT_PREFIX
 from holdfast.postgres.instance import Instance
 
-# A member streams through its own slot, which only one connection can hold.
+# A member streams through its own slot (see get_slot_name), which only one connection can hold.
 IMPOSTORS_QUERY: Final = f"""
 SELECT application_name, coalesce(host(client_addr), 'a Unix socket') FROM pg_stat_replication r
  WHERE sync_priority > 0 AND state IN ('catchup', 'streaming') AND NOT EXISTS (
        SELECT FROM pg_replication_slots WHERE active_pid = r.pid AND slot_type = 'physical'
-          AND slot_name = '{SLOT_PREFIX}' || regexp_replace(application_name, '_[^_]*$', ''))
+          AND slot_name = '{SLOT_PREFIX}'
+              || replace(replace(regexp_replace(application_name, '_[^_]*$', ''), '.', '__'), '-', '_'))
 """
 _PROGRESS_QUERY: Final = f"""
 SELECT pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() - '0/0')::bigint,

@@ -306,8 +306,17 @@ class ConfigWriter:
 
 
 def get_slot_name(node: str) -> str:
-    """Return the name of a node's physical replication slot, which is the same on every server."""
-    return f"{SLOT_PREFIX}{node}"
+    """Return the name of a node's physical replication slot, which is the same on every server.
+
+    Slot names allow neither hyphens nor dots. No two nodes share a slot, because a node's name has no underscore and
+    no adjacent separators.
+    """
+    return SLOT_PREFIX + node.replace(".", "__").replace("-", "_")
+
+
+def get_slot_node(slot: str) -> str:
+    """Return the node that a slot belongs to; the inverse of `get_slot_name`."""
+    return slot.removeprefix(SLOT_PREFIX).replace("__", ".").replace("_", "-")
 
 
 def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile: Path, **extra: str | int) -> str:

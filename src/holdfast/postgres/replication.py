@@ -20,7 +20,7 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.server_view import Upstream, WalSender
 from holdfast.postgres.activity_stats import HEARTBEAT_SQL, LOCAL_ROW
-from holdfast.postgres.config import BARRIER, SLOT_PREFIX, RuntimeConfig, get_slot_name
+from holdfast.postgres.config import BARRIER, RuntimeConfig, get_slot_name, get_slot_node
 from holdfast.postgres.epochs import record_epoch_start
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, has_managed_upstream, poll_server
@@ -296,7 +296,7 @@ async def advance_slots(instance: Instance, flushed: Mapping[str, Lsn]) -> None:
 
 async def list_walsenders(instance: Instance) -> dict[str, WalSender]:
     rows = await instance.get_session("slots").fetch(_WALSENDERS_QUERY)
-    return {name.removeprefix(SLOT_PREFIX): WalSender(pid, replied) for name, pid, replied in rows}
+    return {get_slot_node(name): WalSender(pid, replied) for name, pid, replied in rows}
 
 
 async def terminate_walsender(instance: Instance, node: str, sender: WalSender) -> None:

@@ -17,8 +17,9 @@ from holdfast.agent.slots import SlotManager
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.cluster_state import Member
+from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.node_report import HealthState, HealthStatus
+from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY
 from holdfast.postgres.server import Server
 from holdfast.system.clock import monotonic_ms
 from tests.support.ha.builders import make_state, observation, peer
@@ -53,6 +54,20 @@ async def test_slots_are_created_advanced_and_dropped(lab: Lab) -> None:
         assert await lab.execute(node, restart) == []
     of_replica = restart.replace("holdfast_c", "holdfast_b")
     await lab.until_rows("a", f"SELECT 1 FROM ({of_replica}) s (lsn) WHERE lsn::pg_lsn >= '{flushed}'")
+
+
+async def test_standbys_with_host_names_confirm_commits_through_their_own_slots(lab: Lab) -> None:
+    nodes = ["db1-example.com", "db1.example.com".ljust(40, "m") + ".a.b.c.d"]  # the second is as long as possible
+    primary = await lab.primary()
+    members = {(await lab.standby(node, socket_dir=lab.root / f"run{i}"))[1] for i, node in enumerate(nodes)}
+    quorum = Quorum(frozenset(members), 2)
+    await primary.set_quorum(quorum)
+    await lab.execute("a", "CREATE TABLE confirmed ()")
+    view = await lab.until(primary, lambda v: {r.member for r in v.replicas} == members)
+    assert Quorum.parse(view.synchronous_standby_names or "") == quorum
+    assert await lab.execute("a", "SELECT sync_state FROM pg_stat_replication") == [("quorum",), ("quorum",)]
+    assert await lab.execute("a", IMPOSTORS_QUERY) == []
+    assert set(await primary.list_walsenders()) == set(nodes)
 
 
 async def test_standby_cannot_stream_without_slot(lab: Lab) -> None:

@@ -121,3 +121,7 @@ def test_policy_changes_are_shown_in_input_syntax() -> None:
     lines = render(replace(STATUS, policy=policy.flatten(), policy_changes=policy.get_non_default_values()))
     assert tuple(line[12:] for line in lines if "=" in line) == typed
     assert not any(line.startswith("policy") for line in render(STATUS)), "the policy is unknown without the DCS"
+
+
+def test_node_setting_is_parsed_for_a_name_with_dots() -> None:
+    assert parse_changes(("db1.example.com.zone=east",)) == {"nodes": {"db1.example.com": {"zone": "east"}}}

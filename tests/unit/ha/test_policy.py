@@ -67,7 +67,7 @@ def test_changes_merge_into_existing_policy() -> None:
         ({"classes": {"Own": {"share": 3}}}, "policy classes.Own: should be 1 to 31 of a-z"),
         ({"format": 3}, "policy format is not a setting"),
         ({"nodes": {"n2": {"colour": None}}}, "policy nodes.n2.colour is not known"),
-        ({"nodes": {"N2": {}}}, "a node's name is 1 to 16"),
+        ({"nodes": {"N2": {}}}, "a node's name is a lower-case host name"),
     ],
 )
 def test_invalid_value_error_names_the_key(changes: dict[str, object], message: str) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from holdfast.config.settings import PostgresSettings
-from holdfast.model.cluster_state import NODE_NAME
+from holdfast.model.cluster_state import NODE_NAME, Member, Quorum
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.server_view import Upstream
 from holdfast.postgres.config import (
@@ -19,6 +20,7 @@ from holdfast.postgres.config import (
     ConfigWriter,
     RuntimeConfig,
     get_slot_name,
+    get_slot_node,
     parse_upstream_address,
     read_settings,
     strip_managed_settings,
@@ -103,11 +105,20 @@ def test_config_without_slot_is_read_without_application_name(tmp_path: Path) ->
 
 def test_valid_node_names_yield_valid_slot_names() -> None:
     """Slot names have at most 63 lower-case letters, digits and underscores."""
-    for name in ("a", "a0", "z" * 16):
+    for name in ("a", "a0", "pg-prod-01", "db1.example.com", "z" * 48, "a." * 6 + "z" * 36):
         assert NODE_NAME.match(name)
         assert re.fullmatch(r"[a-z0-9_]{1,63}", get_slot_name(name))
-    for name in ("z" * 17, "A", "a-b", "a.b", "ä"):
+        member = Member(name, "0123abcd")
+        assert len(member.application_name) <= 63
+        assert Quorum.parse(str(Quorum(frozenset({member}), 1))) == Quorum(frozenset({member}), 1)
+    for name in ("z" * 49, "a." * 7 + "z", "A", "a_b", "a--b", "a-.b", "a.", "-a", "a\n", "ä"):
         assert not NODE_NAME.match(name)
+
+
+def test_each_node_has_its_own_slot() -> None:
+    names = [name for letters in product("a-.", repeat=7) if NODE_NAME.match(name := "".join(letters))]
+    assert {"a-a.a-a", "a.a-a.a"} < set(names)
+    assert [get_slot_node(get_slot_name(name)) for name in names] == names
 
 
 def test_include_directive_is_written_once_and_last(tmp_path: Path) -> None:

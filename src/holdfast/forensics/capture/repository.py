@@ -151,7 +151,8 @@ def prune_captures(captures_dir: Path, node: str, keep: int, retention_bytes: in
 
 def list_pending_snapshots(captures_dir: Path, node: str) -> list[Path]:
     """Return the diagnostic snapshots that are not yet part of a capture, oldest first."""
-    return sorted((captures_dir / SNAPSHOTS_DIR).glob(f"{node}-*.json*"))
+    # Match the timestamp too, because the name of another node can begin with this one's and a hyphen.
+    return sorted((captures_dir / SNAPSHOTS_DIR).glob(f"{node}-{'[0-9]' * 8}T*.json*"))
 
 
 def prepare_snapshots_dir(captures_dir: Path, node: str) -> Path:
