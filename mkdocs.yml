@@ -33,6 +33,7 @@ nav:
       - admin/switchover.md
       - admin/security.md
       - admin/monitoring.md
+      - admin/http-api.md
       - admin/pooling.md
       - admin/overload.md
       - admin/incidents.md
@@ -62,6 +63,7 @@ nav:
       - reference/commands.md
       - reference/settings.md
       - reference/metrics.md
+      - reference/http-routes.md
   - Internals:
       - internals/protocol.md
       - internals/proxy.md

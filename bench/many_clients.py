@@ -82,7 +82,7 @@ def build_statement(number: int) -> str:
 async def wait_until_pool_empty(cluster: LocalCluster, pooler: Pooler) -> None:
     """Wait until the proxy has dropped its dead connections; a statement sent on one could not be held."""
     while True:
-        async with cluster.http().get(f"http://{LOOPBACK}:{pooler.api_port}/status") as response:
+        async with cluster.http().get(f"http://{LOOPBACK}:{pooler.api_port}/v1/status") as response:
             pools = (await response.json())["pools"]["write"]
         if not any(pool["idle"] for pool in pools):
             return

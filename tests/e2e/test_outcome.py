@@ -147,7 +147,7 @@ async def test_xid_lookup_by_command_and_api(policy_cluster: LocalCluster) -> No
 
     async def status(node: str, query: str) -> int:
         async with policy_cluster.http().get(
-            f"{policy_cluster.api_url(node)}/outcome{query}", headers=policy_cluster.auth_headers
+            f"{policy_cluster.api_url(node)}/v1/outcome{query}", headers=policy_cluster.auth_headers
         ) as answer:
             return answer.status
 

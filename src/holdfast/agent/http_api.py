@@ -9,7 +9,9 @@ from typing import Any, Protocol
 
 from aiohttp import web
 
+from holdfast.agent.api_operations import OPERATIONS
 from holdfast.agent.operator_requests import CURRENT_REQUESTER, NOT_READY_MESSAGE, ClusterControl
+from holdfast.api.openapi import add_openapi_page
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.config.settings import ApiSettings
 from holdfast.config.timeouts import MAX_LEASE_MS
@@ -97,6 +99,7 @@ class AgentApi:
             for method, path, handler, needs_cluster_token in routes
         ]
         self.server = HttpServer(self._list_pages(), self._list_routes() + service_routes, self._clock_headers)
+        add_openapi_page(self.server, "Holdfast agent", OPERATIONS, lambda route: route.tokens is not self._read_tokens)
 
     def _list_pages(self) -> dict[str, PublicHandler]:
         """Return the routes that need no token. They only report state that is in memory."""

@@ -13,6 +13,7 @@ import psycopg
 import structlog
 
 from holdfast.config.timeouts import Timeouts
+from holdfast.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.model.cluster_state import Member, NodeRecord
 from holdfast.model.errors import StoredStateError
 from holdfast.model.event import HlcTimestamp
@@ -20,6 +21,7 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.requester import CLOCK_HEADER
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import connect
+from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
 
@@ -67,11 +69,14 @@ class HttpPeerClient:
         self._timeouts = timeouts
         self._token = token
         self._on_peer_clock = on_peer_clock
+        self._log_limit = LogRateLimiter(lines=1)
         self._session: aiohttp.ClientSession | None = None
 
     async def fetch_report(self, api_url: str) -> NodeReport:
         try:
-            async with self._get_session().get(f"{api_url}/node") as response:
+            async with self._get_session().get(build_api_url(api_url, "/node")) as response:
+                if mismatch := describe_version_mismatch(api_url, response.status, response.headers):
+                    self._log_limit.write(log.error, "peer.incompatible", error=mismatch)
                 response.raise_for_status()
                 self._update_clock(response)
                 return NodeReport.from_json(await response.read())
@@ -83,7 +88,7 @@ class HttpPeerClient:
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
         body = {"leader": leader.application_name, "epoch": epoch, "duration_ms": self._timeouts.leader_lease_ms}
         try:
-            async with self._get_session().post(f"{api_url}/lease-grant", json=body) as response:
+            async with self._get_session().post(build_api_url(api_url, "/lease-grant"), json=body) as response:
                 self._update_clock(response)
                 return response.status == 200
         except (aiohttp.ClientError, OSError, TimeoutError):
@@ -93,7 +98,7 @@ class HttpPeerClient:
         """Return the node's list of hot blocks. Raises OSError or TimeoutError."""
         timeout = aiohttp.ClientTimeout(total=self._timeouts.hang_timeout_ms / 1000)  # the list can be large
         try:
-            async with self._get_session().get(f"{api_url}/hot", timeout=timeout) as response:
+            async with self._get_session().get(build_api_url(api_url, "/hot"), timeout=timeout) as response:
                 response.raise_for_status()
                 return await response.text()
         except aiohttp.ClientError as error:

@@ -12,8 +12,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from pydantic import TypeAdapter
 
 from holdfast.config.timeouts import STREAM_IDLE_TIMEOUT_S
+from holdfast.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.model.capture import CaptureManifest
-from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, StoredStateError
+from holdfast.model.errors import (
+    ConfigurationError,
+    HoldfastError,
+    HostEnvironmentError,
+    IncompatibleVersionError,
+    StoredStateError,
+)
 from holdfast.model.event import Event
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
@@ -80,7 +87,8 @@ class WorkerChannel:
 class AgentClient:
     """The agent at ``url``. Every method raises `AgentUnavailableError` if it gets no usable response.
 
-    Methods that return the agent's data raise `ConfigurationError` if the token is refused.
+    Methods that return the agent's data raise `ConfigurationError` if the token is refused or lacks the right.
+    All raise `IncompatibleVersionError` if the agent serves another API version.
     The caller owns ``session``, whose timeout applies unless a method takes another.
     """
 
@@ -121,6 +129,7 @@ class AgentClient:
         with _translate_errors():
             url, query = self._build_url(path), {"name": name}
             async with self.session.get(url, headers=self.headers, params=query, timeout=timeout) as response:
+                self._check_version(response.status, response.headers)
                 if response.status == HTTPStatus.NOT_FOUND:
                     raise HostEnvironmentError(await response.text())
                 self._check_status(path, response.status)
@@ -137,6 +146,7 @@ class AgentClient:
             except WSServerHandshakeError as error:
                 if error.status == HTTPStatus.TOO_MANY_REQUESTS:
                     raise AgentUnavailableError("it is running too many commands; try again later") from error
+                self._check_version(error.status, error.headers or {})
                 self._check_status(WORKER_PATH, error.status)
                 raise
 
@@ -155,8 +165,10 @@ class AgentClient:
         raise (ConfigurationError if status == HTTPStatus.BAD_REQUEST else HoldfastError)(message)
 
     async def submit(self, path: str, body: Mapping[str, Any], timeout_ms: int | None = None) -> AgentReply:
-        """Post an operator request. A refusal is returned, not raised."""
+        """Post an operator request. A refusal is returned, not raised, unless the token lacks the operator right."""
         status, raw = await self._request("POST", path, timeout_ms, json=body)
+        if status == HTTPStatus.FORBIDDEN:
+            self._check_status(path, status)
         try:
             payload = json.loads(raw) if raw.strip() else None
         except ValueError as error:
@@ -182,15 +194,25 @@ class AgentClient:
             options["timeout"] = ClientTimeout(total=timeout_ms / 1000)
         with _translate_errors(timeout_ms):
             async with self.session.request(method, self._build_url(path), headers=self.headers, **options) as response:
+                self._check_version(response.status, response.headers)
                 return response.status, await response.read()
 
     def _build_url(self, path: str) -> str:
-        return self.url + path
+        return build_api_url(self.url, path)
+
+    def _check_version(self, status: int, headers: Mapping[str, str]) -> None:
+        if mismatch := describe_version_mismatch(self.url, status, headers):
+            raise IncompatibleVersionError(mismatch)
 
     def _check_status(self, path: str, status: int) -> None:
         if status == HTTPStatus.UNAUTHORIZED and self.headers:
             raise ConfigurationError(
                 f"the agent at {self.url} refused the token: api.token_file must contain the cluster's token"
+            )
+        if status == HTTPStatus.FORBIDDEN:
+            raise ConfigurationError(
+                "permission denied: this command needs the operator right, but the token is read-only. "
+                "Set api.token_file to a copy of the agents' api.token_file"
             )
         if status != HTTPStatus.OK:
             raise AgentUnavailableError(f"{path} returned HTTP status {status}")

@@ -351,7 +351,7 @@ class ListenerSettings(Section):
     read_port: Port = Field(ge=1, le=65535)
     """Read-only port, routed to a standby or, if none is available, to the primary."""
     api_port: Port | None = Field(None, ge=1, le=65535)
-    """HTTP port for /health, /status and /metrics. `holdfast status` needs it to check the proxy."""
+    """HTTP port for /health, /metrics and /v1/status. `holdfast status` needs it to check the proxy."""
     agent_token_file: Path | None = None
     """File with the agents' `api.read_token_file` token; needed to verify interrupted commits and for
     `commit_tracking`."""

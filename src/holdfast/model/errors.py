@@ -11,6 +11,10 @@ class ConfigurationError(HoldfastError):
     """Invalid setting or argument (exit status 2)."""
 
 
+class IncompatibleVersionError(ConfigurationError):
+    """A process that serves another version of the HTTP API."""
+
+
 class HostEnvironmentError(HoldfastError):
     """Missing program, port, disk space or permission on the host (exit status 2)."""
 

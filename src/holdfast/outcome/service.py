@@ -15,7 +15,7 @@ from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS
 from holdfast.model import commit_token, outcome
 from holdfast.model.cluster_state import ClusterState, NodeRecord
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.errors import ConfigurationError, HoldfastError, IncompatibleVersionError
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.outcome import application_token_rules
 from holdfast.outcome.commit_token_rules import TokenEvidence, decide_token, plan_token_scan
@@ -173,7 +173,7 @@ class OutcomeService:
             for other in (o for o in others if o.member.node != self._node):
                 try:
                     lost_reports += await AgentClient(session, other.api_url).fetch_lost_reports()
-                except AgentUnavailableError:
+                except (AgentUnavailableError, IncompatibleVersionError):
                     unreachable.append(other.member.node)
         return tuple(lost_reports), tuple(unreachable)
 
@@ -189,9 +189,7 @@ def build_routes(service: OutcomeService | None) -> list[ServiceRoute]:
     async def resolve(query: Mapping[str, str]) -> outcome.OutcomeResult:
         epoch, lsn = outcome.parse_epoch(query["epoch"]) if "epoch" in query else None, query.get("lsn")
         if ("xid" in query) == ("token" in query) or ("xid" in query and lsn is not None):
-            raise ConfigurationError(
-                "invalid parameters: use /outcome?xid=XID[&epoch=N] or /outcome?token=TOKEN[&epoch=N][&lsn=LSN]"
-            )
+            raise ConfigurationError("invalid parameters: use ?xid=XID[&epoch=N] or ?token=TOKEN[&epoch=N][&lsn=LSN]")
         if "xid" in query:
             xid = outcome.parse_xid(query["xid"])
             return await require_service().resolve_xid(xid, epoch)

@@ -7,8 +7,15 @@ from typing import Protocol
 
 from aiohttp import web
 
+from holdfast.api.openapi import Operation, add_openapi_page
 from holdfast.monitoring.exposition import HEADERS
 from holdfast.system.http_server import HttpServer, cache_under_load
+
+_OPERATIONS = {
+    "GET /health": Operation("Return 200 if the proxy has a primary or had one recently, else 503."),
+    "GET /status": Operation("Return the state of the proxy's routing, pools and admission control."),
+    "GET /metrics": Operation("Return Prometheus metrics.", media_type="text/plain"),
+}
 
 
 class ProxyStatusSource(Protocol):
@@ -33,10 +40,12 @@ def create_status_server(source: ProxyStatusSource) -> HttpServer:
 
     status = cache_under_load(lambda: json.dumps(source.status()).encode())
     metrics = cache_under_load(source.metrics)
-    return HttpServer(
+    server = HttpServer(
         {
             "/health": health,
             "/status": lambda: web.json_response(body=status()),
             "/metrics": lambda: web.Response(body=metrics(), headers=HEADERS),
         }
     )
+    add_openapi_page(server, "Holdfast proxy", _OPERATIONS)
+    return server

@@ -28,6 +28,7 @@ from holdfast.config.timeouts import (
     HTTP_DEFER_ACCEPT_S,
     HTTP_KEEPALIVE_S,
 )
+from holdfast.model.api_version import API_PREFIX, VERSION_HEADERS, list_served_paths
 from holdfast.model.errors import ConfigurationError
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import OUT_OF_RESOURCES, PendingConnections, read_file_limit
@@ -97,7 +98,10 @@ def cache_under_load(render: Callable[[], bytes]) -> Callable[[], bytes]:
 
 
 class HttpServer:
-    """Server of public ``pages`` (by path) and protected ``routes``; ``headers`` are added to every response."""
+    """Server of public ``pages`` (by path) and protected ``routes``; ``headers`` are added to every response.
+
+    Paths are declared without `API_PREFIX` and served with it.
+    """
 
     def __init__(
         self,
@@ -108,7 +112,8 @@ class HttpServer:
         self.pages = pages
         self.routes = routes
         self.pending = PendingConnections("http", anonymous_capacity)
-        self._headers = headers
+        self._served_pages: Mapping[str, PublicHandler] = {}
+        self._headers: Callable[[], Mapping[str, str]] = lambda: {**VERSION_HEADERS, **headers()}
         self._tokens = {token for route in routes for token in route.tokens}
         self._sockets: list[socket.socket] = []
         self._runner: web.AppRunner | None = None
@@ -119,8 +124,10 @@ class HttpServer:
         """Serve on non-blocking listening sockets, which `stop` closes."""
         app = web.Application()
         app.on_response_prepare.append(self._add_headers)
-        app.add_routes(web.get(path, partial(_serve_page, page)) for path, page in self.pages.items())
-        app.add_routes(web.route(route.method, route.path, partial(_serve_route, route)) for route in self.routes)
+        self._served_pages = {served: page for path, page in self.pages.items() for served in list_served_paths(path)}
+        app.add_routes(web.get(path, partial(_serve_page, page)) for path, page in self._served_pages.items())
+        app.add_routes(web.route(r.method, API_PREFIX + r.path, partial(self._serve_route, r)) for r in self.routes)
+        app.router.add_route("*", f"/{{path:(?!{API_PREFIX[1:]}/).*}}", partial(_serve_page, _not_found))
         self._runner = web.AppRunner(
             app, access_log=None, shutdown_timeout=0.5, keepalive_timeout=HTTP_KEEPALIVE_S, auto_decompress=False
         )
@@ -196,11 +203,17 @@ class HttpServer:
         if line is None:
             return web.Response(status=400)
         method, path = line[1].decode(), line[2].decode("latin-1")
-        if method in ("GET", "HEAD") and path in self.pages:
-            return self.pages[path]()
-        if any(route.path == path for route in self.routes):
+        if method in ("GET", "HEAD") and path in self._served_pages:
+            return self._served_pages[path]()
+        if any(API_PREFIX + route.path == path for route in self.routes):
             return _unauthorized()
-        return web.Response(status=405, headers={"Allow": "GET, HEAD"}) if path in self.pages else web.HTTPNotFound()
+        return web.Response(status=405, headers={"Allow": "GET, HEAD"}) if path in self._served_pages else _not_found()
+
+    async def _serve_route(self, route: HttpRoute, request: web.Request) -> web.StreamResponse:
+        authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
+        if _has_valid_token(authorization, route.tokens):
+            return await route.handler(request)
+        return _forbidden(route) if _has_valid_token(authorization, self._tokens) else _unauthorized()
 
 
 class _AnonymousConnection:
@@ -284,9 +297,17 @@ async def _serve_page(page: PublicHandler, request: web.Request) -> web.StreamRe
     return page()
 
 
-async def _serve_route(route: HttpRoute, request: web.Request) -> web.StreamResponse:
-    authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
-    return await route.handler(request) if _has_valid_token(authorization, route.tokens) else _unauthorized()
+def _not_found() -> web.Response:
+    message = f"no such route: this server's API is under {API_PREFIX}, and {API_PREFIX}/openapi.json describes it"
+    return web.json_response({"ok": False, "message": message}, status=404)
+
+
+def _forbidden(route: HttpRoute) -> web.Response:
+    message = (
+        f"permission denied: {route.method} {API_PREFIX}{route.path} needs the operator right, but the token is "
+        "read-only. Use the token in the agents' api.token_file"
+    )
+    return web.json_response({"ok": False, "message": message}, status=403)
 
 
 def _has_valid_token(authorization: bytes, tokens: Iterable[str]) -> bool:

@@ -254,7 +254,7 @@ async def test_token_lookup_by_command_and_api(policy_cluster: LocalCluster) -> 
     assert holdfast("outcome", "4711", "--lsn", "0/1", "--dir", root).returncode == 2
     url, headers = policy_cluster.api_url(leader), policy_cluster.auth_headers
     for params in ("?xid=5&token=a", "?token=", "?token=a&lsn=x", "?xid=5&lsn=0/1"):
-        async with policy_cluster.http().get(f"{url}/outcome{params}", headers=headers) as answer:
+        async with policy_cluster.http().get(f"{url}/v1/outcome{params}", headers=headers) as answer:
             assert (answer.status, "message" in await answer.json()) == (400, True), params
 
 
@@ -265,8 +265,8 @@ async def test_client_data_routes_require_token_and_read_token_cannot_change_pol
     application = {"Authorization": f"Bearer {policy_cluster.layout.read_secret('read-token')}"}
     for path in ("/outcome?token=nobodys", "/lost", "/captures", "/events"):
         for headers, status in ((None, 401), ({"Authorization": "Bearer "}, 401), (application, 200)):
-            async with policy_cluster.http().get(url + path, headers=headers) as answer:
+            async with policy_cluster.http().get(f"{url}/v1{path}", headers=headers) as answer:
                 assert answer.status == status, (path, headers)
                 assert status == 200 or "Authorization: Bearer TOKEN" in (await answer.json())["message"]
-    async with policy_cluster.http().post(f"{url}/policy", json={"paused": True}, headers=application) as answer:
-        assert answer.status == 401
+    async with policy_cluster.http().post(f"{url}/v1/policy", json={"paused": True}, headers=application) as answer:
+        assert answer.status == 403

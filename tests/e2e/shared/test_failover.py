@@ -163,7 +163,7 @@ async def wait_until_replayed(cluster: LocalCluster, connection: psycopg.AsyncCo
 
 
 async def idle_servers_closed(cluster: LocalCluster) -> int:
-    url = f"http://127.0.0.1:{cluster.file.ports.proxy_api}/status"
+    url = f"http://127.0.0.1:{cluster.file.ports.proxy_api}/v1/status"
     async with cluster.http().get(url) as answer:
         return int((await answer.json())["counters"]["write"]["idle_servers_closed"])
 

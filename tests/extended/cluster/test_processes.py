@@ -59,7 +59,7 @@ async def test_request_skips_agent_that_has_just_started(cluster: LocalCluster) 
     first = cluster.nodes[0]
     async with just_started(cluster, first):
         assert "not paused" in await send_request(cluster, "/policy", {"paused": False})
-        assert await status_at(cluster, first, "/policy") == 503
+        assert await status_at(cluster, first, "/v1/policy") == 503
 
 
 async def test_request_fails_without_effect_if_all_agents_are_starting(cluster: LocalCluster) -> None:
@@ -237,7 +237,7 @@ async def test_health_routes_reflect_node_roles(cluster: LocalCluster) -> None:
             assert answer.status == (503 if node == leader else 200)
         async with cluster.http().get(f"{records[node].api_url}/health") as answer:
             assert answer.status == 200
-        async with cluster.http().post(f"{records[node].api_url}/switchover", json={}) as answer:
+        async with cluster.http().post(f"{records[node].api_url}/v1/switchover", json={}) as answer:
             assert answer.status == 401
 
 

@@ -92,7 +92,7 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
         return web.Response(text=(await primary.commit_waits.sample()).model_dump_json())
 
     app, port, cluster = web.Application(), free_port(), Cluster(tmp_path)
-    app.router.add_get("/replication", report)
+    app.router.add_get("/v1/replication", report)
     agent = web.AppRunner(app)
     await agent.setup()
     await web.TCPSite(agent, "127.0.0.1", port).start()

@@ -322,7 +322,7 @@ async def test_status_endpoint(cluster: Cluster, shared_primary: Server, unused_
     await cluster.serve(shared_primary, 1)
     async with await cluster.connect() as connection:
         await connection.execute("select 1")
-        answer = await asyncio.to_thread(urllib.request.urlopen, f"{url}/status")
+        answer = await asyncio.to_thread(urllib.request.urlopen, f"{url}/v1/status")
         text = answer.read().decode()
         assert '"servers": {"n1": 1}' in text
         assert '"phase": "serving"' in text

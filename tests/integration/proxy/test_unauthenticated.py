@@ -191,7 +191,7 @@ async def test_online_restart_connects_through_a_full_listen_queue(
 
 async def test_http_port_serves_only_the_listed_pages(cluster: Cluster) -> None:
     api = (await cluster.start()).ports.status_server
-    assert (set(api.pages), api.routes) == ({"/health", "/status", "/metrics"}, ())
+    assert (set(api.pages), api.routes) == ({"/health", "/status", "/metrics", "/openapi.json"}, ())
 
 
 async def test_commit_tracking_reports_a_missing_or_wrong_token(

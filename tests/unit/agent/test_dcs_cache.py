@@ -268,7 +268,7 @@ async def test_peer_responses_advance_hybrid_clock(changes: Changes) -> None:
         return web.Response(status=409, headers={CLOCK_HEADER: str(ahead)})
 
     app = web.Application()
-    app.add_routes([web.post("/lease-grant", node)])
+    app.add_routes([web.post("/v1/lease-grant", node)])
     runner = web.AppRunner(app)
     await runner.setup()
     clock = HybridClock()

@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 from tests.support.project_files import ROOT
 from tests.support.proxy.cluster import until
 
-PUBLIC = {"/primary", "/replica", "/health", "/fresh", "/node", "/policy", "/metrics"}
+PUBLIC = {"/primary", "/replica", "/health", "/fresh", "/node", "/policy", "/metrics", "/openapi.json"}
 RETURNS_DATA = {"/worker", "/lost/file", "/captures/file"}
 
 WITNESS_WITH_FEW_FILES = """
@@ -67,11 +67,12 @@ async def test_every_route_requires_a_token_unless_listed_as_public(settings: Wi
                 headers = {"Authorization": f"Bearer {token}"} if token else {}
                 for route in api.server.routes:
                     only_reads = (route.method == "GET" and route.path not in RETURNS_DATA) or route.path == "/outcomes"
-                    async with client.request(route.method, route.path, headers=headers) as response:
+                    async with client.request(route.method, f"/v1{route.path}", headers=headers) as response:
                         is_allowed = token == "operator" or (token == "reader" and only_reads)
-                        assert (response.status != 401) == is_allowed, (route.path, token)
+                        refusal = None if is_allowed else 403 if token == "reader" else 401
+                        assert (response.status if response.status in (401, 403) else None) == refusal, route.path
                 for path in PUBLIC:
-                    async with client.get(path, headers=headers) as response:
+                    async with client.get(f"/v1{path}", headers=headers) as response:
                         assert response.status in (200, 503), path
     finally:
         await api.stop()
@@ -100,7 +101,7 @@ async def test_api_answers_with_more_idle_sockets_than_file_descriptors(settings
     async def responds() -> bool:
         assert process.returncode is None
         try:
-            return (await exchange(settings.api.port, b"GET /node HTTP/1.0\r\n\r\n")).startswith(b"HTTP/1.1 200")
+            return (await exchange(settings.api.port, b"GET /v1/node HTTP/1.0\r\n\r\n")).startswith(b"HTTP/1.1 200")
         except ConnectionRefusedError:
             return False
 

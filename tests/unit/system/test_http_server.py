@@ -23,7 +23,7 @@ from tests.support.ports import free_port
 from tests.support.proxy.cluster import until
 
 HEALTH = b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n"
-LARGE = b"GET /large HTTP/1.0\r\n\r\n"
+LARGE = b"GET /v1/large HTTP/1.0\r\n\r\n"
 LARGE_BYTES = 16 << 20
 TOKEN = {"Authorization": "Bearer secret"}
 CAPACITY = 8
@@ -50,17 +50,17 @@ async def server(port: int, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Ht
 
 @pytest.mark.parametrize(
     "payload",
-    [b"", HEALTH[:-4], b"\x16\x03\x01\x02\x00", HEALTH, b"POST /echo HTTP/1.1\r\nContent-Length: 99\r\n\r\nx"],
+    [b"", HEALTH[:-4], b"\x16\x03\x01\x02\x00", HEALTH, b"POST /v1/echo HTTP/1.1\r\nContent-Length: 99\r\n\r\nx"],
     ids=["silent", "slow-headers", "tls", "keep-alive", "slow-body"],
 )
 async def test_flood_displaces_neither_peers_nor_health_checks(server: HttpServer, port: int, payload: bytes) -> None:
     async with aiohttp.ClientSession(f"http://127.0.0.1:{port}", headers=TOKEN) as peer:
-        before = await (await peer.post("/echo")).json()
+        before = await (await peer.post("/v1/echo")).json()
         with capture_logs() as logs:
             async with flood(port, [payload] * 50), asyncio.timeout(30):
                 await until(lambda: server.pending.evicted == 50 - CAPACITY)
                 assert (await exchange(port, HEALTH)).endswith(b"\r\n\r\nup")
-                assert await (await peer.post("/echo")).json() == before, "the peer keeps its connection"
+                assert await (await peer.post("/v1/echo")).json() == before, "the peer keeps its connection"
     assert 1 <= len(logs) <= 4
 
 
@@ -71,8 +71,8 @@ REQUESTS = {
     "binary": (b"\xff\0\r\n\r\n", 400),
     "unknown-path": (b"GET /\xff HTTP/1.1\r\n\r\n", 404),
     "unknown-method": (b"PUT /health HTTP/1.1\r\n\r\n", 405),
-    "binary-token": (b"POST /echo HTTP/1.1\r\nAuthorization: Bearer \xff\r\n\r\n", 401),
-    "compressed": (b"POST /echo HTTP/1.1\r\nContent-Encoding: gzip\r\n\r\n" + gzip.compress(bytes(1 << 20)), 401),
+    "binary-token": (b"POST /v1/echo HTTP/1.1\r\nAuthorization: Bearer \xff\r\n\r\n", 401),
+    "compressed": (b"POST /v1/echo HTTP/1.1\r\nContent-Encoding: gzip\r\n\r\n" + gzip.compress(bytes(1 << 20)), 401),
 }
 
 
@@ -106,8 +106,8 @@ async def test_stalled_connection_is_closed_at_the_deadline(
 
 async def test_token_is_checked_for_each_request_of_a_connection(port: int) -> None:
     async with aiohttp.ClientSession(f"http://127.0.0.1:{port}") as peer:
-        assert (await (await peer.post("/echo", data=bytes(500_000), headers=TOKEN)).json())[1] == 500_000
-        assert (await peer.post("/echo")).status == 401
+        assert (await (await peer.post("/v1/echo", data=bytes(500_000), headers=TOKEN)).json())[1] == 500_000
+        assert (await peer.post("/v1/echo")).status == 401
 
 
 async def test_accept_without_free_descriptor_evicts_then_retries(

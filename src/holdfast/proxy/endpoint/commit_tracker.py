@@ -16,6 +16,7 @@ import aiohttp
 import structlog
 
 from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.api_version import build_api_url
 from holdfast.model.commit_token import (
     MAX_TOKEN_QUERIES,
     TokenQuery,
@@ -142,7 +143,7 @@ class CommitTracker(OptionalFeature):
         if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=ProxyTimeouts().outcome_request_timeout_ms / 1000)
             self._http_session = aiohttp.ClientSession(timeout=timeout)
-        url, headers = f"{target.api_url}/outcomes", self.routing.agent_token.headers
+        url, headers = build_api_url(target.api_url, "/outcomes"), self.routing.agent_token.headers
         try:
             async with self._http_session.post(url, data=serialize_token_queries(queries), headers=headers) as response:
                 raw = await response.read()

@@ -19,6 +19,7 @@ import structlog
 from pydantic import ValidationError
 
 from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.api_version import build_api_url
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import Routing, ServerTarget
@@ -154,7 +155,9 @@ class CommitVerifier:
             self._http_session = aiohttp.ClientSession(timeout=timeout)
         requested_s, token = time.monotonic(), self._routing.agent_token
         try:
-            async with self._http_session.get(f"{target.api_url}/replication", headers=token.headers) as response:
+            async with self._http_session.get(
+                build_api_url(target.api_url, "/replication"), headers=token.headers
+            ) as response:
                 token.record_response(response.status)
                 response.raise_for_status()
                 progress = ReplicationProgress.model_validate_json(await response.read())

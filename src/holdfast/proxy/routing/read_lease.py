@@ -17,10 +17,12 @@ import structlog
 
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.interface import Dcs, DcsLease, KeyPut
+from holdfast.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing
+from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
 
@@ -55,6 +57,7 @@ class ReadLease:
         self._lease: DcsLease | None = None
         self._published_epoch = -1
         self._http_session: aiohttp.ClientSession | None = None
+        self._log_limit = LogRateLimiter(lines=1)
 
     async def run(self) -> None:
         """Renew the lease through the DCS, or through the primary's agent if that fails, until cancelled."""
@@ -134,8 +137,10 @@ class ReadLease:
         started_s = self.deadline.now_s()
         try:
             async with self._http_session.get(
-                f"{primary.api_url}/fresh", headers=self._routing.agent_token.headers
+                build_api_url(primary.api_url, "/fresh"), headers=self._routing.agent_token.headers
             ) as response:
+                if mismatch := describe_version_mismatch(primary.api_url, response.status, response.headers):
+                    self._log_limit.write(log.error, "agent.incompatible", error=mismatch)
                 body = await response.json()
             if body["epoch"] == primary.epoch and self._routing.epoch == primary.epoch:
                 self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * int(body["fresh_for_ms"]) / 1000)

@@ -9,6 +9,7 @@ import aiohttp
 import structlog
 
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
+from holdfast.model.errors import IncompatibleVersionError
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.throttle.admission import Admission
 
@@ -35,7 +36,7 @@ async def _poll_load(session: aiohttp.ClientSession, admission: Admission, routi
         return
     try:
         report = await AgentClient(session, primary.api_url, routing.agent_token.headers).fetch_report()
-    except AgentUnavailableError as error:
+    except (AgentUnavailableError, IncompatibleVersionError) as error:
         log.debug("load.poll_failed", node=primary.node, reason=str(error))
         return
     if report.health is not None and report.health.load is not None:

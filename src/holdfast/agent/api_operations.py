@@ -1,0 +1,68 @@
+"""Summaries and message types for the agent's OpenAPI description. A route without an entry is listed without them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from holdfast.api.openapi import Operation
+from holdfast.config.policy import Policy
+from holdfast.model.capture import CaptureManifest
+from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.model.node_report import NodeReport
+from holdfast.model.outcome import OutcomeResult
+from holdfast.model.replication_progress import ReplicationProgress
+from holdfast.model.topology import ClusterTopology
+
+
+@dataclass(frozen=True, slots=True)
+class RequestResult:
+    """The response to an operator request: status 200 if it was accepted, 409 if refused, 400 if malformed."""
+
+    ok: bool
+    message: str
+
+
+def _describe_request(summary: str) -> Operation:
+    return Operation(summary, request=dict[str, Any], response=RequestResult)
+
+
+def _describe_download(summary: str) -> Operation:
+    return Operation(summary, {"name": "Relative path of the file."}, media_type="application/octet-stream")
+
+
+OPERATIONS: Final = {
+    "GET /primary": Operation("Return 200 if the node is the primary and accepts writes, else 503."),
+    "GET /replica": Operation("Return 200 if the node is a standby that can serve reads, else 503."),
+    "GET /health": Operation("Return 200 if the agent works and PostgreSQL (on a witness, etcd) responds, else 503."),
+    "GET /metrics": Operation("Return Prometheus metrics.", media_type="text/plain"),
+    "GET /fresh": Operation("Return the `epoch` and, as `fresh_for_ms`, how long no other node can be primary."),
+    "GET /node": Operation("Return the node's state and findings.", response=NodeReport),
+    "GET /policy": Operation("Return the cluster's policy.", response=Policy),
+    "GET /topology": Operation("Return the cluster's processes and their addresses.", response=ClusterTopology),
+    "GET /events": Operation("Return the agent's recent events, one per line.", media_type="application/x-ndjson"),
+    "GET /replication": Operation("Return the primary's replication progress.", response=ReplicationProgress),
+    "GET /hot": Operation("Return the list of blocks that standbys prewarm.", media_type="text/plain"),
+    "GET /lost": Operation("List the node's reports of lost transactions.", response=list[LostTransactionReport]),
+    "GET /lost/file": _describe_download("Download a file of lost rows."),
+    "GET /captures": Operation("List the node's captures.", response=list[CaptureManifest]),
+    "GET /captures/file": _describe_download("Download a file of a capture."),
+    "GET /worker": Operation("Open a WebSocket to a worker process. Internal to the commands."),
+    "GET /outcome": Operation(
+        "Return whether a transaction committed. Only the primary's agent answers; others return 421.",
+        {
+            "xid": "Transaction ID. Give either this or `token`.",
+            "token": "Application token.",
+            "epoch": "Epoch in which the transaction ran.",
+            "lsn": "LSN of the application token.",
+        },
+        response=OutcomeResult,
+    ),
+    "POST /outcomes": Operation("Resolve commit tokens. Internal to the proxies."),
+    "POST /switchover": _describe_request("Switch over. Optional keys: `target`, `dry_run`, `at_ms`, `cancel`."),
+    "POST /policy": _describe_request("Change the policy settings that the body names."),
+    "POST /approve": _describe_request("Approve the pending promotion."),
+    "POST /ramp": _describe_request("Control the traffic ramp. `action` is `hold`, `resume`, `faster` or `end`."),
+    "POST /quarantine": _describe_request("Review the quarantined `query`. `decision` is `release` or `keep`."),
+    "POST /lease-grant": _describe_request("Grant a lease to a leader that cannot reach etcd. Internal to the agents."),
+}
