@@ -35,6 +35,9 @@ def merge_reloadable(current: ProxySettings, requested: ProxySettings) -> tuple[
     sections = {}
     for section in ProxySettings.model_fields:
         old, new = getattr(current, section), getattr(requested, section)
+        if old is None or new is None:  # an optional section
+            pending_restart += [section] * (old != new)
+            continue
         fields = type(old).model_fields
         fixed = (
             _RESTART_REQUIRED.get(section, ())
