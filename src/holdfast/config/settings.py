@@ -56,6 +56,13 @@ class TlsSettings(Section):
     """Unencrypted private key of that certificate."""
 
 
+def _normalize_networks(networks: tuple[str, ...]) -> tuple[str, ...]:
+    try:
+        return tuple(str(ip_network(address, strict=False)) for address in networks)
+    except ValueError as error:
+        raise ValueError(f"{error}: write an address, or a network such as 10.0.0.0/24") from error
+
+
 class DcsSettings(Section):
     """``[dcs]``: connection to etcd."""
 
@@ -208,10 +215,7 @@ class IsolationSettings(Section):
     @field_validator("investigator_addresses")
     @classmethod
     def _validate_networks(cls, value: tuple[str, ...]) -> tuple[str, ...]:
-        try:
-            return tuple(str(ip_network(address, strict=False)) for address in value)
-        except ValueError as error:
-            raise ValueError(f"{error}: write an address, or a network such as 10.0.0.0/24") from error
+        return _normalize_networks(value)
 
 
 class CaptureSettings(Section):
@@ -359,6 +363,8 @@ class ListenerSettings(Section):
     """Maximum number of clients held while no primary is available."""
     max_client_conn: int = Field(10_000, ge=1)
     """Maximum number of authenticated client connections."""
+    proxy_protocol_networks: tuple[str, ...] = ()
+    """Addresses and networks of load balancers, whose connections must begin with a PROXY protocol header."""
     auth_type: Literal["scram-sha-256", "trust"] = "scram-sha-256"
     """Client authentication method."""
     users_file: Path
@@ -408,6 +414,11 @@ class ListenerSettings(Section):
     """TLS for TCP connections to servers, like libpq's `sslmode`."""
     server_tls_ca_file: Path | None = None
     """CA certificate for verifying servers."""
+
+    @field_validator("proxy_protocol_networks")
+    @classmethod
+    def _validate_networks(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        return _normalize_networks(value)
 
     @field_validator("pool_mode_overrides")
     @classmethod

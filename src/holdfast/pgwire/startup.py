@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from holdfast.model.errors import ProtocolViolationError
+from holdfast.pgwire.proxy_protocol import V1_SIGNATURE, V2_SIGNATURE
 
 STARTUP_BYTES_MAX: Final = 10_000
 """PostgreSQL's MAX_STARTUP_PACKET_LENGTH."""
@@ -87,6 +88,8 @@ def pop_startup_packet(buffer: bytearray) -> StartupPacket | None:
         return None
     (length,) = struct.unpack_from("!I", buffer)
     if not 8 <= length <= STARTUP_BYTES_MAX:
+        if buffer.startswith((V1_SIGNATURE, V2_SIGNATURE)):
+            raise ProtocolViolationError("PROXY protocol header from an address not in proxy.proxy_protocol_networks")
         raise ProtocolViolationError(f"invalid length of startup packet: {length} bytes")
     if len(buffer) < length:
         return None

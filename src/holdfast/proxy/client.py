@@ -37,8 +37,9 @@ from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
+from holdfast.proxy.net.preamble import PreambleReader, is_in_networks
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
-from holdfast.proxy.net.tls import FrontendTlsContext, get_channel_binding_data, perform_handshake
+from holdfast.proxy.net.tls import ALPN_PROTOCOL, FrontendTlsContext, get_channel_binding_data, perform_handshake
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserCredentials, UserRegistry
 from holdfast.proxy.protocol.proxy_commands import get_startup_route
@@ -126,7 +127,8 @@ class ProxyClient(asyncio.Protocol):
         self._task: asyncio.Task[None] | None = None
         self._is_lost = False
         self._is_paused = False
-        self._address = ""
+        self._address = "" if snapshot is None else snapshot.address
+        self._preamble: PreambleReader | None = None
         self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
         self.session: ClientHandler | None = None
         self.connected_at_s = time.time() if snapshot is None else snapshot.connected_at_s
@@ -143,6 +145,9 @@ class ProxyClient(asyncio.Protocol):
             snapshot, self._snapshot = self._snapshot, None
             self._restore_session(snapshot)
         elif self._task is None:
+            expects_header = is_in_networks(self._address, self._endpoint.settings.proxy.proxy_protocol_networks)
+            if isinstance(transport, SocketTransport) and (expects_header or self._context.tls is not None):
+                self._preamble = PreambleReader(self._endpoint.reactor, transport, expects_header=expects_header)
             self._task = asyncio.get_running_loop().create_task(self._run_startup())
 
     def data_received(self, data: bytes) -> None:
@@ -167,7 +172,7 @@ class ProxyClient(asyncio.Protocol):
             self._forward_buffered_cancel()
             self._task.cancel()
             # Break the reference cycles: a flood would otherwise pile up until the next full garbage collection.
-            self._task = self._transport = None
+            self._task = self._transport = self._preamble = None
             self._buffer = bytearray()
             del self.output
         if self.session is not None:
@@ -211,6 +216,8 @@ class ProxyClient(asyncio.Protocol):
 
     def close(self, report: m.ErrorReport | None = None) -> None:
         """Send ``report``, and close once all output is written."""
+        if self._preamble is not None:
+            self._preamble.close()
         if report is not None:
             self.write(report.encode())
         if self._transport is not None:
@@ -218,6 +225,8 @@ class ProxyClient(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close at once, discarding unsent output."""
+        if self._preamble is not None:
+            self._preamble.close()
         if self._transport is not None:
             self._transport.abort()
 
@@ -248,7 +257,7 @@ class ProxyClient(asyncio.Protocol):
                     return
         except ProtocolViolationError as violation:
             self._context.login_log_limit.write(
-                log.info, "client.malformed", port=self._endpoint.kind, reason=str(violation)
+                log.info, "client.malformed", address=self._address, port=self._endpoint.kind, reason=str(violation)
             )
             report = m.fatal("08P01", str(violation))
         except (_LoginRejectedError, HoldFailedError, ServerRefusedError, ConsoleError) as error:
@@ -266,7 +275,8 @@ class ProxyClient(asyncio.Protocol):
 
     async def _receive_login(self) -> StartupMessage | None:
         """Process startup packets up to the startup message; return None after a cancel request."""
-        requested: set[type] = set()
+        await self._receive_preamble()
+        requested: set[type] = {TlsRequest} if self._is_encrypted() else set()
         while True:
             packet = await self._read_startup_packet()
             # As in PostgreSQL, each kind of encryption can be requested once, and none inside TLS.
@@ -292,6 +302,23 @@ class ProxyClient(asyncio.Protocol):
                 case UnsupportedVersion(major, minor):
                     text = f"unsupported frontend protocol {major}.{minor}: 3.0 to 3.{MAX_MINOR_VERSION} are supported"
                     raise _LoginRejectedError(m.fatal("0A000", text))
+
+    async def _receive_preamble(self) -> None:
+        """Adopt the address in a PROXY protocol header, and perform the handshake if the client begins with TLS."""
+        if (preamble := self._preamble) is None:
+            return
+        await preamble.wait()
+        self._preamble = None
+        if preamble.header is not None and preamble.header.source is not None:
+            self._address = _format_address(*preamble.header.source)
+        if not preamble.is_tls:
+            return
+        await self._context.login_throttle.wait()
+        if not isinstance(self._transport, SocketTransport) or self._context.tls is None:
+            raise ProtocolViolationError("direct TLS connection to a proxy without a certificate")
+        await self._start_tls(self._transport, self._context.tls)
+        if self._transport.get_extra_info("ssl_object").selected_alpn_protocol() != ALPN_PROTOCOL:
+            raise ProtocolViolationError(f'direct TLS connections must request the ALPN protocol "{ALPN_PROTOCOL}"')
 
     async def _read_startup_packet(
         self,
@@ -323,12 +350,16 @@ class ProxyClient(asyncio.Protocol):
         if self._buffer:
             raise ProtocolViolationError("unencrypted data after an encryption request")
         transport.write(b"S")
+        await self._start_tls(transport, self._context.tls)
+
+    async def _start_tls(self, transport: SocketTransport, context: FrontendTlsContext) -> None:
+        """Perform the handshake, and replace ``transport`` with an encrypted one."""
         if transport.is_closing():
             raise _ClientDisconnectedError
         sock = transport.detach()
         try:
             encrypted = await perform_handshake(
-                self._endpoint.reactor, sock, self._context.tls, throttle=self._context.login_throttle.wait
+                self._endpoint.reactor, sock, context, throttle=self._context.login_throttle.wait
             )
             SocketTransport(self._endpoint.reactor, encrypted, self, WRITE_BUFFER_BYTES)
         except OSError as error:
@@ -384,7 +415,9 @@ class ProxyClient(asyncio.Protocol):
             self._may_send_ahead = True  # statements may follow the proof
             final = scram.handle_client_final(await self._read_message(m.PASSWORD))
         except AuthenticationError:
-            self._context.login_log_limit.write(log.info, "client.refused", user=login.user, port=self._endpoint.kind)
+            self._context.login_log_limit.write(
+                log.info, "client.refused", user=login.user, address=self._address, port=self._endpoint.kind
+            )
             raise _LoginRejectedError(refusal) from None
         except ChannelBindingError as error:
             self._context.login_log_limit.write(
@@ -495,5 +528,8 @@ def _format_peer_address(sock: socket.socket) -> str:
         peer = sock.getpeername()
     except OSError:
         return ""
-    host, port = peer[:2]
+    return _format_address(*peer[:2])
+
+
+def _format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

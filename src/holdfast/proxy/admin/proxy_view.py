@@ -94,8 +94,11 @@ class ProxyView:
         yield from [ServerUsage(server, None, is_idle) for server, is_idle in self.replicas.iter_connections()]
 
 
-def get_socket_info(transport: asyncio.Transport | None) -> SocketInfo:
-    """Return the connection's addresses, or default values if it is closed."""
+def get_socket_info(transport: asyncio.Transport | None, client_address: str = "") -> SocketInfo:
+    """Return the connection's addresses, or default values if it is closed.
+
+    ``client_address`` (``host:port``) replaces the address of the peer, which may be a load balancer.
+    """
     sock = transport.get_extra_info("socket") if transport is not None else None
     if transport is None or sock is None:
         return SocketInfo()
@@ -103,6 +106,9 @@ def get_socket_info(transport: asyncio.Transport | None) -> SocketInfo:
         peer, local, descriptor = _split_address(sock.getpeername()), _split_address(sock.getsockname()), sock.fileno()
     except OSError:
         return SocketInfo()
+    if client_address:
+        host, _, port = client_address.rpartition(":")
+        peer = host.strip("[]"), int(port)
     return SocketInfo(*peer, *local, _format_tls(transport.get_extra_info("ssl_object")), descriptor)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import resource
 import time
 from collections import Counter
@@ -14,7 +13,7 @@ from typing import Final
 from holdfast import __version__
 from holdfast.proxy.admin.averages import StatsAverager, StatsCounters, sum_counters
 from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS
-from holdfast.proxy.admin.proxy_view import ProxyView, get_socket_info, get_unsent_bytes
+from holdfast.proxy.admin.proxy_view import ProxyView, SocketInfo, get_socket_info, get_unsent_bytes
 from holdfast.proxy.admin.show_columns import ConsoleRow
 from holdfast.proxy.session.session import Session
 
@@ -69,7 +68,8 @@ class ShowCommands:
             session = client.session
             if session is None:
                 continue
-            identity, socket_info = client.build_identity(session.login), get_socket_info(client.transport)
+            identity = client.build_identity(session.login)
+            socket_info = get_socket_info(client.transport, identity.address)
             since_s = session.waiting_since_s
             is_proxied = isinstance(session, Session)
             request_s = session.last_statement_at_s if isinstance(session, Session) else client.connected_at_s
@@ -136,14 +136,15 @@ class ShowCommands:
             yield (sock.fileno(), "pooler", None, None, *sock.getsockname()[:2], 0, 0, *[None] * 7)
         for session in list(self._proxy.sessions.values()):
             link = get_socket_info(session.server.transport).descriptor if session.server is not None else 0
-            login = session.login
-            yield _build_fd_row(
-                "client", login.user, login.database, session.client.transport, link, session.reported_parameters
-            )
+            login, client = session.login, session.client
+            info = get_socket_info(client.transport, client.build_identity(login).address)
+            yield _build_fd_row("client", login.user, login.database, info, link, session.reported_parameters)
         for server, server_session, _ in self._proxy.servers():
             link = get_socket_info(server_session.client.transport).descriptor if server_session is not None else 0
             parameters = server.parameters
-            yield _build_fd_row("server", server.user, server.database, server.transport, link, parameters)
+            yield _build_fd_row(
+                "server", server.user, server.database, get_socket_info(server.transport), link, parameters
+            )
 
     def show_databases(self) -> Iterator[ConsoleRow]:
         """Yield the databases that have been used, paused or disabled. Clients may also connect to others."""
@@ -247,11 +248,10 @@ def _build_fd_row(
     task: str,
     user: str,
     database: str,
-    transport: asyncio.Transport | None,
+    socket_info: SocketInfo,
     link: int,
     parameters: Mapping[str, str],
 ) -> ConsoleRow:
-    socket_info = get_socket_info(transport)
     values = [
         parameters.get(name) for name in ("client_encoding", "standard_conforming_strings", "DateStyle", "TimeZone")
     ]

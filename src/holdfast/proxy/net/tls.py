@@ -19,6 +19,9 @@ from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.reactor import IN, OUT, Reactor
 from holdfast.proxy.net.syscalls import READ_BYTES
 
+ALPN_PROTOCOL = "postgresql"
+"""Required in direct TLS connections (PostgreSQL manual, "SSL Session Encryption")."""
+
 
 class FrontendTlsContext(ssl.SSLContext):
     """Context for client connections."""
@@ -62,6 +65,7 @@ def _create_certificate_context(
     context = FrontendTlsContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
+    context.set_alpn_protocols([ALPN_PROTOCOL])
     try:
         context.load_cert_chain(certificate, key)
         context.channel_binding_data = compute_end_point_hash(_extract_certificate(context))

@@ -32,6 +32,8 @@ class SessionSnapshot:
     connected_at_s: float
     """Unix time."""
     shapes: dict[str, str] = field(default_factory=dict)
+    address: str = ""
+    """The client's ``host:port``, which differs from the socket's peer behind a load balancer."""
 
     @classmethod
     def from_session(cls, session: Session, connected_at_s: float) -> SessionSnapshot:
@@ -49,6 +51,7 @@ class SessionSnapshot:
             [_decode_latin1(name) for name in state.prepared_by_sql],
             connected_at_s,
             {_decode_latin1(name): _decode_latin1(shape) for name, shape in state.shapes.items()},
+            session.client.build_identity(login).address,
         )
 
     @property
