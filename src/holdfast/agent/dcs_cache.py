@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 
 import structlog
@@ -21,7 +21,7 @@ from holdfast.dcs.interface import (
 )
 from holdfast.model.cluster_state import ClusterState, ElectionParticipant, NodeRecord
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HostEnvironmentError, StoredStateError
+from holdfast.model.errors import StoredStateError
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import ProxyContactResult, ProxyHealthReport
 from holdfast.model.scheduled_switchover import PlannedSwitchover
@@ -72,22 +72,11 @@ class DcsCache:
         self._lease_expires_ms = 0
         """The latest expiry of any lease seen, so that restoring the DCS from a backup cannot shorten a lease."""
 
-    async def wait_for_dcs(
-        self, endpoints: Sequence[str], timeout_ms: int | None, wake: asyncio.Event, should_stop: Callable[[], bool]
-    ) -> None:
-        """Wait for the first DCS snapshot or for ``should_stop``, which is checked whenever ``wake`` is set.
-
-        Raises HostEnvironmentError after ``timeout_ms``.
-        """
-        try:
-            async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
-                while not (self.synced.is_set() or should_stop()):
-                    await wake.wait()
-                    wake.clear()
-        except TimeoutError:
-            raise HostEnvironmentError(
-                f"dcs.endpoints: could not reach etcd at {', '.join(endpoints)}: start it, or correct the setting"
-            ) from None
+    async def wait_for_dcs(self, wake: asyncio.Event, should_stop: Callable[[], bool]) -> None:
+        """Wait for the first DCS snapshot or for ``should_stop``, which is checked whenever ``wake`` is set."""
+        while not (self.synced.is_set() or should_stop()):
+            await wake.wait()
+            wake.clear()
 
     def list_participants(self) -> tuple[ElectionParticipant, ...]:
         """Return the participants of the current epoch's election."""

@@ -43,6 +43,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.event import Event
 from holdfast.model.node_report import CacheReport, NodeReport
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
+from holdfast.system import systemd
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.services import OptionalServices
 
@@ -140,10 +141,7 @@ class Agent:
             helper_tasks = [group.create_task(self.services.run(run) if run in optional else run()) for run in tasks]
             helper_tasks.append(group.create_task(self._probe.run(self._find_probe_target, self._wake.set)))
             try:
-                # An agent with a running server must not exit because the DCS is down.
-                limit_ms = None if self._ever_started else self._timeouts.dcs_startup_timeout_ms
-                endpoints = self.settings.dcs.endpoints
-                await self._dcs_cache.wait_for_dcs(endpoints, limit_ms, self._wake, lambda: self._stopping)
+                await self._dcs_cache.wait_for_dcs(self._wake, lambda: self._stopping)
                 self._watchdog.on_dcs_connected()
                 while not self._stopping:
                     await self._run_iteration()
@@ -160,6 +158,7 @@ class Agent:
 
     def stop(self) -> None:
         """Make `run` stop PostgreSQL, unless the cluster is paused, and return."""
+        systemd.notify_stopping()
         self._stopping = True
         self._wake.set()
 
@@ -204,6 +203,7 @@ class Agent:
         self._capture.observe(o)
         self._isolation.observe(o)
         self._update_role(o)
+        systemd.set_status(f"PostgreSQL: {o.server.status.value}; epoch {self.epoch}; {decision.rule.id}")
         if o.state_problem is None:
             self._executor.alarm = None
         self._executor.begin_iteration()

@@ -39,6 +39,7 @@ from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.server import Server
+from holdfast.system import systemd
 from holdfast.system.http_server import read_token_file
 from holdfast.tuning.advisor.service import IndexAdvisor
 from holdfast.tuning.prewarm import service as prewarm
@@ -180,6 +181,7 @@ async def _run_until_stopped(
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, voter.stop)
+    systemd.notify_ready()
     try:
         async with asyncio.TaskGroup() as group:
             helper_tasks = [group.create_task(voter.services.run(service)) for service in services]

@@ -31,6 +31,7 @@ from holdfast.model.errors import DcsUnavailableError, PostgresError, ProtocolVi
 from holdfast.model.event import Event
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ABSENT_SERVER
+from holdfast.system import systemd
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.services import OptionalServices
 
@@ -70,7 +71,7 @@ class Witness:
         self._retry_after_ms = 0
 
     async def run(self) -> None:
-        """Run until `stop`. Raises HostEnvironmentError if the DCS cannot be reached at startup."""
+        """Run until `stop`. Raises ConfigurationError if etcd refuses the first connection."""
         member = Member(self._name, NO_INCARNATION)
         self._publisher.publish(NodeRecord(member, NodeState.WITNESS, 0, "", 0, self._settings.api.url))
         async with asyncio.TaskGroup() as group:
@@ -82,8 +83,8 @@ class Witness:
                 group.create_task(self._publisher.run()),
             ]
             try:
-                endpoints, timeout_ms = self._settings.dcs.endpoints, self._timeouts.dcs_startup_timeout_ms
-                await self._dcs_cache.wait_for_dcs(endpoints, timeout_ms, self._wake, lambda: self._stopping)
+                await self._dcs_cache.wait_for_dcs(self._wake, lambda: self._stopping)
+                systemd.set_status("connected to etcd")
                 while not self._stopping:
                     await self._run_iteration()
                     await self._wait_for_next_iteration()
@@ -97,6 +98,7 @@ class Witness:
         await self._publisher.withdraw()
 
     def stop(self) -> None:
+        systemd.notify_stopping()
         self._stopping = True
         self._wake.set()
 

@@ -200,8 +200,8 @@ class Timeouts(Section):
     """Idle time after which buffered events are written, so that they do not slow the DCS during a failover."""
     max_event_flush_delay_ms: ClassVar[int] = 1000
     """Longest time for which an event is buffered."""
-    dcs_startup_timeout_ms: ClassVar[int] = 10_000
-    """Time for a starting process to reach etcd before it exits with an error."""
+    dcs_wait_log_interval_ms: ClassVar[int] = 10_000
+    """Interval at which a starting process logs why it is still waiting for etcd."""
     dcs_retry_interval_ms: ClassVar[int] = 100
     """Delay between attempts to resume a watch while all endpoints refuse it."""
     etcd_poll_interval_ms: ClassVar[int] = 20

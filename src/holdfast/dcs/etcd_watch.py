@@ -30,6 +30,7 @@ from holdfast.dcs.interface import (
     WatchResync,
 )
 from holdfast.model.errors import DcsUnavailableError
+from holdfast.system import systemd
 
 _log = structlog.get_logger(__name__)
 
@@ -79,6 +80,8 @@ class EtcdWatch:
         self._checkpoint: WatchCheckpoint | None = None
         self._target = CatchUpTarget(0)
         self._state = _WatchState.UNKNOWN
+        self._wait_log_interval_s = timeouts.dcs_wait_log_interval_ms / 1000
+        self._next_wait_log_s = 0.0
 
     async def changes(self) -> AsyncIterator[WatchEvent]:
         """Yield changes as `Dcs.watch` does, until the gateway is closed."""
@@ -94,12 +97,21 @@ class EtcdWatch:
             except (DcsUnavailableError, StreamBrokenError, EtcdRejectedError) as error:
                 if self._gateway.closed:
                     return
+                if self._checkpoint is None:
+                    self._report_waiting(str(error))
                 previous_state, self._state = self._state, _WatchState.DOWN
                 if previous_state is not _WatchState.DOWN:
                     _log.warning("dcs.watch_broken", prefix=self._prefix, reason=str(error))
                     yield WatchDisconnected(str(error))
                 if previous_state is not _WatchState.LIVE:
                     await asyncio.sleep(self._retry_s)
+
+    def _report_waiting(self, reason: str) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._next_wait_log_s:
+            self._next_wait_log_s = now_s + self._wait_log_interval_s
+            _log.warning("dcs.waiting", reason=reason, hint="Start etcd, or correct dcs.endpoints.")
+            systemd.set_status(f"waiting for etcd: {reason}")
 
     async def _resume_or_resync(self) -> DcsSnapshot | None:
         """Return a new snapshot, or None if the watch can resume. The reads are linearizable."""

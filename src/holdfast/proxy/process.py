@@ -13,6 +13,7 @@ from holdfast.proxy.garbage_collection import collect_garbage_when_idle
 from holdfast.proxy.online_restart import find_predecessor
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
+from holdfast.system import systemd
 
 
 async def run_proxy(
@@ -33,9 +34,11 @@ async def run_proxy(
     gc_task = asyncio.create_task(proxy.services.run(partial(collect_garbage_when_idle, proxy.is_quiet)))
     replaced = asyncio.create_task(proxy.takeover_server.completed.wait())
     replaced.add_done_callback(lambda task: stopping.set())
+    systemd.notify_ready()
     try:
         await proxy.run_until(stopping)
     finally:
+        systemd.notify_stopping()
         replaced.cancel()
         gc_task.cancel()
         await proxy.stop()

@@ -70,6 +70,7 @@ from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.primary_load import poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
+from holdfast.system import systemd
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import PendingConnections, read_file_limit
@@ -308,28 +309,18 @@ class Proxy:
     async def run_until(self, stopping: asyncio.Event) -> None:
         """Serve until ``stopping`` is set.
 
-        Raises `HostEnvironmentError` if the DCS is unreachable at startup, and any error that ends the DCS watch or the
-        read lease task.
+        Raises any error that ends the DCS watch or the read lease task.
         """
         if self._watch_task is None or self._read_lease_task is None:
             raise RuntimeError("start the proxy first")
         stop = asyncio.ensure_future(stopping.wait())
-        synced = asyncio.ensure_future(self.dcs_synced.wait())
         try:
-            limit_s = self.settings.timeouts.dcs_startup_timeout_ms / 1000
-            await asyncio.wait((stop, synced, self._watch_task), timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
-            if not (stop.done() or synced.done() or self._watch_task.done()):
-                dcs_endpoints = ", ".join(self.settings.dcs.endpoints)
-                raise HostEnvironmentError(
-                    f"dcs.endpoints: could not reach etcd at {dcs_endpoints}: start etcd or correct the setting"
-                )
             await asyncio.wait((stop, self._watch_task, self._read_lease_task), return_when=asyncio.FIRST_COMPLETED)
             for task in (self._watch_task, self._read_lease_task):
                 if task.done():
                     task.result()
         finally:
             stop.cancel()
-            synced.cancel()
 
     async def _publish_address(self) -> None:
         await self.ports.accepting.wait()  # until then, the record belongs to the predecessor
@@ -339,6 +330,7 @@ class Proxy:
         async for change in self._dcs.watch(DcsKeys(self.settings.cluster.name).prefix):
             if isinstance(change, WatchResync):
                 self.dcs_synced.set()
+                systemd.set_status("accepting connections")
             elif isinstance(change, KeyDeleted) and change.key == self._address_key and self.ports.accepting.is_set():
                 self._address_record.rewrite()  # a successor that failed has withdrawn it
             self._apply_dcs_change(change)

@@ -1,0 +1,61 @@
+"""Notifications that the daemons send to the service manager."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+
+import pytest
+
+from tests.support.ports import free_port
+
+SECTIONS = {
+    "witness": """
+[witness]
+name = "w1"
+replication_password_file = "{secret}"
+[api]
+port = {ports[0]}
+token_file = "{secret}"
+""",
+    "proxy": """
+[proxy]
+write_port = {ports[0]}
+read_port = {ports[1]}
+users_file = "{users}"
+""",
+}
+
+
+@pytest.mark.parametrize("command", SECTIONS)
+def test_daemon_is_ready_and_reports_why_it_waits_for_etcd(tmp_path: Path, command: str) -> None:
+    secret, users, config = tmp_path / "secret", tmp_path / "users", tmp_path / "config.toml"
+    for path, text in ((secret, "x" * 32), (users, "app secret\n")):
+        path.touch(0o600)
+        path.write_text(text)
+    endpoint, name = f"http://127.0.0.1:{free_port()}", uuid.uuid4().hex
+    sections = SECTIONS[command].format(secret=secret, users=users, ports=(free_port(), free_port()))
+    config.write_text(f'{sections}[dcs]\nendpoints = ["{endpoint}"]\n')
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(f"\0{name}")
+        manager.settimeout(120)
+        argv = [sys.executable, "-m", "holdfast.cli", command, "--config", str(config)]
+        environment = {**os.environ, "NOTIFY_SOCKET": f"@{name}"}
+        with subprocess.Popen(argv, env=environment, stderr=subprocess.PIPE, text=True) as daemon:
+            try:
+                ready, status = sorted(manager.recv(4096).decode() for _ in range(2))
+                daemon.terminate()
+                log = daemon.communicate(timeout=120)[1]
+            finally:
+                daemon.kill()
+        assert ready == "READY=1"
+        assert status.startswith("STATUS=waiting for etcd: ")
+        assert endpoint in status
+        assert "dcs.waiting" in log
+        assert daemon.returncode == 0, log
+        while manager.recv(4096) != b"STOPPING=1":
+            pass
