@@ -48,6 +48,7 @@ OPERATIONS: Final = {
     "GET /captures": Operation("List the node's captures.", response=list[CaptureManifest]),
     "GET /captures/file": _describe_download("Download a file of a capture."),
     "GET /worker": Operation("Open a WebSocket to a worker process. Internal to the commands."),
+    "GET /worker/read-only": Operation("Open a WebSocket to a restricted worker process. Internal to the commands."),
     "GET /outcome": Operation(
         "Return whether a transaction committed. Only the primary's agent answers; others return 421.",
         {
@@ -61,6 +62,7 @@ OPERATIONS: Final = {
     "POST /outcomes": Operation("Resolve commit tokens. Internal to the proxies."),
     "POST /switchover": _describe_request("Switch over. Optional keys: `target`, `dry_run`, `at_ms`, `cancel`."),
     "POST /policy": _describe_request("Change the policy settings that the body names."),
+    "POST /authorize": _describe_request("Confirm that the token has the operator right, and change nothing."),
     "POST /approve": _describe_request("Approve the pending promotion."),
     "POST /ramp": _describe_request("Control the traffic ramp. `action` is `hold`, `resume`, `faster` or `end`."),
     "POST /quarantine": _describe_request("Review the quarantined `query`. `decision` is `release` or `keep`."),

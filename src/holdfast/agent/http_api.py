@@ -121,6 +121,7 @@ class AgentApi:
             HttpRoute("GET", "/replication", self._handle_replication, read_tokens),
             HttpRoute("POST", "/switchover", self._wrap_control_handler(self._handle_switchover), operator_tokens),
             HttpRoute("POST", "/policy", self._wrap_control_handler(control.set_policy), operator_tokens),
+            HttpRoute("POST", "/authorize", _confirm_operator_right, operator_tokens),
             HttpRoute("POST", "/approve", self._wrap_control_handler(self._handle_approve), operator_tokens),
             HttpRoute("POST", "/ramp", self._wrap_control_handler(control.control_ramp), operator_tokens),
             HttpRoute(
@@ -235,6 +236,10 @@ class AgentApi:
             raise ConfigurationError(f"duration_ms must not exceed {MAX_LEASE_MS}")
         granted = self._backend.grant_lease(leader, epoch, duration_ms)
         return granted, "lease granted" if granted else "this node has a different leader or epoch"
+
+
+async def _confirm_operator_right(request: web.Request) -> web.Response:
+    return web.json_response({"ok": True, "message": "the token has the operator right"})
 
 
 def _identify_requester(request: web.Request) -> Requester:

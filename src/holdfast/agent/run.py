@@ -135,6 +135,7 @@ def build_service_routes(
     return [
         ServiceRoute("GET", "/topology", handle_topology),
         WorkerService(None if instance is None else get_environment).route,
+        WorkerService(None if instance is None else get_environment, read_only=True).route,
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),

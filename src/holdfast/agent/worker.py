@@ -53,6 +53,13 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
 }
 """Everything that a holder of the cluster token can run. No method may accept SQL or a path."""
 
+READ_ONLY_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
+    CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names),
+    IndexBuilder: (IndexBuilder.list_databases, IndexBuilder.describe_table, IndexBuilder.list_invalid_indexes),
+    StoredCapture: (StoredCapture.verify,),
+}
+"""The subset that a holder of the read-only token can run. These methods change nothing and return no table data."""
+
 _MAX_REQUEST_BYTES: Final = 256 * 1024**2
 _VERSION_HINT: Final = "Use the same version of Holdfast for the command and the agents"
 
@@ -82,6 +89,7 @@ class _Dispatcher:
         cls = next((cls for cls in ALLOWED_METHODS if cls.__name__ == name), None)
         if cls is None:
             raise ConfigurationError(f"the agent does not provide {name}. {_VERSION_HINT}")
+        self._check_right(name, is_read_only=cls in READ_ONLY_METHODS)
         if cls is StoredCapture:
             self._object = StoredCapture(self._environment.captures_dir, target)
         else:
@@ -92,6 +100,7 @@ class _Dispatcher:
         method = next((m for m in ALLOWED_METHODS.get(type(self._object), ()) if m.__name__ == name), None)
         if method is None:
             raise ConfigurationError(f"the agent does not provide {name}. {_VERSION_HINT}")
+        self._check_right(name, is_read_only=method in READ_ONLY_METHODS.get(type(self._object), ()))
         types = get_method_types(method)
         try:
             values = {key: types.arguments[key].validate_python(value) for key, value in arguments.items()}
@@ -100,6 +109,10 @@ class _Dispatcher:
         if types.callback is not None:
             values[types.callback] = lambda value: _send({"progress": types.progress.dump_python(value, mode="json")})
         return types.result.dump_python(await method(self._object, **values), mode="json")
+
+    def _check_right(self, name: str, *, is_read_only: bool) -> None:
+        if self._environment.is_read_only and not is_read_only:
+            raise ConfigurationError(f"permission denied: {name} needs the operator right")
 
 
 def _send(message: dict[str, Any]) -> None:

@@ -6,12 +6,13 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import structlog
 from aiohttp import WSMsgType, web
 
-from holdfast.api.agent_client import CHUNK_BYTES, WORKER_PATH
+from holdfast.api.agent_client import CHUNK_BYTES, READ_ONLY_WORKER_PATH, WORKER_PATH
 from holdfast.api.service import ServiceRoute, WorkerEnvironment, build_error_response
 from holdfast.config.timeouts import WORKER_CLEANUP_TIMEOUT_S, WORKER_KEEPALIVE_S
 from holdfast.model.errors import HoldfastError
@@ -20,23 +21,29 @@ from holdfast.system.tasks import cancel_and_wait
 log = structlog.get_logger(__name__)
 
 MAX_WORKERS: Final = 8
+MAX_READ_ONLY_WORKERS: Final = 4
 
 
 class WorkerService:
-    """The workers of one agent. ``get_environment`` is None on a witness, which starts none."""
+    """The workers of one agent. ``get_environment`` is None on a witness, which starts none.
 
-    def __init__(self, get_environment: Callable[[], WorkerEnvironment] | None) -> None:
+    Read-only workers have their own service, so that they cannot use up the workers of operators.
+    """
+
+    def __init__(self, get_environment: Callable[[], WorkerEnvironment] | None, *, read_only: bool = False) -> None:
+        self._is_read_only = read_only
         self._get_environment = get_environment
         self._count = 0
-        self.route = ServiceRoute("GET", WORKER_PATH, self._handle, needs_cluster_token=True)
+        path = READ_ONLY_WORKER_PATH if read_only else WORKER_PATH
+        self.route = ServiceRoute("GET", path, self._handle, needs_cluster_token=not read_only)
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
         if self._get_environment is None:
             raise web.HTTPNotFound
-        if self._count >= MAX_WORKERS:
+        if self._count >= (MAX_READ_ONLY_WORKERS if self._is_read_only else MAX_WORKERS):
             raise web.HTTPTooManyRequests
         try:
-            environment = self._get_environment()
+            environment = replace(self._get_environment(), is_read_only=self._is_read_only)
         except HoldfastError as error:
             return build_error_response(error)
         socket = web.WebSocketResponse(compress=False, max_msg_size=2 * CHUNK_BYTES)

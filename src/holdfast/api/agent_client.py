@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 WORKER_PATH: Final = "/worker"
+READ_ONLY_WORKER_PATH: Final = "/worker/read-only"
 CHUNK_BYTES: Final = 64 * 1024
 """Unit in which files and a worker's messages are transferred, so that no single step delays the agent's HA loop."""
 
@@ -136,18 +137,18 @@ class AgentClient:
                 async for chunk in response.content.iter_chunked(CHUNK_BYTES):
                     yield chunk
 
-    async def connect_worker(self) -> WorkerChannel:
+    async def connect_worker(self, path: str = WORKER_PATH) -> WorkerChannel:
         """Have the agent start a worker process, which lasts until the channel is closed."""
         from aiohttp import WSServerHandshakeError
 
         with _translate_errors():
             try:
-                return WorkerChannel(await self.session.ws_connect(self._build_url(WORKER_PATH), headers=self.headers))
+                return WorkerChannel(await self.session.ws_connect(self._build_url(path), headers=self.headers))
             except WSServerHandshakeError as error:
                 if error.status == HTTPStatus.TOO_MANY_REQUESTS:
                     raise AgentUnavailableError("it is running too many commands; try again later") from error
                 self._check_version(error.status, error.headers or {})
-                self._check_status(WORKER_PATH, error.status)
+                self._check_status(path, error.status)
                 raise
 
     async def fetch_outcome(self, query: Mapping[str, str], timeout_ms: int) -> OutcomeResult:

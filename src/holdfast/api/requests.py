@@ -68,6 +68,11 @@ async def record_audit_event(cluster: ClusterClient, kind: str, **detail: JsonVa
         log.info("audit.record_failed", kind=kind, reason=str(error))
 
 
+async def require_operator_right(cluster: ClusterClient) -> None:
+    """Have an agent check the token before a command writes to the DCS itself. Raises `HoldfastError`."""
+    await send_request(cluster, "/authorize", {})
+
+
 async def send_request(cluster: ClusterClient, path: str, body: dict[str, Any]) -> str:
     """Send a request to the first agent that is ready for it, and return that agent's message.
 

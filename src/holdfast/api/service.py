@@ -73,6 +73,8 @@ class WorkerEnvironment(JsonRecord):
 
     conninfo: str = field(repr=False)
     captures_dir: Path
+    is_read_only: bool = False
+    """True if the worker may only run the methods that the read-only right permits."""
 
 
 class NotPrimaryError(HoldfastError):

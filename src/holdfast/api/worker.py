@@ -22,7 +22,7 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from pydantic import TypeAdapter
 
-from holdfast.api.agent_client import AgentUnavailableError, WorkerChannel
+from holdfast.api.agent_client import READ_ONLY_WORKER_PATH, WORKER_PATH, AgentUnavailableError, WorkerChannel
 from holdfast.api.client import ClusterClient
 from holdfast.model.errors import HoldfastError
 
@@ -121,13 +121,14 @@ class _RemoteObject:
 
 
 @asynccontextmanager
-async def start_worker(cluster: ClusterClient, node: str) -> AsyncIterator[Worker]:
+async def start_worker(cluster: ClusterClient, node: str, *, read_only: bool = False) -> AsyncIterator[Worker]:
     """Start a worker on ``node``. On exit, or if this process dies, the worker cancels its call and ends.
 
+    A ``read_only`` worker needs no operator right, and runs only the methods that this permits.
     Raises `AgentUnavailableError`, or `ConfigurationError` if the token is refused.
     """
     try:
-        channel = await cluster.agent_client(node).connect_worker()
+        channel = await cluster.agent_client(node).connect_worker(READ_ONLY_WORKER_PATH if read_only else WORKER_PATH)
     except AgentUnavailableError as error:
         raise AgentUnavailableError(f"could not use the agent of {node}: {error}. See `holdfast status`") from error
     try:

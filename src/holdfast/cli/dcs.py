@@ -37,6 +37,7 @@ def rebuild(dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -
     """
     if not (dry_run or yes) and (as_json or not sys.stdin.isatty()):
         raise click.UsageError("cannot ask for confirmation: review the plan with --dry-run, then use --yes.")
+    from holdfast.api.requests import require_operator_right
     from holdfast.ops.dcs_rebuild import apply_rebuild, propose_rebuild
 
     async def run(cluster: ClusterClient) -> RebuildProposal:
@@ -44,6 +45,7 @@ def rebuild(dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -
         if not as_json:
             _print_proposal(proposal)
         if not dry_run:
+            await require_operator_right(cluster)
             if not yes:
                 click.confirm("Write this cluster state?", abort=True)
             steps = StepPrinter(quiet=as_json)

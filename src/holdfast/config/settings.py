@@ -139,7 +139,7 @@ class ApiSettings(Section):
     token_file: Path
     """File with the cluster's shared token, which authorizes operator requests and access to client data."""
     read_token_file: Path | None = None
-    """File with a read-only token for applications and proxies (GET /outcome)."""
+    """File with a read-only token for applications, proxies and commands that change nothing."""
 
     @property
     def url(self) -> str:
@@ -450,7 +450,8 @@ class ClientApiSettings(Section):
     """``[api]``: access to the agents."""
 
     token_file: Path
-    """File with a copy of the cluster's token. A relative path starts at the directory of the configuration file."""
+    """File with a copy of the cluster's token or of the read-only token. A relative path starts at the directory of the
+    configuration file."""
     urls: tuple[str, ...] = ()
     """URLs of agents, which are asked for the cluster's addresses if etcd is unavailable or has lost its data."""
 

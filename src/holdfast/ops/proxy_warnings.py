@@ -36,7 +36,7 @@ def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[str]:
 def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[str]:
     for s in queries:
         counts = f"{s['in_flight']} running, {s['waiting']} waiting, {s['refused']} refused"
-        yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): {s['statement']}"
+        yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): `holdfast quarantine list` shows the statement"
 
 
 def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[str]:

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -273,6 +274,10 @@ def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> 
         "status shows it",
         deadline_s=DEADLINE_S,
     )
+    assert "quarantined" not in str(running.status()["proxy_restrictions"])
+    with urllib.request.urlopen(f"http://127.0.0.1:{running.cluster.file.ports.proxy_api}/v1/status") as anonymous:
+        page = anonymous.read().decode()
+    assert (query.id in page, query.text in page) == (True, False)
     assert "kept" in run_json("quarantine", "keep", query.id, *place)["message"]
     text = holdfast("quarantine", "list", *place).stdout
     assert re.search(
@@ -490,6 +495,19 @@ def test_json_option_prints_only_json_on_stdout(running: Running, command: str) 
     done = holdfast(*command.split(), *(("--dir", running.root) if command == "up" else running.config), "--json")
     assert done.returncode in (0, 1), done.stderr
     assert isinstance(json.loads(done.stdout), dict | list)
+
+
+def test_read_only_token_permits_exactly_the_commands_that_only_read(running: Running) -> None:
+    running.wait_until_healthy()
+    file = running.client_file.with_name("read-only.toml")
+    shutil.copy(running.cluster.layout.secret_file("read-token"), file.parent)
+    file.write_text(running.client_file.read_text().replace("api-token", "read-token"))
+    for command in ("status", "events", "check failover", "capture list", "index list", "lost show", "policy show"):
+        done = holdfast(*command.split(), "--config", file, "--json")
+        assert (done.returncode in (0, 1), "Error" in done.stderr) == (True, False), (command, done.stderr)
+        assert isinstance(json.loads(done.stdout), dict | list)
+    for command in ("pause", "switchover", "index drop-invalid", "check consistency"):
+        assert_refused(holdfast(*command.split(), "--config", file), "needs the operator right")
 
 
 def test_variable_and_agent_file_select_the_same_cluster(running: Running) -> None:

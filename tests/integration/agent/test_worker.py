@@ -46,7 +46,8 @@ async def cluster(lab: Lab, tmp_path: Path) -> AsyncIterator[ClusterClient]:
     await lab.execute("a", f"INSERT INTO orders SELECT i, repeat('é', 50) || i FROM generate_series(1, {ROWS}) i")
     await lab.execute("a", "ANALYZE orders")
     service = WorkerService(lambda: WorkerEnvironment(instance.build_superuser_conninfo(), tmp_path))
-    async with serve_routes(tmp_path, service.route) as client:
+    restricted = WorkerService(lambda: WorkerEnvironment(instance.build_superuser_conninfo(), tmp_path), read_only=True)
+    async with serve_routes(tmp_path, service.route, restricted.route) as client:
         yield client
         await until(lambda: not list_workers())
 
@@ -55,6 +56,16 @@ def list_workers() -> list[psutil.Process]:
     children = psutil.process_iter(["ppid", "cmdline"])
     own_id = psutil.Process().pid
     return [p for p in children if p.info["ppid"] == own_id and "holdfast.agent.worker" in (p.info["cmdline"] or ())]
+
+
+async def test_read_only_worker_neither_reads_rows_nor_builds_indexes(cluster: ClusterClient) -> None:
+    async with start_worker(cluster, NODE, read_only=True) as worker:
+        with pytest.raises(ConfigurationError, match="KeyedTable needs the operator right"):
+            await worker.open(KeyedTable, "postgres", "public", "orders")
+        builder = await worker.open(IndexBuilder, "postgres")
+        assert not await builder.list_invalid_indexes()
+        with pytest.raises(ConfigurationError, match="build needs the operator right"):
+            await builder.build(PROPOSAL, NAME, lambda progress: None)
 
 
 async def test_values_and_errors_keep_their_types(cluster: ClusterClient, lab: Lab) -> None:

@@ -48,7 +48,7 @@ async def verify_on_node(
     cluster: ClusterClient, capture: CaptureManifest
 ) -> tuple[CaptureManifest, list[repository.VerificationProblem]]:
     """Have the capture's node compare every file with the manifest. Raises `HoldfastError`."""
-    async with start_worker(cluster, capture.node) as worker:
+    async with start_worker(cluster, capture.node, read_only=True) as worker:
         return await (await worker.open(repository.StoredCapture, PurePath(capture.directory).name)).verify()
 
 

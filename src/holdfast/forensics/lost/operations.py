@@ -170,7 +170,7 @@ async def _query_relation_names(cluster: ClusterClient, keys: Iterable[str]) -> 
         return {}
     names: dict[str, str] = {}
     with suppress(PostgresError, AgentUnavailableError):
-        async with start_worker(cluster, cluster_state.leader.node) as worker:
+        async with start_worker(cluster, cluster_state.leader.node, read_only=True) as worker:
             databases = await (await worker.open(CatalogReader, "postgres")).list_databases()
             for oid, name in databases.items():
                 if database_keys := [key for key in keys if key.split("/")[1] == str(oid)]:

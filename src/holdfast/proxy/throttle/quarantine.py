@@ -343,10 +343,10 @@ class Quarantine(OptionalFeature):
         return None if existing is None or is_expired(existing, _wall_ms(), duration_ms) else existing
 
     def status(self) -> list[dict[str, Any]]:
+        """Describe the quarantined queries without their text, because the status page needs no token."""
         return [
             {
                 "id": entry.query.id,
-                "statement": entry.query.text,
                 "state": entry.query.state.value,
                 "rule": entry.query.rule,
                 "epochs": list(entry.query.epochs),

@@ -59,7 +59,7 @@ async def read_indexes(cluster: ClusterClient) -> IndexReport:
     newest = {suggestion.id: suggestion for suggestion in map(_parse_suggestion, events) if suggestion is not None}
     suggestions = sorted(newest.values(), key=lambda suggestion: -suggestion.at_ms)
     try:
-        async with start_worker(cluster, await _find_primary(cluster)) as worker:
+        async with start_worker(cluster, await _find_primary(cluster), read_only=True) as worker:
             invalid_indexes = await _find_invalid_indexes(worker)
             checked = [replace(item, status=await _check_status(worker, item.index)) for item in suggestions]
     except ConfigurationError:
