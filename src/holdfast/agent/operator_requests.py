@@ -21,7 +21,7 @@ from holdfast.ha.durability import is_async
 from holdfast.ha.observation import Observation
 from holdfast.ha.policy_validation import validate_policy
 from holdfast.ha.switchover import describe_switchover_steps, select_switchover_target
-from holdfast.model.cluster_state import EpochPhase, NodeRecord
+from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, PostgresError, StoredStateError
 from holdfast.model.event import HlcTimestamp
@@ -86,6 +86,10 @@ class ClusterControl:
     @property
     def epoch(self) -> int:
         return self._dcs_cache.cluster_state.epoch if self._dcs_cache.cluster_state is not None else 0
+
+    @property
+    def cluster_state(self) -> ClusterState | None:
+        return self._dcs_cache.cluster_state
 
     def find_leader_record(self) -> NodeRecord | None:
         cluster_state = self._dcs_cache.cluster_state
@@ -183,7 +187,7 @@ class ClusterControl:
                 entry = await self._dcs.get(self._keys.policy)
                 before = Policy.from_json(entry.value) if entry is not None else DEFAULT_POLICY
                 after = before.with_changes(changes)
-                if problems := validate_policy(after, cluster_state.data_nodes):
+                if problems := validate_policy(after, cluster_state.data_nodes, cluster_state.witnesses):
                     return False, "; ".join(problems)
                 if after == before:
                     return True, _format_pause_message("already", changes) or "the policy already has these values"

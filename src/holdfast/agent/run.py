@@ -23,6 +23,7 @@ from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness
 from holdfast.agent.worker_service import WorkerService
+from holdfast.agent.zones import ZoneService
 from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
@@ -86,6 +87,7 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         RoleRepairService(agent, server),
         UpkeepService(agent, server.repairs),
         warmer,
+        ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
         HealthChecker(settings, agent, dcs, server.sample_health),
         CrashReporter(agent, server.crashes),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
@@ -171,7 +173,9 @@ async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
     api = AgentApi(
         settings.api, token, witness, routes, clock=dcs.clock.tick, read_token=read_token, events=event_log.counts
     )
-    await _run_until_stopped(witness, api, HealthChecker(settings, witness, dcs).run)
+    identity = settings.witness
+    zones = ZoneService(identity.name, identity.zone, witness.control, witness.findings, settings.timeouts)
+    await _run_until_stopped(witness, api, zones.run, HealthChecker(settings, witness, dcs).run)
 
 
 async def _run_until_stopped(

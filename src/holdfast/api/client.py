@@ -14,6 +14,7 @@ from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.config.settings import ClientSettings
 from holdfast.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import (
@@ -247,12 +248,12 @@ class ClusterClient:
         if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
             return False
         leader = cluster_state.committed.leader
-        if {m.node for m in cluster_state.committed.quorum.members} != set(self.nodes) - {leader.node}:
+        quorum, policy = cluster_state.committed.quorum, await self.read_policy()
+        zones = ZoneRule(policy, cluster_state.data_nodes)
+        expected = {node for node in self.nodes if node != leader.node and not zones.excludes(leader.node, node)}
+        if {m.node for m in quorum.members} != expected:
             return False
-        if (
-            cluster_state.committed.quorum.num_sync == 0
-            and (await self.read_policy()).durability is not Durability.ASYNCHRONOUS
-        ):
+        if quorum.num_sync == 0 and policy.durability is not Durability.ASYNCHRONOUS:
             return False
         reports = await self.fetch_reports()
         records = await self.node_records()

@@ -13,6 +13,7 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, expand_commands, json_option, print_json
+from holdfast.ha.zone_forecast import ZoneLossForecast
 from holdfast.model.findings import Severity
 from holdfast.model.quoting import escape_for_terminal
 
@@ -97,6 +98,7 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
         f"durability  {snapshot.durability or '-'}",
         f"tolerates   {snapshot.tolerates}",
         *(Text(escape_for_terminal(expand_commands(f"            but {blocker}"))) for blocker in snapshot.blockers),
+        *map(Text, _format_section("zones", [_format_zone(zone) for zone in snapshot.zones])),
         *map(Text, _format_policy(snapshot)),
         *_format_caches(snapshot),
         *_format_scheduled_switchover(snapshot),
@@ -104,6 +106,11 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
         *(f"write       {proxy.write_address}    read  {proxy.read_address}" for proxy in snapshot.proxies),
         *_format_section("metrics", [f"{url}  {name}" for name, url in snapshot.metrics.items()]),
     )
+
+
+def _format_zone(forecast: ZoneLossForecast) -> str:
+    effect = f"is NOT tolerated: {'; '.join(forecast.problems)}" if forecast.problems else "is tolerated"
+    return expand_commands(f"loss of {forecast.zone} ({', '.join(forecast.nodes)}) {effect}")
 
 
 def _format_state(snapshot: ClusterStatus) -> str:

@@ -64,7 +64,11 @@ class NodeTags(validation.DynamicSettings):
     readable: bool = True
     """Allow proxies to send reads to the node."""
     zone: str = Field("", pattern=validation.ZONE_PATTERN)
-    """Among equal candidates, one in the failed primary's zone is preferred."""
+    """Availability zone; by default the agent's `node.zone`. With several zones, only standbys outside the primary's
+    zone are synchronous. Among equal candidates, one in the failed primary's zone is preferred."""
+
+
+_DEFAULT_TAGS = NodeTags()
 
 
 class Policy(validation.DynamicSettings):
@@ -138,10 +142,14 @@ class Policy(validation.DynamicSettings):
     """Version of the stored format."""
 
     def get_tags(self, node: str) -> NodeTags:
-        return self.nodes.get(node, NodeTags())
+        return self.nodes.get(node, _DEFAULT_TAGS)
 
     def is_promotable(self, node: str) -> bool:
         return self.get_tags(node).promotable
+
+    def get_zone(self, node: str) -> str:
+        """Return the zone of a node or witness, or an empty string."""
+        return self.get_tags(node).zone
 
     def is_readable(self, node: str) -> bool:
         return self.get_tags(node).readable

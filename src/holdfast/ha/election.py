@@ -23,6 +23,7 @@ from holdfast.ha.failover_blockers import FailoverBlocker, explain_prevote_failu
 from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import ObservedState
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, EpochPhase, Member
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.node_report import HealthState, HealthStatus, NodeReport
@@ -113,8 +114,9 @@ def prevote_passes(o: Observation, state: ClusterState, available: frozenset[Mem
     """Return whether an election now would have enough participants to choose a candidate and confirm its barrier."""
     promotable = [m for m in available if o.policy.is_promotable(m.node)]
     enough = has_enough_participants(state.committed, available) or any(_is_within_lag(o, state, m) for m in promotable)
-    barrier_nodes = 1 if o.policy.allows_async_commit else 1 + (o.policy.synchronous_node_count or 1)
-    return enough and bool(promotable) and len(available) >= barrier_nodes
+    needed = 0 if o.policy.allows_async_commit else o.policy.synchronous_node_count or 1
+    zones = ZoneRule(o.policy, state.data_nodes)
+    return enough and any(len(zones.select(m.node, available - {m})) >= needed for m in promotable)
 
 
 def _is_within_lag(o: Observation, state: ClusterState, member: Member) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from holdfast.config.policy import Policy
 from holdfast.ha.durability import is_async
 from holdfast.ha.quorum import has_enough_participants
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import LeaderConfiguration, Member
 
 DEGRADE_HINT = "`holdfast policy set durability=degrading` allows writes without a standby"
@@ -71,9 +72,9 @@ def explain_prevote_failure(
         ", ".join(ineligible.values()) or "there is no other node",
         tuple(name for name in ineligible if name not in present),
     )
-    message = (
-        f"{_format_node_names(available)} could be promoted, but another node must confirm the first commit: {text}"
-    )
+    zones = ZoneRule(policy, {*responding, *(m.node for m in committed_members)})
+    standby = "a node in another zone" if zones.applies_to(available) else "another node"
+    message = f"{_format_node_names(available)} could be promoted, but {standby} must confirm the first commit: {text}"
     return FailoverBlocker(
         message, nodes, f"{format_restore_hint(nodes)}, or: {DEGRADE_HINT}" if nodes else DEGRADE_HINT
     )

@@ -12,6 +12,7 @@ from holdfast.ha.durability import WalLossLimit, compute_num_sync, is_async, lea
 from holdfast.ha.election import prevote_passes, would_join
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, CANNOT_VOTE, find_finding, is_receiving
 from holdfast.ha.observation import Observation, PeerState
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Member, Quorum
 from holdfast.model.findings import Severity
 from holdfast.model.lease import LeaseRecord
@@ -91,11 +92,9 @@ def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
     leader = state.committed.leader
     lost = _find_majority_failure(snapshot)
     if lost is not None:
-        return ClusterForecast(leader.node, _forecast_primary_loss(snapshot, frozenset({leader.node})), (), lost)
+        return ClusterForecast(leader.node, forecast_primary_loss(snapshot, frozenset({leader.node})), (), lost)
     lost_standbys = [_forecast_standby_loss(snapshot, name) for name in state.data_nodes if name != leader.node]
-    return ClusterForecast(
-        leader.node, _forecast_primary_loss(snapshot, frozenset({leader.node})), tuple(lost_standbys)
-    )
+    return ClusterForecast(leader.node, forecast_primary_loss(snapshot, frozenset({leader.node})), tuple(lost_standbys))
 
 
 def _find_majority_failure(snapshot: ClusterSnapshot) -> str | None:
@@ -120,11 +119,12 @@ def _forecast_standby_loss(snapshot: ClusterSnapshot, lost: str) -> StandbyLossF
         committed = replace(committed, quorum=Quorum(remaining, min(quorum.num_sync, k)))
     after = replace(snapshot, cluster_state=replace(snapshot.cluster_state, committed=committed))
     return StandbyLossForecast(
-        lost, writes_continue, _forecast_primary_loss(after, frozenset({lost, committed.leader.node}))
+        lost, writes_continue, forecast_primary_loss(after, frozenset({lost, committed.leader.node}))
     )
 
 
-def _forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str]) -> FailoverForecast:
+def forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str]) -> FailoverForecast:
+    """Predict the failover after ``lost_nodes``, which include the primary, have failed together."""
     state, committed = snapshot.cluster_state, snapshot.cluster_state.committed
     survivors = {
         name: report for name, report in snapshot.reports.items() if name not in lost_nodes and name in state.voters
@@ -251,6 +251,8 @@ def _explain_no_candidate(snapshot: ClusterSnapshot, available: frozenset[Member
             f"{present} of the {len(quorum.members)} synchronous standbys could join the election, but "
             f"{quorum.participants_needed} are needed to preserve every acknowledged commit"
         )
+    if ZoneRule(snapshot.policy, snapshot.cluster_state.data_nodes).applies_to(available):
+        return "a new primary needs a standby in another zone to confirm its first commit, and too few would be left"
     return "a new primary needs another node to confirm its first commit, and none would be left"
 
 

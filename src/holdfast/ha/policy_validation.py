@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from holdfast.config.policy import Durability, Policy
+from holdfast.ha.zones import ZoneRule
 
 
-def validate_policy(policy: Policy, voters: Sequence[str]) -> list[str]:
+def validate_policy(policy: Policy, voters: Sequence[str], witnesses: Sequence[str] = ()) -> list[str]:
     """Return the problems of a policy, each with a hint; empty if it may be set."""
     problems = [
         f"policy nodes.{name}: there is no such node (the nodes are {', '.join(voters)})"
         for name in sorted(policy.nodes)
-        if name not in voters
+        if name not in voters and name not in witnesses
     ]
     promotable = [name for name in voters if policy.is_promotable(name)]
     if len(promotable) < 2 <= len(voters):
@@ -25,7 +26,20 @@ def validate_policy(policy: Policy, voters: Sequence[str]) -> list[str]:
         )
     if policy.synchronous_node_count is not None:
         problems += _validate_sync_count(policy, policy.synchronous_node_count, len(promotable) - 1)
+        problems += _validate_zones(policy, policy.synchronous_node_count, promotable)
     return problems
+
+
+def _validate_zones(policy: Policy, sync_count: int, promotable: Sequence[str]) -> list[str]:
+    # A node whose zone is not known yet counts as outside, so that the agents can publish their zones one by one.
+    zones = {ZoneRule(policy, promotable).get_zone_to_avoid(name) for name in promotable} - {""}
+    outside = {zone: sum(policy.get_zone(name) != zone for name in promotable) for zone in sorted(zones)}
+    return [
+        f"policy synchronous_node_count: a primary in zone {zone} would accept no writes, because only {count} of the "
+        f"promotable nodes would be in other zones: use at most {count}, or durability = degrading"
+        for zone, count in outside.items()
+        if count < sync_count and policy.durability is Durability.STRICT
+    ]
 
 
 def _validate_sync_count(policy: Policy, sync_count: int, standbys: int) -> list[str]:

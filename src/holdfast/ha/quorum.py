@@ -79,9 +79,9 @@ def compute_target_quorum(
 ) -> Quorum:
     """Return the next target, with one kind of change at a time: add members, remove members, adjust ``num_sync``.
 
-    ``streaming`` members have caught up; ``leaving`` ones are unresponsive, replaced or not promotable.
-    ``num_sync_for`` maps a member count to the policy's ``num_sync`` (None if too few). The last synchronous standby is
-    never removed: commits block or, with ``may_degrade``, become asynchronous.
+    ``streaming`` members have caught up; ``leaving`` ones are unresponsive, replaced, not promotable or in the
+    primary's zone. ``num_sync_for`` maps a member count to the policy's ``num_sync`` (None if too few). The last
+    synchronous standby is never removed: commits block or, with ``may_degrade``, become asynchronous.
     """
     members, num_sync = in_dcs.members, in_dcs.num_sync
     if num_sync_for(len(members)) == 0 and num_sync > 0:

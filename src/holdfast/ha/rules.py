@@ -34,6 +34,7 @@ from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.read_fencing import have_old_read_leases_expired
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, Quorum
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.lsn import is_on_history
@@ -91,7 +92,8 @@ def planned_quorum(
 ) -> Quorum | None:
     """Return the quorum for a candidate to commit, or None if too few standbys could confirm a commit.
 
-    It has the promotable participants that have not diverged, and the promotable voters that stream WAL of this epoch.
+    It has the promotable participants that have not diverged, and the promotable voters that stream WAL of this epoch,
+    as far as their zones allow.
     """
     leader_history = o.get_leader_history()
     joined = {
@@ -102,7 +104,8 @@ def planned_quorum(
     followers = {m for m in streaming if m.node in state.voters and o.has_wal_of_epoch(m)}
     # A new data directory replaces the one with which its node joined.
     by_node = {m.node: m for m in (*sorted(joined), *sorted(followers))}
-    members = frozenset(m for m in by_node.values() if m.node != candidate.node and o.policy.is_promotable(m.node))
+    promotable = (m for m in by_node.values() if m.node != candidate.node and o.policy.is_promotable(m.node))
+    members = ZoneRule(o.policy, state.data_nodes).select(candidate.node, promotable)
     num_sync = compute_num_sync(o.policy, len(members))
     return None if num_sync is None else Quorum(members, num_sync)
 
@@ -224,7 +227,8 @@ def _start_following(o: Observation) -> tuple[Action, ...]:
     if state.phase is EpochPhase.SERVING and _is_leader_change_recent(o):
         return _promise_epoch(o)
     if state.is_switchover_promotion and o.member == state.committed.leader:
-        others = state.committed.quorum.members - {state.candidate}
+        target = _require_leader(o)
+        others = ZoneRule(o.policy, state.data_nodes).select(target.node, state.committed.quorum.members - {target})
         grace_ms = 2 * o.timeouts.election_grace_ms
         if len(others) >= max(1, state.committed.quorum.num_sync) and o.now_ms - o.phase_since_ms < grace_ms:
             return _promise_epoch(o)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
 from holdfast.ha.observation import Observation
-from holdfast.ha.sync_standbys import CATCH_UP_BYTES
+from holdfast.ha.sync_standbys import CATCH_UP_BYTES, find_caught_up_members
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import EpochPhase
 
 
@@ -29,12 +30,17 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
     if requested is not None and requested in ineligible:
         return None, f"{requested} {ineligible[requested]}"
     local_position = o.server.position
+    zones = ZoneRule(o.policy, state.data_nodes)
+    # A standby that only its zone keeps out of the quorum is a valid target.
+    members = state.committed.quorum.members | {
+        m for m in find_caught_up_members(o, state) if zones.excludes(o.node, m.node)
+    }
     lag_bytes = {
         r.member.node: local_position.lsn - r.flush_lsn
         for r in o.server.replicas
         if local_position is not None and o.policy.is_promotable(r.member.node)
         and r.state == "streaming" and r.flush_lsn is not None
-        and r.member in state.committed.quorum.members and r.member.node not in ineligible
+        and r.member in members and r.member.node not in ineligible
     }  # fmt: skip
     if requested is not None and requested not in lag_bytes:
         return None, f"{requested} is not a streaming member of the quorum (see `holdfast status`)"
@@ -45,6 +51,10 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
         return None, f"{target} is {lag_bytes[target]} bytes behind: wait until it is within {CATCH_UP_BYTES}"
     if len(lag_bytes) < 2 and not o.policy.allows_async_commit and len(state.data_nodes) > 2:
         return None, "only one standby streams: after the switchover no standby could confirm a commit"
+    confirming = sum(not zones.excludes(target, node) for node in (*lag_bytes, o.node) if node != target)
+    needed = 0 if o.policy.allows_async_commit else o.policy.synchronous_node_count or 1
+    if zones.get_zone_to_avoid(target) and confirming < needed:
+        return None, f"too few standbys stream outside the zone of {target}: after the switchover writes would wait"
     return target, f"{target} streams {lag_bytes[target]} bytes behind"
 
 

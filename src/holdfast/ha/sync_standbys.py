@@ -11,6 +11,7 @@ from holdfast.ha.actions import Action, ApplyDcsQuorum, ApplyPostgresQuorum
 from holdfast.ha.durability import commits_asynchronously, compute_num_sync, holds_lease, is_async
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import DcsQuorumStep, PostgresQuorumStep, compute_target_quorum, implies, next_quorum_step
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import BARRIER_NAME, NO_QUORUM, ClusterState, EpochPhase, Member, Quorum
 from holdfast.model.server_view import ServerStatus
 
@@ -90,11 +91,13 @@ def decide_lease_action(o: Observation, *, is_leader: bool, in_doubt: bool) -> L
 
 
 def _compute_target_quorum(o: Observation, state: ClusterState) -> Quorum:
-    members = state.committed.quorum.members
-    leaving = frozenset(m for m in members | find_caught_up_members(o, state) if _is_leaving(o, m))
+    caught_up = find_caught_up_members(o, state)
+    known = state.committed.quorum.members | caught_up
+    available = (m for m in known if not _is_leaving(o, m))
+    leaving = known - ZoneRule(o.policy, state.data_nodes).select(state.committed.leader.node, available)
     may_degrade = o.policy.durability is Durability.DEGRADING
     count = partial(compute_num_sync, o.policy)
-    return compute_target_quorum(state.committed.quorum, find_caught_up_members(o, state), leaving, count, may_degrade)
+    return compute_target_quorum(state.committed.quorum, caught_up, leaving, count, may_degrade)
 
 
 def _is_leaving(o: Observation, member: Member) -> bool:

@@ -18,6 +18,8 @@ from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_bl
 from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.repair_backoff import PROMOTED_EXTERNALLY
 from holdfast.ha.sync_standbys import parse_effective_quorum
+from holdfast.ha.zone_forecast import ZoneLossForecast, forecast_zone_losses
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.findings import HealthFinding, Severity
@@ -117,6 +119,8 @@ class ClusterStatus:
     """Metrics URLs by process name."""
     findings: dict[str, tuple[HealthFinding, ...]] = field(default_factory=dict)
     """Findings about proxies, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
+    zones: tuple[ZoneLossForecast, ...] = ()
+    """The effect of losing each zone; empty without zones or without a primary."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -191,6 +195,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         findings=_collect_findings(reports, cluster.nodes) | proxy_findings if running else {},
         problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),
         policy=policy.flatten() if running and reachable else {},
+        zones=forecast_zone_losses(snapshot) if snapshot else (),
         policy_changes=policy.get_non_default_values(),
         metrics=_build_metrics_urls(topology) if running else {},
     )
@@ -340,9 +345,14 @@ def _compute_tolerance(
         return replace(compute_fault_tolerance(quorum or NO_QUORUM, streaming), survives_primary_loss=False)
     if cluster_state.phase is not EpochPhase.SERVING:
         return FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0)
-    result = compute_fault_tolerance(cluster_state.committed.quorum, streaming, may_degrade=policy.allows_async_commit)
-    no_candidate = prediction is not None and prediction.on_primary_loss.candidate is None
-    return replace(result, survives_primary_loss=False) if no_candidate else result
+    quorum = cluster_state.committed.quorum
+    result = compute_fault_tolerance(quorum, streaming, may_degrade=policy.allows_async_commit)
+    if prediction is None:
+        return result
+    # The forecast also counts standbys that their zone keeps out of the quorum.
+    is_zoned = not is_async(quorum) and ZoneRule(policy, cluster_state.data_nodes).applies_to(quorum.members)
+    survives = (result.survives_primary_loss or is_zoned) and prediction.on_primary_loss.candidate is not None
+    return replace(result, survives_primary_loss=survives)
 
 
 def describe_durability(policy: Policy, quorum: Quorum) -> str:

@@ -250,11 +250,20 @@ def _switchover(world: World, args: tuple[str, ...]) -> None:
 
 def _set_policy(world: World, args: tuple[str, ...]) -> None:
     """Change the policy through the first running agent: ``policy durability=asynchronous``."""
-    changes: dict[str, Any] = dict(arg.split("=", 1) for arg in args)
+    _change_policy(world, dict(arg.split("=", 1) for arg in args))
+
+
+def _change_policy(world: World, changes: dict[str, Any]) -> None:
     for host in world.hosts.values():
         if host.agent is not None and host.process is not None:
             world.loop.spawn(host.process, host.agent.control.set_policy(changes))
             return
+
+
+def _set_zones(world: World, args: tuple[str, ...]) -> None:
+    """Assign zones through the first running agent: ``zones n1=a n2=a n3=b``."""
+    world.checks.zones = zones = dict(arg.split("=", 1) for arg in args)
+    _change_policy(world, {"nodes": {node: {"zone": zone} for node, zone in zones.items()}})
 
 
 def _set_timeouts(world: World, args: tuple[str, ...]) -> None:
@@ -295,6 +304,7 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "slow-replay": _slow_replay,
     "switchover": _switchover,
     "policy": _set_policy,
+    "zones": _set_zones,
     "timeouts": _set_timeouts,
 }
 """Injectors by the name used in scenario files."""

@@ -13,6 +13,7 @@ from holdfast.sim.loop import SimulatedLoop
 
 WRITE_LOST = "acknowledged-write-lost"
 WRITE_NOT_ON_QUORUM = "acknowledged-write-not-on-quorum"
+WRITE_IN_ONE_ZONE = "acknowledged-write-in-one-zone"
 SPLIT_BRAIN = "two-configurations-acknowledge"
 PREMATURE_ACK = "premature-acknowledgement"
 PROMISED_EPOCH_VIOLATED = "promised-epoch-violated"
@@ -29,6 +30,7 @@ AGENT_CRASHED = "agent-crashed"
 PROPERTIES = {
     WRITE_LOST: "the candidate and the primary have every acknowledged write",
     WRITE_NOT_ON_QUORUM: "every acknowledged write is on num_sync of the standbys named in the cluster state",
+    WRITE_IN_ONE_ZONE: "under strict durability with zones, every acknowledged write is in two zones",
     SPLIT_BRAIN: "no primary acknowledges a write that began after a later epoch started serving",
     PREMATURE_ACK: "no write is acknowledged in an epoch that has not been committed",
     PROMISED_EPOCH_VIOLATED: "a node that joined an epoch never streams from the leader of an earlier one",
@@ -93,6 +95,8 @@ class InvariantChecker:
         self.existing_members: Callable[[], frozenset[Member]] = frozenset
         """Members whose data directory exists, even if the host is down."""
         self.async_allowed: Callable[[], bool] = lambda: False
+        self.zones: Mapping[str, str] = {}
+        self._are_zones_in_effect = False
 
     def on_acknowledged(self, server: ObservedServer, record: SimulatedWalRecord) -> None:
         self.last_acknowledged_start_s = record.started_s
@@ -104,6 +108,8 @@ class InvariantChecker:
                 f"{newest} is serving",
             )
         state = self.cluster_state
+        if self.zones and state is not None:
+            self._check_zones(state, server.host, record)
         if not server.sync_standbys_defined and state is not None and state.committed.quorum.num_sync == 0:
             return  # the policy allows this write to be lost
         self.acknowledged_writes.append(record)
@@ -115,6 +121,15 @@ class InvariantChecker:
         self._check_durability(
             [record], f"{server.host} acknowledges write {record.write_id} of epoch {record.timeline}"
         )
+
+    def _check_zones(self, state: ClusterState, primary: str, record: SimulatedWalRecord) -> None:
+        """Check that a write has left the primary's zone, from the first quorum that was chosen for the zones."""
+        zone, quorum = self.zones[primary], state.committed.quorum
+        outside = [member for member in quorum.members if self.zones[member.node] != zone]
+        self._are_zones_in_effect |= quorum.num_sync > 0 and len(outside) == len(quorum.members)
+        self._are_zones_in_effect &= not self.async_allowed() and not self.restored
+        if self._are_zones_in_effect and not any(record.write_id in self._get_durable_writes(m) for m in outside):
+            raise InvariantViolation(WRITE_IN_ONE_ZONE, f"{primary} acknowledges {record}, which only zone {zone} has")
 
     def _check_durability(self, records: Iterable[SimulatedWalRecord], context: str) -> None:
         """Check that acknowledged writes are on the leader and the quorum named in the current cluster state."""

@@ -8,6 +8,7 @@ from holdfast.ha.failover_blockers import FailoverBlocker
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
 from holdfast.ha.quorum import has_enough_participants
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, Member
 from holdfast.model.server_view import ServerStatus
 from holdfast.sim.world import World
@@ -32,14 +33,17 @@ class RecoveryChecker:
         # keeps each node's newest incarnation
         members = {m.node: m for m in sorted(cluster_state.committed.quorum.members)}
         streaming = {s.name for s in leader.walsenders if s.caught_up}
+        zones = ZoneRule(world.dcs.read_policy(), cluster_state.data_nodes)
         for name, host in world.hosts.items():
             if host.destroyed or name == cluster_state.leader.node:
                 continue
-            member = members.get(name)
+            member = host.member() if zones.excludes(cluster_state.leader.node, name) else members.get(name)
             if member is None:
                 return f"{name} is not a synchronous standby"
             if member.application_name not in streaming:
                 return f"{name} is not streaming"
+        if zones.select(cluster_state.leader.node, members.values()) != set(members.values()):
+            return "a synchronous standby is in the primary's zone"
         if leader.status is not ServerStatus.PRIMARY:
             return "the leader is not running as a primary"
         return None
@@ -59,6 +63,9 @@ class RecoveryChecker:
             return self._bootstrap and "n1" in alive and len(alive) >= min_nodes
         if world.checks.restored:
             return False
+        zones = ZoneRule(world.dcs.read_policy(), state.data_nodes)
+        if min_nodes > 1 and all(zones.excludes(one, other) for one in alive for other in alive):
+            return False  # no primary would have a standby in another zone
         required = state.committed.quorum.members | {state.committed.leader}
         present = {member for host in alive.values() if (member := host.member()) is not None}
         present |= {m for m in required if m.node in returning}

@@ -8,7 +8,9 @@ from typing import cast
 import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.findings import HealthFindings
 from holdfast.agent.operator_requests import ClusterControl, SupportsCheckpoint
+from holdfast.agent.zones import ZoneService
 from holdfast.config.policy import Durability, Policy
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryBackend, MemoryDcs
@@ -67,3 +69,23 @@ async def test_policy_in_newer_format_is_not_overwritten(dcs: MemoryDcs) -> None
     entry = await dcs.get(KEYS.policy)
     assert entry is not None
     assert entry.value == b'{"format": 99}'
+
+
+async def test_configured_zone_is_only_the_default_of_the_policy(dcs: MemoryDcs) -> None:
+    control = stale_control(dcs, "n2")
+    findings = HealthFindings(EventLog(dcs, "n2", TIMEOUTS), lambda: 1)
+    service = ZoneService("n2", "east", control, findings, TIMEOUTS)
+    await service.check()
+    assert ((await stored(dcs)).get_zone("n2"), len(findings.current)) == ("east", 0)
+    await control.set_policy({"nodes": {"n2": {"zone": "west"}}})
+    await service.check()
+    assert (await stored(dcs)).get_zone("n2") == "west"
+    assert [finding.code for finding in findings.current] == ["zone_not_applied"]
+
+
+async def test_primary_reports_a_synchronous_standby_in_its_own_zone(dcs: MemoryDcs) -> None:
+    control = stale_control(dcs, "n1")
+    findings = HealthFindings(EventLog(dcs, "n1", TIMEOUTS), lambda: 1)
+    await control.set_policy({"nodes": {"n1": {"zone": "a"}, "n2": {"zone": "a"}, "n3": {"zone": "b"}}})
+    await ZoneService("n1", "", control, findings, TIMEOUTS).check()
+    assert [finding.code for finding in findings.current] == ["zone_redundancy_lost"]

@@ -15,6 +15,7 @@ from holdfast.cli.output import cluster_options, expand_commands
 from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status
 from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.ha.zone_forecast import ZoneLossForecast
 from holdfast.model.node_report import CacheReport
 from holdfast.ops.status import ClusterStatus, NodeStatus
 
@@ -125,3 +126,11 @@ def test_policy_changes_are_shown_in_input_syntax() -> None:
 
 def test_node_setting_is_parsed_for_a_name_with_dots() -> None:
     assert parse_changes(("db1.example.com.zone=east",)) == {"nodes": {"db1.example.com": {"zone": "east"}}}
+
+
+def test_each_zone_is_shown_with_the_effect_of_its_loss() -> None:
+    tolerated = ZoneLossForecast("a", ("n1",), True, True, True, ())
+    blocked = ZoneLossForecast("b", ("n2", "n3"), True, True, False, ("writes would wait",))
+    page = render(replace(STATUS, zones=(tolerated, blocked)))
+    assert "zones       loss of a (n1) is tolerated" in page
+    assert "            loss of b (n2, n3) is NOT tolerated: writes would wait" in page

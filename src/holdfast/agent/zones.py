@@ -1,0 +1,53 @@
+"""Service that publishes a voter's configured zone and reports commits that do not leave the primary's zone."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from holdfast.agent.findings import HealthFindings
+from holdfast.agent.operator_requests import ClusterControl
+from holdfast.config.timeouts import Timeouts
+from holdfast.ha.zones import check_zone_redundancy
+from holdfast.model.findings import HealthFinding, Severity
+
+
+@dataclass(frozen=True, slots=True)
+class ZoneService:
+    """The service of one voter. ``zone`` comes from its configuration file and may be empty.
+
+    The zone is copied to the policy, so that all voters agree on it and still know it when this host is down.
+    """
+
+    name: str
+    zone: str
+    control: ClusterControl
+    findings: HealthFindings
+    timeouts: Timeouts
+
+    async def run(self) -> None:
+        while True:
+            await self.check()
+            await asyncio.sleep(self.timeouts.role_check_interval_ms / 1000)
+
+    async def check(self) -> None:
+        state = self.control.cluster_state
+        if state is None or state.leader is None or self.name not in state.voters:
+            return
+        alarm = check_zone_redundancy(self.control.policy(), state) if state.leader.node == self.name else None
+        self.findings.replace("zones", [finding for finding in (alarm, await self._publish_zone()) if finding])
+
+    async def _publish_zone(self) -> HealthFinding | None:
+        in_policy = self.control.policy().get_zone(self.name)
+        if self.zone in ("", in_policy):
+            return None
+        if in_policy:
+            detail = f"The policy's zone {in_policy} overrides it."
+            hint = f"Correct the file, or run `holdfast policy set {self.name}.zone={self.zone}`."
+        else:
+            succeeded, hint = await self.control.set_policy({"nodes": {self.name: {"zone": self.zone}}})
+            if succeeded:
+                return None
+            detail = "It could not be stored in the policy."
+        message = f"the configured zone {self.zone} is not in effect"
+        return HealthFinding("zone_not_applied", Severity.WARNING, message, detail, hint)
