@@ -48,6 +48,7 @@ async def run_on_hosts(
     drill = run.drill
     try:
         cluster_context = namespace_cluster(
+            nodes=drill.nodes,
             progress=progress,
             parameters=dict(drill.parameters),
             volumes=dict(drill.volumes),

@@ -29,6 +29,7 @@ from holdfast.drill.hosts.volumes import Volume, VolumeKind
 from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.primary_crash import PRIMARY_CRASH
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
+from holdfast.drill.zone_loss import ZONE_LOSS
 
 EXPECT_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000)
 """Expectation for a primary failure that must be detected by timeout."""
@@ -459,6 +460,7 @@ CATALOGUE: dict[str, Drill] = {
         *STORAGE_DRILLS,
         *SESSION_DRILLS,
         *POLICY_DRILLS,
+        ZONE_LOSS,
         *OVERLOAD_DRILLS,
     )
 }

@@ -182,6 +182,7 @@ class Drill:
     scenarios: tuple[str, ...] = ()
     """Identifiers of the failure scenarios that the drill covers."""
     pooling: PoolMode = "session"
+    nodes: int = 3
 
     @property
     def fault(self) -> str:
