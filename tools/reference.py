@@ -28,8 +28,10 @@ from holdfast.config.settings import ClientApiSettings, NodeSettings, ProxySetti
 from holdfast.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
 from holdfast.model.api_version import API_PREFIX
 from holdfast.monitoring.agent_metrics import NODE_METRICS
+from holdfast.monitoring.exposition import Metric
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.proxy.status import create_status_server
 from holdfast.system.http_server import HttpServer
 
@@ -229,11 +231,12 @@ def command_lines(path: str, command: click.Command) -> Iterator[str]:
 
 def render_metrics_page() -> str:
     lines = [NOTICE, "# Metrics", "", "Unknown values are omitted. See [Monitoring](../admin/monitoring.md)."]
-    for title, metrics in (
+    tables: tuple[tuple[str, tuple[Metric[Any], ...]], ...] = (
         ("Proxies", PROXY_METRICS),
         ("Agents and witnesses", NODE_METRICS),
-        ("All processes", POLICY_METRICS),
-    ):
+        ("All processes", (*POLICY_METRICS, *TLS_METRICS)),
+    )
+    for title, metrics in tables:
         rows = [
             (f"`{m.name}`", "counter" if m.is_counter else "gauge", ", ".join(m.labels), m.description) for m in metrics
         ]

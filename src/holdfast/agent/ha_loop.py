@@ -477,6 +477,10 @@ class Agent:
     def policy(self) -> Policy:
         return self._dcs_cache.policy
 
+    @property
+    def dcs_cache(self) -> DcsCache:
+        return self._dcs_cache
+
     def find_leader_record(self) -> NodeRecord | None:
         return self.control.find_leader_record()
 

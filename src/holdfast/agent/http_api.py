@@ -26,7 +26,10 @@ from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.monitoring.agent_metrics import NODE_METRICS, NodeMetricsSource
 from holdfast.monitoring.exposition import HEADERS, render_metrics
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
-from holdfast.system.http_server import Handler, HttpRoute, HttpServer, PublicHandler, cache_under_load
+from holdfast.monitoring.tls_metrics import TLS_METRICS
+from holdfast.security.tls import get_server_context, read_expiry
+from holdfast.security.tokens import Tokens
+from holdfast.system.http_server import CLIENT_NAME, Handler, HttpRoute, HttpServer, PublicHandler, cache_under_load
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 
 
@@ -71,13 +74,13 @@ class AgentApi:
     def __init__(
         self,
         settings: ApiSettings,
-        token: str,
+        token: str | Tokens,
         backend: ApiBackend,
         routes: Sequence[ServiceRoute],
         *,
         events: Mapping[str, int],
         clock: Callable[[], HlcTimestamp] | None = None,
-        read_token: str | None = None,
+        read_token: str | Tokens | None = None,
         progress: Callable[[], Awaitable[ReplicationProgress]] | None = None,
     ) -> None:
         """Create the server without listening.
@@ -87,15 +90,15 @@ class AgentApi:
         proxies that verify commits.
         """
         self._settings = settings
-        self._token = token
-        self._read_tokens = (token,) if read_token is None else (token, read_token)
+        self._operator_tokens = Tokens(token)
+        self._read_tokens = Tokens(token) if read_token is None else Tokens(token, read_token)
         self._backend = backend
         self._clock = clock
         self._sample_replication = progress
         self._event_counts = events
         self._exposition = cache_under_load(self._render_metrics)
         service_routes = [
-            HttpRoute(method, path, handler, (token,) if needs_cluster_token else self._read_tokens)
+            HttpRoute(method, path, handler, self._operator_tokens if needs_cluster_token else self._read_tokens)
             for method, path, handler, needs_cluster_token in routes
         ]
         self.server = HttpServer(self._list_pages(), self._list_routes() + service_routes, self._clock_headers)
@@ -115,7 +118,7 @@ class AgentApi:
         }
 
     def _list_routes(self) -> list[HttpRoute]:
-        control, read_tokens, operator_tokens = self._backend.control, self._read_tokens, (self._token,)
+        control, read_tokens, operator_tokens = self._backend.control, self._read_tokens, self._operator_tokens
         return [
             HttpRoute("GET", "/events", self._handle_events, read_tokens),
             HttpRoute("GET", "/replication", self._handle_replication, read_tokens),
@@ -132,8 +135,9 @@ class AgentApi:
 
     async def start(self) -> None:
         """Start listening. Raises HostEnvironmentError if the address is unavailable."""
+        tls = get_server_context(self._settings.tls)
         try:
-            await self.server.start(await listen(self._settings.host, self._settings.port, LISTEN_BACKLOG))
+            await self.server.start(await listen(self._settings.host, self._settings.port, LISTEN_BACKLOG), tls)
         except OSError as error:
             await self.stop()
             raise HostEnvironmentError(
@@ -159,7 +163,8 @@ class AgentApi:
         node = NodeMetricsSource(
             backend.build_report(), backend.serves_writes(), backend.serves_reads(), self._event_counts
         )
-        return render_metrics(NODE_METRICS, node) + render_metrics(POLICY_METRICS, backend.control.policy())
+        expiry = render_metrics(TLS_METRICS, read_expiry(self._settings.tls))
+        return render_metrics(NODE_METRICS, node) + render_metrics(POLICY_METRICS, backend.control.policy()) + expiry
 
     def _after_first_poll(self, page: PublicHandler) -> PublicHandler:
         text = "the agent has not polled its server yet\n"
@@ -247,8 +252,13 @@ def _identify_requester(request: web.Request) -> Requester:
         _sanitize_header(request, USER_HEADER) or "an unknown user",
         request.remote or "an unknown address",
         _sanitize_header(request, ORIGIN_HEADER) or None,
+        _sanitize(CLIENT_NAME.get() or "") or None,
     )
 
 
 def _sanitize_header(request: web.Request, header: str) -> str:
-    return "".join(c for c in request.headers.get(header, "") if c.isprintable())[:MAX_USER_LENGTH]
+    return _sanitize(request.headers.get(header, ""))
+
+
+def _sanitize(text: str) -> str:
+    return "".join(c for c in text if c.isprintable())[:MAX_USER_LENGTH]

@@ -11,7 +11,9 @@ from typing import Protocol
 import aiohttp
 import psycopg
 import structlog
+from psycopg.conninfo import make_conninfo
 
+from holdfast.config.settings import TlsSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.model.cluster_state import Member, NodeRecord
@@ -21,6 +23,9 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.requester import CLOCK_HEADER
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import connect
+from holdfast.postgres.tls import build_verification_options
+from holdfast.security.http_client import create_session
+from holdfast.security.tokens import Tokens
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -64,10 +69,15 @@ class HttpPeerClient:
     """A `PeerClient` with one HTTP connection pool. ``on_peer_clock`` receives the timestamp of each response."""
 
     def __init__(
-        self, timeouts: Timeouts, token: str, on_peer_clock: Callable[[HlcTimestamp], None] = lambda timestamp: None
+        self,
+        timeouts: Timeouts,
+        token: str | Tokens,
+        on_peer_clock: Callable[[HlcTimestamp], None] = lambda timestamp: None,
+        tls: TlsSettings | None = None,
     ) -> None:
         self._timeouts = timeouts
-        self._token = token
+        self._tokens = Tokens(token)
+        self._tls = tls
         self._on_peer_clock = on_peer_clock
         self._log_limit = LogRateLimiter(lines=1)
         self._session: aiohttp.ClientSession | None = None
@@ -80,6 +90,9 @@ class HttpPeerClient:
                 response.raise_for_status()
                 self._update_clock(response)
                 return NodeReport.from_json(await response.read())
+        except aiohttp.ClientSSLError as error:
+            self._log_limit.write(log.error, "peer.tls_failed", error=str(error))
+            raise OSError(str(error)) from error
         except aiohttp.ClientConnectorError as error:
             raise error.os_error from error
         except aiohttp.ClientError as error:
@@ -114,9 +127,9 @@ class HttpPeerClient:
     def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
             timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
-            # The token is sent to public routes too: it exempts the connection from the limits on anonymous peers.
-            headers = {"Authorization": f"Bearer {self._token}"}
-            self._session = aiohttp.ClientSession(timeout=timeout, headers=headers)
+            self._session = create_session(self._tls, timeout)
+        # The token is sent to public routes too: it exempts the connection from the limits on anonymous peers.
+        self._session.headers.update(self._tokens.headers)
         return self._session
 
     async def close(self) -> None:
@@ -126,9 +139,10 @@ class HttpPeerClient:
 
 
 class SqlProbe:
-    """A `SessionProbe` that logs in as the replication role."""
+    """A `SessionProbe` that logs in as the replication role and, with a ``ca_file``, verifies the server."""
 
-    def __init__(self, password_file: Path) -> None:
+    def __init__(self, password_file: Path, ca_file: Path | None = None) -> None:
+        self._conninfo = make_conninfo("", **build_verification_options(ca_file))
         self._password_file = password_file
         self._kept_connection: tuple[NodeRecord, psycopg.AsyncConnection[tuple[object, ...]]] | None = None
         self._login_blocked = False
@@ -190,6 +204,7 @@ class SqlProbe:
         connection: psycopg.AsyncConnection[tuple[object, ...]] | None = None
         try:
             connection = await connect(
+                self._conninfo,
                 host=record.postgres_host,
                 port=record.postgres_port,
                 user="holdfast_replication",

@@ -11,6 +11,7 @@ from pathlib import Path
 import structlog
 from aiohttp import web
 
+from holdfast.agent.certificate_monitor import CertificateMonitor
 from holdfast.agent.crash_reporter import CrashReporter
 from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.durability_monitor import DurabilityMonitor
@@ -18,6 +19,7 @@ from holdfast.agent.ha_loop import Agent
 from holdfast.agent.health_checker import HealthChecker
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.maintenance import UpkeepService
+from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.role_repair_service import RoleRepairService
@@ -40,8 +42,8 @@ from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.server import Server
+from holdfast.security.tokens import Tokens
 from holdfast.system import systemd
-from holdfast.system.http_server import read_token_file
 from holdfast.tuning.advisor.service import IndexAdvisor
 from holdfast.tuning.prewarm import service as prewarm
 from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
@@ -55,15 +57,15 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
 
     ``bootstrap`` allows this node to create the cluster if none exists.
     """
-    token = read_token_file(settings.api.token_file, "api.token_file")
+    token = Tokens.from_file(settings.api.token_file, "api.token_file")
     server, version = _create_server(settings)
     instance = server.instance
     collector = CaptureCollector(instance, settings.capture)
     dependencies = AgentDependencies(
         server=server,
         dcs=dcs,
-        peer_client=HttpPeerClient(settings.timeouts, token, dcs.clock.observe),
-        sql_probe=SqlProbe(settings.postgres.replication_password_file),
+        peer_client=HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls),
+        sql_probe=SqlProbe(settings.postgres.replication_password_file, instance.configuration.tls.ca_file),
         state_store=PersistentStateFile(
             settings.node.state_dir, instance.disk, settings.timeouts.agent_statement_timeout_ms
         ),
@@ -78,13 +80,15 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
     lost_reports = partial(read_lost_transaction_reports, settings.node.state_dir)
     outcomes = outcome.OutcomeService(agent, instance, lost_reports, token)
     advisor = IndexAdvisor(agent, instance)
-    warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token))
+    warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token, tls=settings.tls))
     agent.cache_report = lambda: warmer.report
     services = (
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
         DeadlockMonitor(agent, instance),
         RoleRepairService(agent, server),
+        PeerAccessService(agent.dcs_cache, instance, settings.timeouts),
+        CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
         warmer,
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
@@ -162,10 +166,10 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
 
 async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
     """Run a witness. Raises ConfigurationError and HostEnvironmentError."""
-    token = read_token_file(settings.api.token_file, "api.token_file")
+    token = Tokens.from_file(settings.api.token_file, "api.token_file")
     event_log = EventLog(dcs, settings.witness.name, settings.timeouts)
-    client = HttpPeerClient(settings.timeouts, token, dcs.clock.observe)
-    sql_probe = SqlProbe(settings.witness.replication_password_file)
+    client = HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls)
+    sql_probe = SqlProbe(settings.witness.replication_password_file, settings.tls.ca_file if settings.tls else None)
     witness = Witness(settings, dcs, client, sql_probe, event_log)
     log.info("witness.started", name=settings.witness.name)
     read_token = _load_read_token(settings.api)
@@ -175,7 +179,8 @@ async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
     )
     identity = settings.witness
     zones = ZoneService(identity.name, identity.zone, witness.control, witness.findings, settings.timeouts)
-    await _run_until_stopped(witness, api, zones.run, HealthChecker(settings, witness, dcs).run)
+    services = zones, HealthChecker(settings, witness, dcs), CertificateMonitor(settings, witness.findings)
+    await _run_until_stopped(witness, api, *(service.run for service in services))
 
 
 async def _run_until_stopped(
@@ -213,5 +218,5 @@ def _find_expected_error(group: BaseExceptionGroup[BaseException]) -> HoldfastEr
     return None
 
 
-def _load_read_token(api: ApiSettings) -> str | None:
-    return None if api.read_token_file is None else read_token_file(api.read_token_file, "api.read_token_file")
+def _load_read_token(api: ApiSettings) -> Tokens | None:
+    return None if api.read_token_file is None else Tokens.from_file(api.read_token_file, "api.read_token_file")

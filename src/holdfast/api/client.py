@@ -127,9 +127,13 @@ class ClusterClient:
 
     def http(self) -> ClientSession:
         if self._http is None:
-            from aiohttp import ClientSession, ClientTimeout
+            from aiohttp import ClientTimeout
 
-            self._http = ClientSession(timeout=ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000))
+            from holdfast.security.http_client import create_session
+
+            self._http = create_session(
+                self.settings.tls, ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000)
+            )
         return self._http
 
     async def close(self) -> None:
@@ -148,7 +152,8 @@ class ClusterClient:
 
     @property
     def auth_headers(self) -> dict[str, str]:
-        return {"Authorization": f"Bearer {read_secret(self.settings.api.token_file)}"}
+        token = read_secret(self.settings.api.token_file).partition("\n")[0].strip()
+        return {"Authorization": f"Bearer {token}"}
 
     def client_for(self, url: str, headers: Mapping[str, str] | None = None) -> AgentClient:
         """Return a client for the HTTP API at ``url``, which sends no token unless ``headers`` contain one."""

@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 @directory_option
 @click.option("--nodes", type=int, default=None, help="Nodes of a new cluster: 3 to 9.  [default: 3, 2 with --witness]")
 @click.option("--witness", is_flag=True, help="Add a witness to a new cluster, so that two nodes are enough.")
+@click.option("--tls", is_flag=True, help="Create a private CA, and use verified TLS on every link of a new cluster.")
 @click.option("--port", type=click.IntRange(1, 65534), default=None, help="Read-write port of the proxy.")
 @json_option
-def up(directory: Path, nodes: int | None, witness: bool, port: int | None, as_json: bool) -> None:
+def up(directory: Path, nodes: int | None, witness: bool, tls: bool, port: int | None, as_json: bool) -> None:
     """Start a local cluster in the background, creating it if necessary."""
     from holdfast.api.requests import record_audit_event
     from holdfast.sandbox.startup import bring_up
@@ -30,7 +31,7 @@ def up(directory: Path, nodes: int | None, witness: bool, port: int | None, as_j
     steps = StepPrinter(quiet=as_json)
 
     async def work() -> tuple[dict[str, Any], bool]:
-        cluster, started = await bring_up(directory, nodes=nodes, port=port, progress=steps, witness=witness)
+        cluster, started = await bring_up(directory, nodes=nodes, port=port, progress=steps, witness=witness, tls=tls)
         try:
             if started:
                 await record_audit_event(cluster, "cluster.started")
@@ -59,8 +60,8 @@ def describe_cluster(cluster: LocalCluster) -> dict[str, Any]:
         "etcd": {"version": cluster.file.etcd.version, "source": cluster.file.etcd.source},
         "write_port": ports.write,
         "read_port": ports.read,
-        "write_dsn_hint": f"postgresql://app@127.0.0.1:{ports.write}/app",
-        "read_dsn_hint": f"postgresql://app@127.0.0.1:{ports.read}/app",
+        "write_dsn_hint": f"postgresql://app@127.0.0.1:{ports.write}/app{cluster.dsn_query}",
+        "read_dsn_hint": f"postgresql://app@127.0.0.1:{ports.read}/app{cluster.dsn_query}",
         "app_password_file": str(cluster.layout.secret_file("app")),
     }
 

@@ -6,9 +6,9 @@ import contextlib
 import tomllib
 from ipaddress import ip_network
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 
-from pydantic import BaseModel, Field, ValidationError, field_validator
+from pydantic import BaseModel, Field, ValidationError, field_validator, model_validator
 
 from holdfast.config.thresholds import Thresholds
 from holdfast.config.timeouts import Timeouts
@@ -63,15 +63,54 @@ def _normalize_networks(networks: tuple[str, ...]) -> tuple[str, ...]:
         raise ValueError(f"{error}: write an address, or a network such as 10.0.0.0/24") from error
 
 
-class DcsSettings(Section):
+class SecuredSection(Section):
+    """Base of the sections to which the ``[tls]`` section of the same file applies."""
+
+    _tls: TlsSettings | None = None
+
+    @property
+    def tls(self) -> TlsSettings | None:
+        return self._tls
+
+    def with_tls(self, tls: TlsSettings) -> Self:
+        """Return a copy that uses ``tls``. Raises `ValueError` if the section names a plaintext URL."""
+        defaults = {name: value for name, value in self._get_defaults(tls).items() if name not in self.model_fields_set}
+        secured = self.model_copy()
+        vars(secured).update(defaults)  # not as an update of the copy, which would count them as explicitly set
+        secured._tls = tls
+        return secured
+
+    def _get_defaults(self, tls: TlsSettings) -> dict[str, Any]:
+        return {}
+
+
+def _require_https(setting: str, urls: tuple[str, ...]) -> None:
+    for url in urls:
+        if not url.startswith("https://"):
+            raise ValueError(f"{setting} contains {url}, but [tls] allows no unencrypted link: use https://")
+
+
+class ProcessSettings(Section):
+    """Base of the configuration files, each of which has an optional ``tls`` field."""
+
+    @model_validator(mode="after")
+    def _apply_tls(self) -> Self:
+        tls = vars(self)["tls"]
+        for name, section in list(self):
+            if tls is not None and isinstance(section, SecuredSection):
+                vars(self)[name] = section.with_tls(tls)  # the model is frozen
+        return self
+
+
+class DcsSettings(SecuredSection):
     """``[dcs]``: connection to etcd."""
 
     endpoints: tuple[str, ...] = Field(min_length=1)
     """URLs of the etcd members."""
     ca_file: Path | None = None
-    """CA certificate for https endpoints."""
+    """CA certificate for https endpoints. Default: `tls.ca_file`."""
     cert_file: Path | None = None
-    """Client certificate."""
+    """Client certificate. Default: `tls.cert_file`."""
     key_file: Path | None = None
     """Private key of the client certificate."""
     user: str | None = None
@@ -84,8 +123,12 @@ class DcsSettings(Section):
     def _validate_urls(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         return _normalize_urls(value, "http://host:2379 or https://host:2379")
 
+    def _get_defaults(self, tls: TlsSettings) -> dict[str, Any]:
+        _require_https("dcs.endpoints", self.endpoints)
+        return {"ca_file": tls.ca_file} if self.model_fields_set & {"cert_file", "key_file"} else dict(tls)
 
-class PostgresSettings(Section):
+
+class PostgresSettings(SecuredSection):
     """``[postgres]``: the server that the agent manages."""
 
     data_dir: Path
@@ -129,7 +172,7 @@ class PostgresSettings(Section):
         return value
 
 
-class ApiSettings(Section):
+class ApiSettings(SecuredSection):
     """``[api]``: the HTTP API for peers, operators and load balancers."""
 
     host: str = "127.0.0.1"
@@ -137,13 +180,15 @@ class ApiSettings(Section):
     port: Port = Field(ge=1, le=65535)
     """HTTP port."""
     token_file: Path
-    """File with the cluster's shared token, which authorizes operator requests and access to client data."""
+    """File with the cluster's shared token, which authorizes operator requests and access to client data. Every line
+    is accepted, and the first is sent. Changes apply without a restart."""
     read_token_file: Path | None = None
     """File with a read-only token for applications, proxies and commands that change nothing."""
 
     @property
     def url(self) -> str:
-        return f"http://{self.host}:{self.port}"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{'http' if self.tls is None else 'https'}://{host}:{self.port}"
 
 
 class NodeIdentity(Section):
@@ -295,7 +340,7 @@ class HookSettings(Section):
     """Delay after the first failed request; doubled each time."""
 
 
-class NodeSettings(Section):
+class NodeSettings(ProcessSettings):
     """Configuration of ``holdfast agent``."""
 
     cluster: ClusterSettings = ClusterSettings()
@@ -323,7 +368,7 @@ class WitnessIdentity(Section):
     """File with the password of role holdfast_replication, used to probe the primary."""
 
 
-class WitnessSettings(Section):
+class WitnessSettings(ProcessSettings):
     """Configuration of ``holdfast witness``."""
 
     cluster: ClusterSettings = ClusterSettings()
@@ -345,7 +390,7 @@ class CertificateSettings(Section):
     """Private key of the certificate."""
 
 
-class ListenerSettings(Section):
+class ListenerSettings(SecuredSection):
     """``[proxy]``: ports, authentication, connection pooling and TLS."""
 
     host: str = "127.0.0.1"
@@ -400,20 +445,20 @@ class ListenerSettings(Section):
     stats_users: tuple[str, ...] = ()
     """Users with read-only access to the admin console."""
     tls_cert_file: Path | None = None
-    """Server certificate presented to clients."""
+    """Server certificate presented to clients. Default: `tls.cert_file`."""
     tls_key_file: Path | None = None
     """Private key of that certificate."""
     tls_sni_certificates: dict[str, CertificateSettings] = Field({})
     """Certificates by SNI name (`host.example` or `*.example`)."""
     tls_mode: ClientTlsMode = "allow"
     """TLS for clients. `allow` offers it if there is a certificate; `verify-ca` also requires a client certificate
-    signed by `tls_ca_file`."""
+    signed by `tls_ca_file`. With `[tls]`, the default is `require`."""
     tls_ca_file: Path | None = None
-    """CA certificate for verifying clients."""
+    """CA certificate for verifying clients. Default: `tls.ca_file`."""
     server_tls_mode: ServerTlsMode = "disable"
-    """TLS for TCP connections to servers, like libpq's `sslmode`."""
+    """TLS for TCP connections to servers, like libpq's `sslmode`. With `[tls]`, the default is `verify-full`."""
     server_tls_ca_file: Path | None = None
-    """CA certificate for verifying servers."""
+    """CA certificate for verifying servers. Default: `tls.ca_file`."""
 
     @field_validator("proxy_protocol_networks")
     @classmethod
@@ -428,6 +473,12 @@ class ListenerSettings(Section):
                 raise ValueError(f"{name!r} names no user or database: use `user`, `@database` or `user@database`")
         return value
 
+    def _get_defaults(self, tls: TlsSettings) -> dict[str, Any]:
+        has_certificate = self.model_fields_set & {"tls_cert_file", "tls_key_file"}
+        certificate = {} if has_certificate else {"tls_cert_file": tls.cert_file, "tls_key_file": tls.key_file}
+        verification = {"tls_ca_file": tls.ca_file, "server_tls_ca_file": tls.ca_file}
+        return {"tls_mode": "require", "server_tls_mode": "verify-full", **certificate, **verification}
+
     def get_pool_mode(self, user: str, database: str) -> PoolMode:
         """Return the pool mode of a user and database; the most specific override applies."""
         for name in (f"{user}@{database}", user, f"@{database}"):
@@ -436,7 +487,7 @@ class ListenerSettings(Section):
         return self.pool_mode
 
 
-class ProxySettings(Section):
+class ProxySettings(ProcessSettings):
     """Configuration of ``holdfast proxy``."""
 
     cluster: ClusterSettings = ClusterSettings()
@@ -446,7 +497,7 @@ class ProxySettings(Section):
     timeouts: Timeouts = Timeouts()
 
 
-class ClientApiSettings(Section):
+class ClientApiSettings(SecuredSection):
     """``[api]``: access to the agents."""
 
     token_file: Path
@@ -460,8 +511,12 @@ class ClientApiSettings(Section):
     def _validate_urls(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         return _normalize_urls(value, "http://host:8008")
 
+    def _get_defaults(self, tls: TlsSettings) -> dict[str, Any]:
+        _require_https("api.urls", self.urls)
+        return {}
 
-class ClientSettings(Section):
+
+class ClientSettings(ProcessSettings):
     """Configuration of the commands that act on a cluster, such as ``holdfast status``."""
 
     cluster: ClusterSettings = ClusterSettings()
@@ -499,7 +554,8 @@ def parse_client_settings(text: str, path: Path) -> ClientSettings:
     else:
         client = parse_settings(text, ClientSettings, str(path))
         api = ClientApiSettings(token_file=path.parent / client.api.token_file, urls=client.api.urls)
-        return client.model_copy(update={"api": api})
+        tls = client.tls and TlsSettings(**{name: path.parent / file for name, file in client.tls})
+        return ClientSettings(**{**dict(client), "api": api, "tls": tls})
     api = ClientApiSettings(token_file=voter.api.token_file, urls=(voter.api.url,))
     return ClientSettings(cluster=voter.cluster, api=api, dcs=voter.dcs, tls=voter.tls)
 
@@ -508,6 +564,8 @@ def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:
     name, value = ".".join(map(str, error["loc"])), error.get("input")
     if error["type"] == "extra_forbidden":
         return f"unknown setting {name}: {suggest_setting(model, error['loc'])}"
+    if not name:  # a conflict between sections
+        return format_validation_error(error["type"], error["msg"], error.get("ctx"))
     if error["type"] == "missing":
         return f"setting {name} is missing"
     hidden = "password" in name or "SECRET-KEY" in str(value) or isinstance(value, dict)

@@ -23,6 +23,8 @@ from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.security.file_cache import FileCache
+from holdfast.security.tls import ReloadingContext
 from holdfast.system.tasks import cancel_and_wait
 
 JsonObject = dict[str, Any]
@@ -90,7 +92,10 @@ class EtcdGateway:
         self._timeouts = timeouts
         self._endpoints = settings.endpoints
         self._preferred = 0
-        self._ssl = build_tls_context(settings)
+        files = settings.ca_file, settings.cert_file, settings.key_file
+        contexts = FileCache(files, lambda: build_tls_context(settings))
+        first = contexts.get()
+        self._ssl = None if first is None else ReloadingContext(lambda: contexts.get() or first)
         self._session: aiohttp.ClientSession | None = None
         self._versions: dict[str, str] = {}
         self._last_response_at: dict[str, float] = {}

@@ -21,9 +21,12 @@ class Requester:
     user: str
     address: str
     origin: str | None = None
+    certificate_name: str | None = None
+    """The common name of the sender's verified client certificate."""
 
     @property
     def detail(self) -> dict[str, str]:
         """Fields for the audit event."""
         origin_detail = {} if self.origin is None else {"origin": self.origin}
-        return {"author": self.user, "address": self.address, **origin_detail}
+        author = self.user if self.certificate_name is None else f"{self.certificate_name} (certificate; {self.user})"
+        return {"author": author, "address": self.address, **origin_detail}

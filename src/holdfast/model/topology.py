@@ -30,7 +30,9 @@ class ProxyRecord(JsonRecord):
     """The name of the proxy's host, if the proxy listens on a loopback address and so is reachable only from there."""
 
     @classmethod
-    def build(cls, hostname: str, host: str, write_port: int, read_port: int, api_port: int | None) -> ProxyRecord:
+    def build(
+        cls, hostname: str, host: str, write_port: int, read_port: int, api_port: int | None, *, uses_tls: bool = False
+    ) -> ProxyRecord:
         """Describe a proxy that listens on ``host``. ``hostname`` replaces an address that every machine has."""
         try:
             is_wildcard, is_loopback = ip_address(host).is_unspecified, ip_address(host).is_loopback
@@ -41,7 +43,7 @@ class ProxyRecord(JsonRecord):
             f"{hostname if is_loopback else host}:{write_port}",
             f"{host}:{write_port}",
             f"{host}:{read_port}",
-            None if api_port is None else f"http://{host}:{api_port}",
+            None if api_port is None else f"{'https' if uses_tls else 'http'}://{host}:{api_port}",
             hostname if is_loopback else None,
         )
 

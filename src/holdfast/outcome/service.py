@@ -26,6 +26,8 @@ from holdfast.postgres.activity_stats import write_quorum_heartbeat
 from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.replication import read_flush_lsn, read_timeline_history
+from holdfast.security.http_client import create_session
+from holdfast.security.tokens import Tokens
 
 
 class OutcomeService:
@@ -40,7 +42,7 @@ class OutcomeService:
         agent: AgentContext,
         instance: Instance,
         lost_reports: Callable[[], list[LostTransactionReport]],
-        token: str,
+        token: Tokens,
     ) -> None:
         """Use ``lost_reports``, in a thread, for this node's reports, and ``token`` to fetch those of other nodes."""
         self._node = agent.settings.node.name
@@ -49,7 +51,8 @@ class OutcomeService:
         self._keys = DcsKeys(agent.settings.cluster.name)
         self._timeouts = agent.settings.timeouts
         self._read_lost_reports = lost_reports
-        self._headers = {"Authorization": f"Bearer {token}"}
+        self._token = token
+        self._tls = agent.settings.tls
         self._lock = asyncio.Lock()
         self._confirm_task: asyncio.Task[None] | None = None
 
@@ -169,10 +172,10 @@ class OutcomeService:
         others = [NodeRecord.from_json(entry.value) for entry in snapshot.entries]
         timeout = aiohttp.ClientTimeout(total=self._timeouts.dcs_request_timeout_ms / 1000)
         unreachable = []
-        async with aiohttp.ClientSession(timeout=timeout, headers=self._headers) as session:
+        async with create_session(self._tls, timeout) as session:
             for other in (o for o in others if o.member.node != self._node):
                 try:
-                    lost_reports += await AgentClient(session, other.api_url).fetch_lost_reports()
+                    lost_reports += await AgentClient(session, other.api_url, self._token.headers).fetch_lost_reports()
                 except (AgentUnavailableError, IncompatibleVersionError):
                     unreachable.append(other.member.node)
         return tuple(lost_reports), tuple(unreachable)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from ipaddress import ip_address
 from pathlib import Path
 
 import structlog
@@ -18,7 +20,8 @@ from holdfast.model.errors import ConfigurationError
 from holdfast.model.server_view import Upstream
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.system.files import write_atomically, write_if_changed
+from holdfast.postgres.tls import ServerTlsFiles, build_verification_options
+from holdfast.system.files import make_directory, write_atomically, write_if_changed
 
 _log = structlog.get_logger(__name__)
 
@@ -149,12 +152,20 @@ class ConfigWriter:
         self._node = node
         self._layout = layout
         self._hba_file = layout.data_dir / "pg_hba.conf"
+        self.tls = ServerTlsFiles(settings.tls, layout)
+        self._previous_peers: set[str] = set()
+        self._peers_file = layout.agent_dir / "peers"
         self.peer_addresses: Collection[str] = ()
+        """Addresses of the other agents. They are stored, so that a restart without the DCS keeps them admitted."""
+        with contextlib.suppress(OSError, ValueError):
+            self.peer_addresses = [str(ip_address(line)) for line in self._peers_file.read_text().split()]
         self.isolation_hba: Collection[str] | None = None
         """Rules that replace `postgres.hba` while the node is isolated."""
         self.agent_user: str | None = None
         """OS user for peer authentication of the agent, set while the superuser password does not match its file."""
         self._parameters = _validate_parameters(settings.parameters)
+        if ignored := sorted(self._parameters.keys() & self.tls.parameters.keys()):
+            _log.warning("[tls] overrides settings in postgres.parameters", names=ignored, node=node)
         self.socket = settings.socket_dir / f".s.PGSQL.{settings.port}"
         length = len(bytes(self.socket))
         if length > MAX_SOCKET_PATH_BYTES:
@@ -170,11 +181,19 @@ class ConfigWriter:
             self._layout.passfile.unlink(missing_ok=True)
         else:
             self.write_passfile(self._layout.passfile)
+        self.tls.install()
         self.write_hba()
         self._ensure_include()
         if removed := strip_managed_settings(data_dir / "postgresql.auto.conf", self._layout):
             _log.warning("removed ALTER SYSTEM settings that Holdfast manages", names=removed, node=self._node)
         write_if_changed(data_dir / CONF_FILE, self.render(runtime), owner)
+
+    def write_peers(self, addresses: Collection[str]) -> None:
+        """Set and store `peer_addresses`. They apply from the next `write_hba`."""
+        make_directory(self._layout.agent_dir, self._layout.owner)
+        write_if_changed(self._peers_file, "".join(f"{address}\n" for address in addresses), self._layout.owner)
+        self._previous_peers.update(self.peer_addresses)
+        self.peer_addresses = addresses
 
     def write_barrier(self) -> None:
         """Configure a stopped server so that, whatever starts it, it neither streams nor acknowledges commits."""
@@ -217,6 +236,7 @@ class ConfigWriter:
             "synchronous_standby_names": runtime.synchronous_names,
             "primary_conninfo": conninfo,
             "primary_slot_name": slot,
+            **self.tls.parameters,
         }
         delays = dict.fromkeys(_STANDBY_DELAY_SETTINGS, "0") if runtime.cancel_conflicts else {}
         restricted = {"wal_level": "replica", "synchronous_commit": "on"}
@@ -236,13 +256,16 @@ class ConfigWriter:
             ["# Written by Holdfast. Use postgres.hba instead.", *self._build_managed_hba(), *extra_rules, ""]
         )
 
-    def _build_managed_hba(self) -> list[str]:
-        peers = ["samenet", "127.0.0.1/32", "::1/128", *map(_to_cidr, self.peer_addresses)]
+    def _build_managed_hba(self, extra_peers: Collection[str] = ()) -> list[str]:
+        peers = ["samenet", "127.0.0.1/32", "::1/128", *map(_to_cidr, (*self.peer_addresses, *extra_peers))]
         method = "scram-sha-256" if self.agent_user is None else f"peer map={_IDENT_MAP}"
         managed = [f"local all postgres {method}", f"local replication {REPLICATION_ROLE} scram-sha-256"]
+        kind = "host" if self._settings.tls is None else "hostssl"
+        if self._settings.tls is not None:
+            managed += ["hostnossl all all all reject", "hostnossl replication all all reject"]
         for peer in peers:
-            managed.append(f"host replication {REPLICATION_ROLE} {peer} scram-sha-256")
-            managed.append(f"host postgres {REPLICATION_ROLE} {peer} scram-sha-256")
+            managed.append(f"{kind} replication {REPLICATION_ROLE} {peer} scram-sha-256")
+            managed.append(f"{kind} postgres {REPLICATION_ROLE} {peer} scram-sha-256")
         return managed
 
     def inspect_hba(self) -> HbaState:
@@ -255,7 +278,8 @@ class ConfigWriter:
     def restore_managed_hba(self) -> None:
         """Put Holdfast's own rules first in ``pg_hba.conf``, keeping the operator's. Raises OSError."""
         managed = [line.encode() for line in self._build_managed_hba()]
-        rest = [line for line in self._hba_file.read_bytes().splitlines() if line not in managed]
+        previous = [line.encode() for line in self._build_managed_hba(self._previous_peers)]
+        rest = [line for line in self._hba_file.read_bytes().splitlines() if line not in managed + previous]
         write_atomically(self._hba_file, b"\n".join([*managed, *rest, b""]), self._layout.owner)
 
     def write_hba(self) -> bool:
@@ -296,7 +320,8 @@ class ConfigWriter:
         if runtime.upstream is None:
             return ""
         name = runtime.application_name or f"{self._node}_unnamed"
-        return build_upstream_conninfo(runtime.upstream, name, self._layout.passfile, options=_WALSENDER_OPTIONS)
+        extra = {"options": _WALSENDER_OPTIONS, **build_verification_options(self.tls.ca_file)}
+        return build_upstream_conninfo(runtime.upstream, name, self._layout.passfile, **extra)
 
     def _ensure_include(self) -> None:
         path = self._layout.data_dir / "postgresql.conf"

@@ -108,6 +108,7 @@ class Instance:
         """Cached superuser password, so that a stalled disk does not block the event loop."""
         self._config_lock = asyncio.Lock()
         self._hba_reload_pending = False
+        self._peers_pending = False
         self._prune_after = 0.0
         self._cleanup_task: asyncio.Task[None] | None = None
 
@@ -324,6 +325,25 @@ class Instance:
                     raise PostgresError(f"PostgreSQL did not reload pg_hba.conf within {deadline_ms} ms")
                 await asyncio.sleep(_POLL_S)
             self._hba_reload_pending = False
+
+    async def allow_peers(self, addresses: Sequence[str]) -> None:
+        """Let the replication role connect from these IP addresses, keeping the operator's edits of `pg_hba.conf`.
+
+        Raises `PostgresError` and `OSError`.
+        """
+        if list(addresses) != list(self.configuration.peer_addresses):
+            self._peers_pending = True
+            await self.run_disk_io("peers", partial(self.configuration.write_peers, addresses))
+        if self._peers_pending and self.running:  # a server that is being started may have the previous rules
+            await self.restore_managed_hba()
+            self._peers_pending = False
+
+    async def reload_certificates(self) -> None:
+        """Make the server use the host's current certificates for new connections. Raises PostgresError and OSError."""
+        async with self._config_lock:
+            await self.run_disk_io("certificates", self.configuration.tls.install)
+            if self.running:
+                self.require_postmaster().signal(signal.SIGHUP)
 
     async def restore_managed_hba(self) -> None:
         """See `ConfigWriter.restore_managed_hba`; reload afterwards. Raises PostgresError and OSError."""

@@ -30,6 +30,7 @@ from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
 from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession, connect, is_rejection
 from holdfast.postgres.startup_errors import NO_SPACE, ParametersTooLowError, classify_log_error
+from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.volumes import Volumes
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import format_history_name, parse_history, read_history
@@ -436,8 +437,10 @@ async def _build_conninfo(instance: Instance, source: Upstream, application_name
     await asyncio.to_thread(instance.layout.prepare)
     passfile = instance.layout.tool_passfile
     await asyncio.to_thread(instance.configuration.write_passfile, passfile)
-    options = build_options(major=instance.installation.major)
-    return build_upstream_conninfo(source, application_name, passfile, dbname="postgres", options=options)
+    tls = instance.configuration.tls
+    await asyncio.to_thread(tls.install)
+    extra = {"options": build_options(major=instance.installation.major), **build_verification_options(tls.ca_file)}
+    return build_upstream_conninfo(source, application_name, passfile, dbname="postgres", **extra)
 
 
 def _report_progress(progress: ProgressCallback, step: str, line: str) -> None:

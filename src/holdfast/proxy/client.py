@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import secrets
 import socket
+import ssl
 import time
 from collections.abc import Hashable, Mapping
 from dataclasses import replace
@@ -39,7 +40,7 @@ from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.net.preamble import PreambleReader, is_in_networks
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
-from holdfast.proxy.net.tls import ALPN_PROTOCOL, FrontendTlsContext, get_channel_binding_data, perform_handshake
+from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perform_handshake
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserCredentials, UserRegistry
 from holdfast.proxy.protocol.proxy_commands import get_startup_route
@@ -78,7 +79,7 @@ class ProxyContext(Protocol):
     """State and services that all clients of a proxy share."""
 
     users: UserRegistry
-    tls: FrontendTlsContext | None
+    tls: ssl.SSLContext | None
     requires_tls: bool
     uses_trust_auth: bool
     admin_console: AdminConsole
@@ -352,7 +353,7 @@ class ProxyClient(asyncio.Protocol):
         transport.write(b"S")
         await self._start_tls(transport, self._context.tls)
 
-    async def _start_tls(self, transport: SocketTransport, context: FrontendTlsContext) -> None:
+    async def _start_tls(self, transport: SocketTransport, context: ssl.SSLContext) -> None:
         """Perform the handshake, and replace ``transport`` with an encrypted one."""
         if transport.is_closing():
             raise _ClientDisconnectedError

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import ssl
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Final
@@ -15,6 +16,7 @@ from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketListener
 from holdfast.proxy.status import ProxyStatusSource, create_status_server
+from holdfast.security.tls import get_server_context
 from holdfast.system.pending_connections import PendingConnections
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 
@@ -38,6 +40,7 @@ class ListenPorts:
         self._reactor = reactor
         self._on_accept = on_accept
         self.status_server = create_status_server(status_source)
+        self._status_tls: ssl.SSLContext | None = None
         self.sockets: dict[str, Sequence[socket.socket]] = {}
         self.listeners: list[SocketListener] = []
         """Listeners of the client ports; empty while not accepting."""
@@ -49,6 +52,7 @@ class ListenPorts:
 
     async def open(self, settings: ListenerSettings, inherited: ListenSockets) -> None:
         """Bind every port that is not ``inherited``. Raises `HostEnvironmentError`, naming the setting."""
+        self._status_tls = get_server_context(settings.tls)
         for setting in (*_ENDPOINT_KINDS, API_PORT_SETTING):
             port: int | None = getattr(settings, setting)
             if port is None:
@@ -70,7 +74,7 @@ class ListenPorts:
                 SocketListener(self._reactor, sockets, partial(self._on_accept, endpoint_kind), self._pending_logins)
             )
         if API_PORT_SETTING in self.sockets:
-            await self.status_server.start(sock.dup() for sock in self.sockets[API_PORT_SETTING])
+            await self.status_server.start((sock.dup() for sock in self.sockets[API_PORT_SETTING]), self._status_tls)
         self.accepting.set()
 
     async def stop_accepting(self) -> None:

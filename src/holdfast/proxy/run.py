@@ -30,6 +30,7 @@ from holdfast.model.traffic_series import TrafficSeries
 from holdfast.monitoring.exposition import render_metrics
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.pgwire import messages as m
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
@@ -50,7 +51,7 @@ from holdfast.proxy.net.limits import (
 )
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketTransport
-from holdfast.proxy.net.tls import ServerTls, create_frontend_context
+from holdfast.proxy.net.tls import ServerTls, watch_frontend_context
 from holdfast.proxy.online_restart import TakeoverClient, TakeoverServer
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.databases import DatabaseRegistry
@@ -70,6 +71,7 @@ from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.primary_load import poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
+from holdfast.security.tls import check_certificates, read_expiry
 from holdfast.system import systemd
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
@@ -526,9 +528,11 @@ class Proxy:
     def _apply_settings(self, settings: ProxySettings) -> bool:
         """Apply TLS and authentication settings; return whether the transport to the servers has changed."""
         proxy = settings.proxy
-        tls, server_tls = create_frontend_context(proxy), ServerTls.from_settings(proxy)
+        read_expiry(settings.tls)  # an error in [tls] names those settings, not the ones that default to them
+        tls, server_tls = watch_frontend_context(proxy), ServerTls.from_settings(proxy)
         self.routing.agent_token = AgentToken(proxy.agent_token_file)
         self.routing.agent_token.log_findings()
+        self.routing.agent_tls = settings.tls
         self.settings, self.tls, self.uses_trust_auth = settings, tls, proxy.auth_type == "trust"
         self.requires_tls = proxy.tls_mode in ("require", "verify-ca")
         return self.routing.configure_transport(proxy.server_sockets, server_tls)
@@ -555,7 +559,7 @@ class Proxy:
         """Return the document that ``/status`` serves."""
         cluster_state = self.routing.cluster_state
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
-        findings = self.services.findings + self.routing.agent_token.findings
+        findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
         return {
             "serving": self.is_serving(),
             "dcs_connected": self.routing.is_dcs_connected,
@@ -584,13 +588,21 @@ class Proxy:
         }
 
     def metrics(self) -> bytes:
-        return render_metrics(PROXY_METRICS, self.status()) + render_metrics(POLICY_METRICS, self.routing.policy)
+        metrics = render_metrics(PROXY_METRICS, self.status()) + render_metrics(POLICY_METRICS, self.routing.policy)
+        return metrics + render_metrics(TLS_METRICS, read_expiry(self.settings.tls))
 
 
 def _create_address_record(settings: ProxySettings, dcs: Dcs) -> tuple[LeasedRecord, str]:
     """Return the record through which commands find this proxy, and its key."""
     proxy = settings.proxy
-    address = ProxyRecord.build(socket.gethostname(), proxy.host, proxy.write_port, proxy.read_port, proxy.api_port)
+    address = ProxyRecord.build(
+        socket.gethostname(),
+        proxy.host,
+        proxy.write_port,
+        proxy.read_port,
+        proxy.api_port,
+        uses_tls=settings.tls is not None,
+    )
     key = DcsKeys(settings.cluster.name).proxy_address(address.name)
     record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
     record.publish(key, address.to_json())

@@ -70,6 +70,7 @@ class LocalCluster(ClusterClient):
         temporary: bool = False,
         parameters: Mapping[str, str] | None = None,
         witness: bool = False,
+        tls: bool = False,
     ) -> LocalCluster:
         """Create the directory of a new cluster without starting it.
 
@@ -86,7 +87,7 @@ class LocalCluster(ClusterClient):
             ports = allocate_ports(names, port, any_port=temporary, witness=witness)
             postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
             file = ClusterFile("main", names, ports, postgresql, etcd, os_user, parameters=dict(parameters or {}))
-            file = replace(file, witness=WITNESS_NAME if witness else None)
+            file = replace(file, witness=WITNESS_NAME if witness else None, tls=tls)
             file = make_directories(layout, file, prerequisites.get_owner_ids(os_user))
             write_configs(layout, file)
         return cls(layout, file)
@@ -112,7 +113,14 @@ class LocalCluster(ClusterClient):
     def dsn(self, port: int, user: str, secret: str, database: str, host: str = LOOPBACK) -> str:
         """Return a connection string. It contains the password; never log it."""
         password = self.layout.read_secret(secret)
-        return f"postgresql://{user}:{quote(password, safe='')}@{host}:{port}/{quote(database, safe='')}"
+        address = f"{host}:{port}/{quote(database, safe='')}{self.dsn_query}"
+        return f"postgresql://{user}:{quote(password, safe='')}@{address}"
+
+    @property
+    def dsn_query(self) -> str:
+        """The end of a connection URI, which verifies the server if the cluster uses TLS."""
+        tls = self.settings.tls
+        return "" if tls is None else f"?sslmode=verify-full&sslrootcert={quote(str(tls.ca_file))}"
 
     def superuser_dsn(self, node: str, database: str) -> str:
         """Return a connection string that bypasses the proxy, for drills and tests. Commands use the agents instead."""

@@ -22,12 +22,13 @@ from holdfast.config.settings import (
     NodeSettings,
     PostgresSettings,
     ProxySettings,
+    TlsSettings,
     WitnessIdentity,
     WitnessSettings,
 )
 from holdfast.config.toml_writer import to_toml
 from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
-from holdfast.sandbox.layout import APP_USER, LOOPBACK, PROXY_NAME, ClusterFile, ClusterLayout
+from holdfast.sandbox.layout import APP_USER, LOOPBACK, OPERATOR_NAME, PROXY_NAME, ClusterFile, ClusterLayout
 from holdfast.system.files import write_atomically
 
 _HOST_SPECIFIC_KEYS = {
@@ -50,20 +51,20 @@ def build_dcs_settings(file: ClusterFile, nearest: str | None = None) -> DcsSett
     """Return the etcd endpoints, starting with the member on node ``nearest`` if each node has one."""
     names = sorted(file.nodes, key=lambda name: name != nearest)
     addresses = [file.address(name) for name in names] if file.addresses else [LOOPBACK]
-    return DcsSettings(endpoints=tuple(f"http://{address}:{file.ports.etcd_client}" for address in addresses))
+    return DcsSettings(endpoints=tuple(file.url(address, file.ports.etcd_client) for address in addresses))
 
 
 def build_topology(file: ClusterFile) -> ClusterTopology:
     """Return the processes that cluster.json defines, which are known even while they are stopped."""
     ports, hostname = file.ports, socket.gethostname()
     addresses = {
-        name: AgentAddress(f"http://{file.address(name)}:{ports.nodes[name].api}", ports.nodes[name].postgres)
+        name: AgentAddress(file.url(file.address(name), ports.nodes[name].api), ports.nodes[name].postgres)
         for name in file.nodes
     }
     if file.witness is not None:
-        addresses[file.witness] = AgentAddress(f"http://{file.address(file.witness)}:{ports.witness_api}")
+        addresses[file.witness] = AgentAddress(file.url(file.address(file.witness), ports.witness_api or 0))
     proxies = tuple(
-        ProxyRecord.build(hostname, file.address(name), ports.write, ports.read, ports.proxy_api)
+        ProxyRecord.build(hostname, file.address(name), ports.write, ports.read, ports.proxy_api, uses_tls=file.tls)
         for name in file.proxies
     )
     return replace(_build_cluster_settings(file).to_topology(), addresses=addresses, proxies=proxies)
@@ -74,6 +75,7 @@ def build_client_settings(layout: ClusterLayout, file: ClusterFile) -> ClientSet
     return ClientSettings(
         cluster=ClusterSettings(name=file.cluster),
         api=ClientApiSettings(token_file=layout.secret_file("api-token"), urls=urls),
+        tls=_build_tls_settings(layout, file, OPERATOR_NAME),
         dcs=build_dcs_settings(file),
     )
 
@@ -99,6 +101,7 @@ def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
         ),
         api=_build_api_settings(layout, ports.api, **host),
         dcs=build_dcs_settings(file, nearest=name),
+        tls=_build_tls_settings(layout, file, name),
     )
 
 
@@ -107,8 +110,13 @@ def build_witness_settings(layout: ClusterLayout, file: ClusterFile, name: str, 
         cluster=_build_cluster_settings(file),
         witness=WitnessIdentity(name=name, replication_password_file=layout.secret_file("replication")),
         api=_build_api_settings(layout, api_port),
+        tls=_build_tls_settings(layout, file, name),
         dcs=build_dcs_settings(file),
     )
+
+
+def _build_tls_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> TlsSettings | None:
+    return layout.tls_settings(name) if file.tls else None
 
 
 def _build_api_settings(layout: ClusterLayout, port: int, **host: Any) -> ApiSettings:
@@ -138,12 +146,17 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
             admin_users=(APP_USER,),
             **overrides,
         ),
+        tls=_build_tls_settings(layout, file, name),
         dcs=build_dcs_settings(file),
     )
 
 
 def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
-    """Regenerate every configuration file from cluster.json."""
+    """Regenerate every configuration file from cluster.json, and issue the certificates that are missing."""
+    if file.tls:
+        from holdfast.sandbox.certificates import issue_missing_certificates
+
+        issue_missing_certificates(layout, file)
     for name in file.nodes:
         text = to_toml(
             build_node_settings(layout, file, name), f"Agent of node {name}: holdfast agent --config {name}.toml"

@@ -3,6 +3,7 @@
 cluster.json              format, nodes, ports and versions (`ClusterFile`)
 config/n1.toml, ...       generated agent and proxy configuration
 secrets/                  random passwords, one per file, readable only by the owner
+secrets/ca, secrets/tls/  with TLS, the CA and the certificates
 etcd/data, etcd/etcd.log
 n1/data, state, socket, log
 proxy/proxy.log
@@ -25,7 +26,7 @@ from typing import Annotated, ClassVar
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
 
-from holdfast.config.settings import ClusterName, PoolMode
+from holdfast.config.settings import ClusterName, PoolMode, TlsSettings
 from holdfast.config.validation import format_validation_error
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
@@ -51,6 +52,8 @@ SECRETS = ("superuser", "replication", "api-token", "read-token", "app")
 APP_USER = "app"
 APP_DATABASE = "app"
 PROXY_NAME = "proxy"
+ETCD_NAME = "etcd"
+OPERATOR_NAME = "operator"
 LOOPBACK = "127.0.0.1"
 
 
@@ -120,10 +123,14 @@ class ClusterFile:
     """Addresses of nodes and proxies in separate network namespaces, by name; empty if all use loopback."""
     witness: NodeName | None = None
     pool_mode: PoolMode = "session"
+    tls: bool = False
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
 
     def address(self, name: str) -> str:
         return self.addresses.get(name, LOOPBACK)
+
+    def url(self, address: str, port: int) -> str:
+        return f"{'https' if self.tls else 'http'}://{address}:{port}"
 
     @property
     def proxies(self) -> tuple[str, ...]:
@@ -256,6 +263,17 @@ class ClusterLayout:
     def socket_dir(self, file: ClusterFile, name: str) -> Path:
         """Return a node's socket directory: below ``root``, unless that path is too long for a socket."""
         return Path(file.socket_root) / name if file.socket_root else self.root / name / "socket"
+
+    @property
+    def ca_dir(self) -> Path:
+        return self.secrets / "ca"
+
+    def tls_settings(self, name: str) -> TlsSettings:
+        """Return the certificate files of a node, the witness, a proxy, `ETCD_NAME` or `OPERATOR_NAME`."""
+        directory = self.etcd_data.parent / "tls" if name == ETCD_NAME else self.secrets / "tls" / name
+        return TlsSettings(
+            ca_file=directory / "ca.crt", cert_file=directory / "host.crt", key_file=directory / "host.key"
+        )
 
     def secret_file(self, name: str) -> Path:
         return self.secrets / name

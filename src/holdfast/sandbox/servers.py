@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from holdfast.config.timeouts import LocalTimeouts, Timeouts
-from holdfast.sandbox.layout import PROXY_NAME, ClusterFile, ClusterLayout, ServerProgram
+from holdfast.sandbox.layout import ETCD_NAME, LOOPBACK, PROXY_NAME, ClusterFile, ClusterLayout, ServerProgram
 from holdfast.sandbox.supervisor_plan import ProcessSpec, SupervisorPlan
 
 PROXY_STAGE, AGENT_STAGE, DCS_STAGE = 0, 1, 2
@@ -44,8 +44,26 @@ def make_plan(layout: ClusterLayout, file: ClusterFile, timeouts: LocalTimeouts)
     agents = [build_agent_spec(layout, file, name, timeouts) for name in file.nodes]
     if file.witness is not None:
         agents.append(build_witness_spec(layout, file.witness, timeouts))
-    dcs = build_etcd_spec(file, layout.etcd_data, layout.etcd_log)
+    dcs = build_etcd_spec(
+        file, layout.etcd_data, layout.etcd_log, extra_arguments=_build_etcd_tls_arguments(layout, file)
+    )
     return build_plan((dcs, *agents, build_proxy_spec(layout, file, PROXY_NAME, timeouts)), timeouts)
+
+
+def _build_etcd_tls_arguments(layout: ClusterLayout, file: ClusterFile) -> tuple[str, ...]:
+    if not file.tls:
+        return ()
+    tls, client = layout.tls_settings(ETCD_NAME), file.url(LOOPBACK, file.ports.etcd_client)
+    peer = file.url(LOOPBACK, file.ports.etcd_peer)
+    files = {"cert-file": tls.cert_file, "key-file": tls.key_file, "trusted-ca-file": tls.ca_file}
+    return (
+        *(f"--{option}={client}" for option in ("listen-client-urls", "advertise-client-urls")),
+        *(f"--{option}={peer}" for option in ("listen-peer-urls", "initial-advertise-peer-urls")),
+        f"--initial-cluster=holdfast={peer}",
+        *(f"--{prefix}{option}={path}" for prefix in ("", "peer-") for option, path in files.items()),
+        "--client-cert-auth",
+        "--peer-client-cert-auth",
+    )
 
 
 def build_plan(processes: tuple[ProcessSpec, ...], timeouts: LocalTimeouts) -> SupervisorPlan:

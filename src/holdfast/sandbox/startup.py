@@ -22,7 +22,13 @@ DEFAULT_NODES_WITH_WITNESS = 2
 
 
 async def bring_up(
-    directory: Path, *, nodes: int | None, port: int | None, progress: StartupProgressCallback, witness: bool = False
+    directory: Path,
+    *,
+    nodes: int | None,
+    port: int | None,
+    progress: StartupProgressCallback,
+    witness: bool = False,
+    tls: bool = False,
 ) -> tuple[LocalCluster, bool]:
     """Start the cluster in a directory, creating it if necessary. Return it, and whether it had to be started.
 
@@ -34,9 +40,13 @@ async def bring_up(
     if is_new:
         default = DEFAULT_NODES_WITH_WITNESS if witness else DEFAULT_NODES
         count = default if nodes is None else nodes
-        cluster = LocalCluster.create(directory, nodes=count, port=port, witness=witness)
+        cluster = LocalCluster.create(directory, nodes=count, port=port, witness=witness, tls=tls)
         report_components(cluster, progress)
     else:
+        if tls and not layout.load().tls:
+            raise ConfigurationError(
+                f"--tls: the cluster in {layout.root} was created without TLS; omit --tls, or use another --dir"
+            )
         cluster = _reopen(layout, nodes, port, witness)
         if cluster.read_supervisor_state().is_alive:
             await cluster.wait_until_serving(progress)
@@ -134,6 +144,7 @@ async def temporary_cluster(
     directory: Path | None = None,
     parameters: dict[str, str] | None = None,
     on_primary_ready: Callable[[], None] | None = None,
+    tls: bool = False,
 ) -> AsyncIterator[LocalCluster]:
     """Yield a running cluster, then remove its processes and files unless `LocalCluster.detach` was called.
 
@@ -144,7 +155,7 @@ async def temporary_cluster(
     root = directory or prerequisites.make_temporary_root(nodes, os_user)
     layout = ClusterLayout.from_directory(root)
     try:
-        cluster = LocalCluster.create(root, nodes=nodes, temporary=True, parameters=parameters)
+        cluster = LocalCluster.create(root, nodes=nodes, temporary=True, parameters=parameters, tls=tls)
     except BaseException:
         if directory is None:
             remove_cluster(layout)

@@ -2,22 +2,25 @@
 
 A connection is passed to aiohttp only if its first request carries a valid token. Any other connection gets one
 response, chosen by the request line alone, and is closed (RFC 9112, section 9.6). An anonymous peer therefore cannot
-start a task or reach body parsing, decompression, keep-alive or pipelining.
+start a task or reach body parsing, decompression, keep-alive or pipelining. With TLS, a token counts
+only together with a verified client certificate.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hmac
 import math
 import re
 import socket
+import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import structlog
 from aiohttp import web
@@ -29,9 +32,9 @@ from holdfast.config.timeouts import (
     HTTP_KEEPALIVE_S,
 )
 from holdfast.model.api_version import API_PREFIX, VERSION_HEADERS, list_served_paths
-from holdfast.model.errors import ConfigurationError
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import OUT_OF_RESOURCES, PendingConnections, read_file_limit
+from holdfast.system.tls_socket import TlsSocket
 
 log = structlog.get_logger(__name__)
 
@@ -48,6 +51,9 @@ _HEAD_END = re.compile(rb"\n\r?\n")
 _REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) (?:http://[^/ ]++)?(/[^ ?]*+)[^ ]*+ HTTP/1\.[01]\r?\n")
 _AUTHORIZATION = re.compile(rb"\nauthorization:([^\n]*)", re.IGNORECASE)
 
+CLIENT_NAME: Final[ContextVar[str | None]] = ContextVar("client_name", default=None)
+"""In the handler of a route, the common name of the client's verified certificate; None without TLS."""
+
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 PublicHandler = Callable[[], web.Response]
 """A public GET route. It cannot see the request or wait, and must be cheap or use `cache_under_load`."""
@@ -60,19 +66,8 @@ class HttpRoute:
     method: str
     path: str
     handler: Handler
-    tokens: Sequence[str]
-
-
-def read_token_file(path: Path, setting: str) -> str:
-    """Read a token file; raise ConfigurationError that names ``setting``."""
-    try:
-        token = path.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not text"
-        raise ConfigurationError(f"{setting}: cannot read {path} ({reason})") from error
-    if not token:
-        raise ConfigurationError(f"{setting}: {path} is empty: write a token into it")
-    return token
+    tokens: Iterable[str]
+    """Iterated for each request, so that the tokens can change."""
 
 
 def anonymous_capacity() -> int:
@@ -114,14 +109,20 @@ class HttpServer:
         self.pending = PendingConnections("http", anonymous_capacity)
         self._served_pages: Mapping[str, PublicHandler] = {}
         self._headers: Callable[[], Mapping[str, str]] = lambda: {**VERSION_HEADERS, **headers()}
-        self._tokens = {token for route in routes for token in route.tokens}
+        self._token_sources = {id(route.tokens): route.tokens for route in routes}.values()
+        self._tls: ssl.SSLContext | None = None
         self._sockets: list[socket.socket] = []
         self._runner: web.AppRunner | None = None
         self._adopting: set[asyncio.Task[object]] = set()
         self._log_limit = LogRateLimiter(lines=1)
 
-    async def start(self, sockets: Iterable[socket.socket]) -> None:
-        """Serve on non-blocking listening sockets, which `stop` closes."""
+    @property
+    def _tokens(self) -> Iterable[str]:
+        return (token for source in self._token_sources for token in source)
+
+    async def start(self, sockets: Iterable[socket.socket], tls: ssl.SSLContext | None = None) -> None:
+        """Serve on non-blocking listening sockets, which `stop` closes; with ``tls``, serve only HTTPS."""
+        self._tls = tls
         app = web.Application()
         app.on_response_prepare.append(self._add_headers)
         self._served_pages = {served: page for path, page in self.pages.items() for served in list_served_paths(path)}
@@ -169,6 +170,12 @@ class HttpServer:
                     loop.call_later(HTTP_ACCEPT_RETRY_S, self._watch, listening)
                 return
             sock.setblocking(False)
+            if self._tls is not None:
+                try:
+                    sock = cast(socket.socket, TlsSocket(sock, self._tls))
+                except OSError:
+                    sock.close()
+                    continue
             connection = _AnonymousConnection(self, sock)
             self.pending.add(connection)
             connection.read()
@@ -177,26 +184,27 @@ class HttpServer:
         match = _AUTHORIZATION.search(head)
         return match is not None and _has_valid_token(match[1].strip(), self._tokens)
 
-    def _adopt(self, sock: socket.socket, received: bytes) -> None:
+    def _adopt(self, sock: socket.socket, received: bytes, client_name: str | None) -> None:
         """Pass an authenticated connection to aiohttp, with the input that has been read from it."""
         assert self._runner is not None
         assert self._runner.server is not None
+        CLIENT_NAME.set(client_name)  # the connection's tasks inherit it
         protocol = self._runner.server()
         protocol.data_received(received)
         task = asyncio.create_task(asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, sock))
         self._adopting.add(task)
         task.add_done_callback(self._adopting.discard)
 
-    def _respond(self, head: bytes) -> bytes:
+    def _respond(self, head: bytes, needs_certificate: bool) -> bytes:
         """Return the complete response to an anonymous request."""
-        response = self._route(head)
+        response = self._route(head, needs_certificate)
         body = response.body or b""
         assert isinstance(body, bytes)
         headers = {**response.headers, **self._headers(), "Content-Length": len(body), "Connection": "close"}
         lines = [f"HTTP/1.1 {response.status} {response.reason}", *(f"{k}: {v}" for k, v in headers.items()), "", ""]
         return "\r\n".join(lines).encode() + (b"" if head.startswith(b"HEAD ") else body)
 
-    def _route(self, head: bytes) -> web.Response:
+    def _route(self, head: bytes, needs_certificate: bool) -> web.Response:
         if len(head) >= MAX_HEAD_BYTES:
             return web.Response(status=431)
         line = _REQUEST_LINE.match(head)
@@ -206,7 +214,7 @@ class HttpServer:
         if method in ("GET", "HEAD") and path in self._served_pages:
             return self._served_pages[path]()
         if any(API_PREFIX + route.path == path for route in self.routes):
-            return _unauthorized()
+            return _unauthorized(needs_certificate)
         return web.Response(status=405, headers={"Allow": "GET, HEAD"}) if path in self._served_pages else _not_found()
 
     async def _serve_route(self, route: HttpRoute, request: web.Request) -> web.StreamResponse:
@@ -259,14 +267,19 @@ class _AnonymousConnection:
                 self._dispatch(bytes(self._received[: end.end() if end else None]))
 
     def _dispatch(self, head: bytes) -> None:
-        if self._server._is_authenticated(head):
+        client_name, needs_certificate = None, False
+        if self._server._tls is not None:
+            with contextlib.suppress(OSError):  # the peer has disconnected
+                client_name = cast(TlsSocket, self._sock).get_client_name()
+            needs_certificate = client_name is None
+        if not needs_certificate and self._server._is_authenticated(head):
             self._release()
-            self._server._adopt(self._sock, bytes(self._received))
+            self._server._adopt(self._sock, bytes(self._received), client_name)
             return
         self._received.clear()
         self._server.pending.advance(self)
         try:
-            self._unsent = memoryview(self._server._respond(head))
+            self._unsent = memoryview(self._server._respond(head, needs_certificate))
         except BaseException:
             self.evict()
             raise
@@ -314,6 +327,8 @@ def _has_valid_token(authorization: bytes, tokens: Iterable[str]) -> bool:
     return any(hmac.compare_digest(authorization, f"Bearer {token}".encode()) for token in tokens)
 
 
-def _unauthorized() -> web.Response:
+def _unauthorized(needs_certificate: bool = False) -> web.Response:
     message = "the cluster's token is missing or wrong: send it as `Authorization: Bearer TOKEN`"
+    if needs_certificate:
+        message = "a client certificate is required: present one that is signed by a CA in the server's tls.ca_file"
     return web.json_response({"ok": False, "message": message}, status=401, headers={"WWW-Authenticate": "Bearer"})

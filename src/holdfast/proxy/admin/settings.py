@@ -8,6 +8,7 @@ from typing import Final
 from pydantic import ValidationError
 
 from holdfast.config.settings import ProxySettings
+from holdfast.model.errors import ConfigurationError
 from holdfast.proxy.admin.commands import ConsoleError
 from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS
 from holdfast.proxy.admin.proxy_view import ProxyView
@@ -30,13 +31,19 @@ def is_session_setting(name: str) -> bool:
 
 
 def merge_reloadable(current: ProxySettings, requested: ProxySettings) -> tuple[ProxySettings, list[str]]:
-    """Return the settings with the reloadable changes applied, and the names of changes that need a restart."""
+    """Return the settings with the reloadable changes applied, and the names of changes that need a restart.
+
+    Raises `ConfigurationError` if ``[tls]`` has changed, because other sections take defaults from it.
+    """
     pending_restart: list[str] = []
     sections = {}
+    if current.tls != requested.tls:
+        raise ConfigurationError(
+            "[tls] cannot be changed by a reload: restart the proxy, or replace the files it names"
+        )
     for section in ProxySettings.model_fields:
         old, new = getattr(current, section), getattr(requested, section)
-        if old is None or new is None:  # an optional section
-            pending_restart += [section] * (old != new)
+        if old is None or new is None:  # no [tls]
             continue
         fields = type(old).model_fields
         fixed = (

@@ -31,6 +31,7 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
@@ -142,7 +143,7 @@ class CommitTracker(OptionalFeature):
         queries = tuple(q for q, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))
         if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=ProxyTimeouts().outcome_request_timeout_ms / 1000)
-            self._http_session = aiohttp.ClientSession(timeout=timeout)
+            self._http_session = create_session(self.routing.agent_tls, timeout)
         url, headers = build_api_url(target.api_url, "/outcomes"), self.routing.agent_token.headers
         try:
             async with self._http_session.post(url, data=serialize_token_queries(queries), headers=headers) as response:

@@ -23,6 +23,7 @@ from holdfast.model.api_version import build_api_url
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.security.http_client import create_session
 from holdfast.sql.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
 from holdfast.system.tasks import cancel_and_wait
 
@@ -152,7 +153,7 @@ class CommitVerifier:
     async def _fetch(self, target: ServerTarget) -> ReplicationProgress | None:
         if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=_TIMEOUTS.commit_verification_timeout_ms / 1000)
-            self._http_session = aiohttp.ClientSession(timeout=timeout)
+            self._http_session = create_session(self._routing.agent_tls, timeout)
         requested_s, token = time.monotonic(), self._routing.agent_token
         try:
             async with self._http_session.get(

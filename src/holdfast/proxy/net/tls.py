@@ -18,6 +18,8 @@ from holdfast.pgwire.certificates import compute_end_point_hash
 from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.reactor import IN, OUT, Reactor
 from holdfast.proxy.net.syscalls import READ_BYTES
+from holdfast.security.file_cache import FileCache
+from holdfast.security.tls import ReloadingContext
 
 ALPN_PROTOCOL = "postgresql"
 """Required in direct TLS connections (PostgreSQL manual, "SSL Session Encryption")."""
@@ -28,6 +30,15 @@ class FrontendTlsContext(ssl.SSLContext):
 
     channel_binding_data: bytes | None = None
     """The ``tls-server-end-point`` hash of the loaded certificate, if one is defined for it."""
+
+
+def watch_frontend_context(proxy: ListenerSettings) -> ssl.SSLContext | None:
+    """Return the result of `create_frontend_context` as a context that follows changes to its files."""
+    sni_files = [file for files in proxy.tls_sni_certificates.values() for _, file in files]
+    files = proxy.tls_cert_file, proxy.tls_key_file, proxy.tls_ca_file, *sni_files
+    contexts = FileCache(files, partial(create_frontend_context, proxy))
+    first = contexts.get()
+    return None if first is None else ReloadingContext(lambda: contexts.get() or first)
 
 
 def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | None:
@@ -130,14 +141,21 @@ class ServerTls:
         mode = proxy.server_tls_mode
         if mode == "disable":
             return None
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.check_hostname = mode == "verify-full"
-        if mode.startswith("verify"):
-            _require_ca(context, "server_tls", mode, proxy.server_tls_ca_file)
-        else:
-            context.verify_mode = ssl.CERT_NONE
-        return ServerTls(mode, proxy.server_tls_ca_file, context)
+        contexts = FileCache(
+            [proxy.server_tls_ca_file], partial(_create_server_context, mode, proxy.server_tls_ca_file)
+        )
+        return ServerTls(mode, proxy.server_tls_ca_file, ReloadingContext(contexts.get))
+
+
+def _create_server_context(mode: Mode, ca_file: Path | None) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.check_hostname = mode == "verify-full"
+    if mode.startswith("verify"):
+        _require_ca(context, "server_tls", mode, ca_file)
+    else:
+        context.verify_mode = ssl.CERT_NONE
+    return context
 
 
 def _require_ca(context: ssl.SSLContext, prefix: str, mode: str, ca_file: Path | None) -> None:

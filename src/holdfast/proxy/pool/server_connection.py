@@ -20,6 +20,7 @@ from holdfast.model.node_report import ProxyContactResult
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
 from holdfast.pgwire.scram import AuthenticationError, ScramClient
+from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, TCP_INFO_BYTES, DeadPeerDetector
 from holdfast.proxy.net.limits import WRITE_BUFFER_BYTES
 from holdfast.proxy.net.reactor import Reactor
@@ -459,6 +460,12 @@ async def send_cancel(target: ServerTarget, process_id: int, secret: bytes, conn
         async with asyncio.timeout(connect_timeout_ms / 1000):
             reader, writer = await asyncio.open_connection(sock=await _open_socket(target))
             try:
+                if target.tls is not None and writer.get_extra_info("socket").family != socket.AF_UNIX:
+                    writer.write(TLS_REQUEST)
+                    if await reader.read(1) == b"S":
+                        await writer.start_tls(target.tls.context, server_hostname=target.host)
+                    elif target.tls.mode != "prefer":
+                        return False
                 writer.write(m.cancel_request(process_id, secret))
                 await reader.read()
             finally:

@@ -7,7 +7,7 @@ from pathlib import Path
 import structlog
 
 from holdfast.model.findings import HealthFinding, Severity
-from holdfast.system.http_server import read_token_file
+from holdfast.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 
@@ -17,9 +17,12 @@ class AgentToken:
 
     def __init__(self, path: Path | None = None) -> None:
         """Read the token. Raises `ConfigurationError` if the file is unreadable or empty."""
-        token = path and read_token_file(path, "proxy.agent_token_file")
-        self.headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._tokens = Tokens() if path is None else Tokens.from_file(path, "proxy.agent_token_file")
         self._is_rejected = False
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return self._tokens.headers
 
     @property
     def findings(self) -> list[HealthFinding]:

@@ -22,6 +22,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing
+from holdfast.security.http_client import create_session
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -133,7 +134,7 @@ class ReadLease:
             return
         if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
-            self._http_session = aiohttp.ClientSession(timeout=timeout)
+            self._http_session = create_session(self._routing.agent_tls, timeout)
         started_s = self.deadline.now_s()
         try:
             async with self._http_session.get(

@@ -10,6 +10,7 @@ from pathlib import Path
 import structlog
 
 from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.config.settings import TlsSettings
 from holdfast.dcs.interface import (
     DcsEntry,
     KeyDeleted,
@@ -67,6 +68,7 @@ class Routing(Versioned):
         self.cluster_state: ClusterState | None = None
         self.policy = DEFAULT_POLICY
         self.agent_token = AgentToken()
+        self.agent_tls: TlsSettings | None = None
         self.is_dcs_connected = False
 
     def configure_transport(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:

@@ -12,6 +12,7 @@ from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.model.errors import IncompatibleVersionError
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.throttle.admission import Admission
+from holdfast.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
 
@@ -24,7 +25,7 @@ async def poll_load_during_ramp(admission: Admission, routing: Routing, timeout_
     timeout = aiohttp.ClientTimeout(total=timeout_ms / 1000)
     while True:
         await admission.ramp_active.wait()
-        async with aiohttp.ClientSession(timeout=timeout) as session:
+        async with create_session(routing.agent_tls, timeout) as session:
             while admission.ramp_active.is_set():
                 await _poll_load(session, admission, routing)
                 await asyncio.sleep(POLL_INTERVAL_S)

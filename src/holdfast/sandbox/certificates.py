@@ -1,0 +1,29 @@
+"""The private CA and the certificates of a sandbox that uses TLS."""
+
+from __future__ import annotations
+
+from holdfast.sandbox.layout import ETCD_NAME, OPERATOR_NAME, ClusterFile, ClusterLayout
+from holdfast.security.pki import CertificateAuthority
+from holdfast.system.account import resolve_os_user
+from holdfast.system.files import make_directory, write_durably
+
+
+def list_certificate_holders(file: ClusterFile) -> tuple[str, ...]:
+    return (*file.nodes, *filter(None, [file.witness]), *file.proxies, ETCD_NAME, OPERATOR_NAME)
+
+
+def issue_missing_certificates(layout: ClusterLayout, file: ClusterFile) -> None:
+    """Create the CA if there is none, and a certificate for each process that has none."""
+    if not (layout.ca_dir / "ca.crt").exists():
+        CertificateAuthority.create(file.cluster).save(layout.ca_dir)
+    for name in list_certificate_holders(file):
+        tls = layout.tls_settings(name)
+        if tls.cert_file.exists():
+            continue
+        authority = CertificateAuthority.load(layout.ca_dir)
+        owner = resolve_os_user(file.os_user) if name == ETCD_NAME else None
+        issued = authority.issue(name, () if name == OPERATOR_NAME else (file.address(name), "localhost"))
+        make_directory(tls.cert_file.parent, owner)
+        write_durably(tls.ca_file, authority.certificate_pem, owner, 0o644)
+        write_durably(tls.key_file, issued.key_pem, owner)
+        write_durably(tls.cert_file, issued.certificate_pem, owner, 0o644)
