@@ -17,6 +17,7 @@ _COMMANDS = {
     "agent": "holdfast.cli.daemons:agent",
     "approve": "holdfast.cli.policy:approve",
     "capture": "holdfast.cli.capture:capture",
+    "certificates": "holdfast.cli.certificates:certificates",
     "check": "holdfast.cli.check:check",
     "config": "holdfast.cli.import_pgbouncer:config",
     "dcs": "holdfast.cli.dcs:dcs",

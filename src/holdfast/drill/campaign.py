@@ -53,6 +53,7 @@ async def run_on_hosts(
             parameters=dict(drill.parameters),
             volumes=dict(drill.volumes),
             pooling=drill.pooling,
+            tls=drill.tls,
         )
         async with cluster_context as cluster:
             result = None

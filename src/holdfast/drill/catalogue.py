@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.config.policy import Durability
-from holdfast.drill.faults import network, operator_actions, sessions
+from holdfast.drill.faults import credentials, network, operator_actions, sessions
 from holdfast.drill.faults.dcs import BackUpDcs, RestoreDcs, StartDcs, StopDcs
 from holdfast.drill.faults.machines import (
     BootAllHosts,
@@ -287,6 +287,19 @@ DCS_DRILLS = (
         repair=(DrillStep(StartDcs(), 15.0),),
         expect=EXPECT_NO_FAILOVER,
         scenarios=("A18",),
+    ),
+    Drill(
+        "certificate-rotation",
+        "The CA, every certificate and the API tokens are replaced under load",
+        "credentials are replaced without restarting PostgreSQL, an agent or a proxy",
+        steps=(
+            DrillStep(credentials.TrustNewCa(keep_old=True)),
+            DrillStep(credentials.RenewCertificates(), 1.0),
+            DrillStep(credentials.TrustNewCa(keep_old=False), 1.0),
+            DrillStep(credentials.RotateTokens()),
+        ),
+        expect=Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000, allow_errors=False),
+        tls=True,
     ),
     Drill(
         "dcs-restored",

@@ -182,6 +182,8 @@ class Drill:
     scenarios: tuple[str, ...] = ()
     """Identifiers of the failure scenarios that the drill covers."""
     pooling: PoolMode = "session"
+    tls: bool = False
+    """Use TLS on every link."""
     nodes: int = 3
 
     @property

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from holdfast.sandbox.layout import ETCD_NAME, OPERATOR_NAME, ClusterFile, ClusterLayout
+from holdfast.sandbox.layout import ETCD_NAME, LOOPBACK, OPERATOR_NAME, ClusterFile, ClusterLayout
 from holdfast.security.pki import CertificateAuthority
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory, write_durably
 
 
 def list_certificate_holders(file: ClusterFile) -> tuple[str, ...]:
-    return (*file.nodes, *filter(None, [file.witness]), *file.proxies, ETCD_NAME, OPERATOR_NAME)
+    return (*file.nodes, *filter(None, [file.witness]), *file.proxies, ETCD_NAME, LOOPBACK, OPERATOR_NAME)
 
 
 def issue_missing_certificates(layout: ClusterLayout, file: ClusterFile) -> None:
@@ -22,7 +22,9 @@ def issue_missing_certificates(layout: ClusterLayout, file: ClusterFile) -> None
             continue
         authority = CertificateAuthority.load(layout.ca_dir)
         owner = resolve_os_user(file.os_user) if name == ETCD_NAME else None
-        issued = authority.issue(name, () if name == OPERATOR_NAME else (file.address(name), "localhost"))
+        hosts = file.nodes if name == ETCD_NAME else (name,)  # the members share a certificate
+        addresses = () if name == OPERATOR_NAME else (*map(file.address, hosts), LOOPBACK, "localhost")
+        issued = authority.issue(name, addresses)
         make_directory(tls.cert_file.parent, owner)
         write_durably(tls.ca_file, authority.certificate_pem, owner, 0o644)
         write_durably(tls.key_file, issued.key_pem, owner)

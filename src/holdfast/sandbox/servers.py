@@ -45,12 +45,13 @@ def make_plan(layout: ClusterLayout, file: ClusterFile, timeouts: LocalTimeouts)
     if file.witness is not None:
         agents.append(build_witness_spec(layout, file.witness, timeouts))
     dcs = build_etcd_spec(
-        file, layout.etcd_data, layout.etcd_log, extra_arguments=_build_etcd_tls_arguments(layout, file)
+        file, layout.etcd_data, layout.etcd_log, extra_arguments=build_etcd_tls_arguments(layout, file)
     )
     return build_plan((dcs, *agents, build_proxy_spec(layout, file, PROXY_NAME, timeouts)), timeouts)
 
 
-def _build_etcd_tls_arguments(layout: ClusterLayout, file: ClusterFile) -> tuple[str, ...]:
+def build_etcd_tls_arguments(layout: ClusterLayout, file: ClusterFile) -> tuple[str, ...]:
+    """Return the arguments that make etcd require TLS and client certificates; none if the cluster has no TLS."""
     if not file.tls:
         return ()
     tls, client = layout.tls_settings(ETCD_NAME), file.url(LOOPBACK, file.ports.etcd_client)

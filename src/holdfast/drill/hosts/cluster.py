@@ -35,7 +35,14 @@ from holdfast.sandbox.cluster import LocalCluster, StartupProgressCallback
 from holdfast.sandbox.configs import write_configs
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER, ClusterFile, ClusterLayout, ClusterPorts, NodePorts
 from holdfast.sandbox.processes import ProcessHandle, find_postmaster
-from holdfast.sandbox.servers import build_agent_spec, build_etcd_spec, build_plan, build_proxy_spec, find_servers
+from holdfast.sandbox.servers import (
+    build_agent_spec,
+    build_etcd_spec,
+    build_etcd_tls_arguments,
+    build_plan,
+    build_proxy_spec,
+    find_servers,
+)
 from holdfast.sandbox.supervisor_plan import ProcessSpec, RunFiles, SupervisorState
 from holdfast.system.files import write_atomically
 
@@ -78,6 +85,7 @@ class NamespaceCluster(LocalCluster):
         volumes: Mapping[str, Volume],
         jitter_ms: float,
         pooling: PoolMode,
+        tls: bool = False,
     ) -> NamespaceCluster:
         """Create the directories, volumes, network and hosts without starting any process.
 
@@ -104,6 +112,7 @@ class NamespaceCluster(LocalCluster):
             parameters=dict(parameters),
             addresses=addresses,
             pool_mode=pooling,
+            tls=tls,
         )
         owner = prerequisites.get_owner_ids(os_user)
         for name in (*names, *PROXIES):
@@ -132,7 +141,7 @@ class NamespaceCluster(LocalCluster):
         order = self.file.proxies[first:] + self.file.proxies[:first]
         hosts = ",".join(f"{self.file.address(name)}:{port}" for name in order)
         password = self.layout.read_secret("app")
-        return f"postgresql://{APP_USER}:{password}@{hosts}/{APP_DATABASE}"
+        return f"postgresql://{APP_USER}:{password}@{hosts}/{APP_DATABASE}{self.dsn_query}"
 
     @property
     def write_dsn(self) -> str:
@@ -155,10 +164,11 @@ class NamespaceCluster(LocalCluster):
 
     def _build_dcs_spec(self, name: str) -> ProcessSpec:
         address, ports = self.file.address(name), self.file.ports
-        client, peer = f"http://{address}:{ports.etcd_client}", f"http://{address}:{ports.etcd_peer}"
-        members = ",".join(f"{n}=http://{self.file.address(n)}:{ports.etcd_peer}" for n in self.nodes)
+        client, peer = self.file.url(address, ports.etcd_client), self.file.url(address, ports.etcd_peer)
+        members = ",".join(f"{n}={self.file.url(self.file.address(n), ports.etcd_peer)}" for n in self.nodes)
         directory = self.dcs_dir(name)
         arguments = (
+            *build_etcd_tls_arguments(self.layout, self.file),
             f"--name={name}",
             f"--listen-client-urls={client}",
             f"--advertise-client-urls={client}",
@@ -270,7 +280,7 @@ class NamespaceCluster(LocalCluster):
     async def find_dcs_leader(self) -> str | None:
         """Return the node whose etcd member is the leader, or None."""
         for name in self.nodes:
-            url = f"http://{self.file.address(name)}:{self.file.ports.etcd_client}/v3/maintenance/status"
+            url = f"{self.file.url(self.file.address(name), self.file.ports.etcd_client)}/v3/maintenance/status"
             try:
                 limit = aiohttp.ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000)
                 async with self.http().post(url, json={}, timeout=limit) as response:
@@ -303,6 +313,7 @@ async def namespace_cluster(
     volumes: Mapping[str, Volume] | None = None,
     jitter_ms: float = 0.0,
     pooling: PoolMode = "session",
+    tls: bool = False,
 ) -> AsyncIterator[NamespaceCluster]:
     """Provide a running cluster, and remove its processes, hosts and files afterwards.
 
@@ -320,6 +331,7 @@ async def namespace_cluster(
             volumes=volumes or {},
             jitter_ms=jitter_ms,
             pooling=pooling,
+            tls=tls,
         )
         progress(f"{nodes} nodes, {len(PROXIES)} proxies and the clients, each in its own network namespace, in {root}")
         cluster.start()
