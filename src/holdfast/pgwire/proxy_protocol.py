@@ -54,7 +54,7 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
         return ProxyHeader(len(line) + 2, None)
     try:
         source, destination, *ports = fields
-        host, _ = map(_V1_FAMILIES[family], (source, destination))
+        host, _ = _V1_FAMILIES[family](source), _V1_FAMILIES[family](destination)
         port, _ = (int(text) for text in ports if text.isdecimal() and int(text) <= 0xFFFF)
     except (KeyError, ValueError):
         raise ProtocolViolationError("invalid PROXY protocol header") from None
