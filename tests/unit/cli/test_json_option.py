@@ -36,9 +36,7 @@ def test_command_has_json_flag(name: str) -> None:
     assert option.is_flag
 
 
-@pytest.mark.parametrize(
-    "name", ["node", "history", "recover", "parity", "forecast", "explain", "import", "lost match"]
-)
+@pytest.mark.parametrize("name", ["history", "recover", "parity", "forecast", "explain", "import", "lost match"])
 def test_former_command_name_is_rejected(name: str) -> None:
     assert "No such command" in holdfast(*name.split()).stderr
 
