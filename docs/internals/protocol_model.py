@@ -7,7 +7,7 @@
     python3 protocol_model.py --walks 20000 --writes 4 --elections 4 --faults 5 --changes 5
 
 A state is an immutable tuple, and `steps` yields every (label, next state). There are two violations: a serving primary
-lacks an acknowledged write, or WAL was discarded without which no election is possible.
+lacks an acknowledged write, or WAL was discarded or a voter removed without which no election is possible.
 
 While the committed k is 0, replication is asynchronous and a candidate may be chosen without the former primary. The
 writes that it lacks at that moment are lost without a violation; writes acknowledged later must survive. The only
@@ -16,6 +16,9 @@ The last line of the output states whether the scope was exhausted or --limit wa
 
 The default scope finds counterexamples for intersect, revoke-first, best-log, successor and promise. log-kept needs
 --faults 2, caught-up needs --changes 2 --faults 0, slot selects k = 2 itself, and the others need the walks above.
+
+Changes of the voters and lease grants are explored with --members, for example `--members 1 --faults 0 --changes 2`, or
+`--members 1 --faults 0 --k 0 --spare`. The rules about voters select such a scope themselves.
 """
 from __future__ import annotations
 
@@ -49,6 +52,8 @@ class Node(NamedTuple):
     open: bool                        # PostgreSQL may acknowledge commits (False: the barrier is set)
     leased: bool                      # its agent holds the lease, and kills PostgreSQL when it ends
     stale: tuple[Member, ...] = ((0, 0),) * 3  # reports of stale connections that are still open
+    known: frozenset[int] = frozenset()  # the nodes that a primary asks for grants, as of its last read of the DCS
+    grants: frozenset[int] | None = None  # the nodes whose grants extend its lease beyond the record in the DCS
 
 
 class ClusterState(NamedTuple):
@@ -61,6 +66,8 @@ class ClusterState(NamedTuple):
     members: frozenset[Member]
     k: int
     participants: tuple[tuple[Member, Wal], ...]
+    voters: frozenset[int] = frozenset(NODES)
+    changing: int | None = None       # the node that is being added or, if it is a voter, removed
 
 
 class State(NamedTuple):
@@ -73,6 +80,8 @@ class State(NamedTuple):
     faults: int
     changes: int
     stranded: bool = False            # WAL was discarded, and no election is possible without it
+    requests: int = 0                 # remaining requests to add or remove a node
+    extensions: int = 0               # remaining extensions of a lease by grants
 
 
 RULES = {
@@ -90,17 +99,25 @@ RULES = {
     "slot": "a member streams through its own slot, so that it is never counted twice",
     "lease": "with k = 0 a candidate without the primary's WAL waits until the leader lease has expired",
     "lease-first": "neither PostgreSQL nor the cluster state changes to k = 0 before the primary has the lease",
+    "quorum-first": "a node leaves the quorum before it leaves the voters",
+    "voters-only": "a node that is not a voter joins no election",
+    "ask-joining": "the primary admits a node, and asks it for lease grants before it does",
+    "admit-granted": "a new voter assumes that it has granted the current lease",
 }
+VOTER_RULES = ("quorum-first", "voters-only", "ask-joining", "admit-granted")
 
 
 def initial(a: argparse.Namespace) -> State:
     boot = ((1, BARRIER),)
-    members = frozenset(((1, 0), (2, 0)))
+    voters = frozenset(NODES[:2] if a.spare else NODES)
+    members = frozenset((j, 0) for j in voters - {0})
     none: frozenset[Member] = frozenset()
     standby = Node(STANDBY, boot, 1, 0, 0, 0, none, 0, ((0, 0),) * 3, False, False)
-    primary = Node(PRIMARY, boot, 1, None, 0, 1, members, a.k, ((0, 1),) * 3, True, False)
-    cluster = ClusterState(1, "serving", None, (0, 0), 1, members, a.k, ())
-    return State((primary, standby, standby), cluster, frozenset(), None, a.writes, a.elections, a.faults, a.changes)
+    primary = Node(PRIMARY, boot, 1, None, 0, 1, members, a.k, ((0, 1),) * 3, True, a.k == 0, known=voters)
+    cluster = ClusterState(1, "serving", None, (0, 0), 1, members, a.k, (), voters)
+    nodes = (primary, standby, standby._replace(upstream=None) if a.spare else standby)
+    return State(nodes, cluster, frozenset(), None, a.writes, a.elections, a.faults, a.changes,
+                 requests=a.members, extensions=min(a.members, 1))
 
 
 def put(s: State, i: int, **kw) -> tuple[Node, ...]:
@@ -134,7 +151,7 @@ def implies(members: frozenset[Member], k: int, dcs_members: frozenset[Member], 
 
 
 def configurations(s: State, i: int) -> Iterator[tuple[frozenset[Member], int]]:
-    others = [(j, s.nodes[j].incarnation) for j in NODES if j != i]
+    others = [(j, s.nodes[j].incarnation) for j in sorted(s.cluster.voters) if j != i]
     for size in range(len(others) + 1):
         for chosen in combinations(others, size):
             for k in range(size + 1):
@@ -149,12 +166,16 @@ def steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
     for i in NODES:
         yield from replication_and_clients(s, i, broken)
         yield from faults(s, i, broken)
+        yield from lease_grants(s, i)
+        if i not in s.cluster.voters and broken != "voters-only":
+            continue
         if s.partitioned != i and s.nodes[i].role == REBUILDING:
             yield from rebuilding(s, i)
         elif s.partitioned != i and s.nodes[i].role != DOWN:
             yield from failover(s, i, broken)
             yield from joining(s, i, broken)
             yield from reconfiguration(s, i, broken)
+            yield from membership(s, i, broken)
 
 
 def replication_and_clients(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
@@ -228,7 +249,7 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
             elections=s.elections - 1)
     if s.elections and r.phase == "serving" and r.leader == (i, n.incarnation) and n.open and n.epoch == r.epoch:
         for j in NODES:  # a switchover: the primary shuts down and names a standby that has all of its WAL
-            if j != i and not is_partitioned(s, i, j) and s.nodes[j].role == STANDBY and (
+            if j in r.voters - {i} and not is_partitioned(s, i, j) and s.nodes[j].role == STANDBY and (
                     s.nodes[j].wal == n.wal or broken == "successor"):
                 yield f"{me} stops, and names {NAMES[j]} in epoch {r.epoch + 1}", s._replace(
                     nodes=put(s, i, role=STANDBY, upstream=None, open=False, leased=False),
@@ -236,7 +257,8 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
                     elections=s.elections - 1)
     if r.phase == "promoting" and n.promised < r.epoch and n.role == STANDBY:
         yield f"{me} promises epoch {r.epoch}", s._replace(nodes=put(s, i, promised=r.epoch, upstream=None))
-    if r.phase == "electing" and n.promised < r.epoch:
+    has_granted = any(p.leased and i in (p.grants or ()) for p in s.nodes)
+    if r.phase == "electing" and n.promised < r.epoch and not has_granted:
         kw: dict = dict(promised=r.epoch, role=STANDBY, open=False, leased=False)
         if broken != "revoke-first":
             kw["upstream"] = None
@@ -248,7 +270,8 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
         leader_in = r.leader in wal_by_member or (by_name and r.leader[0] in {m for m, _ in wal_by_member})
         enough = leader_in or len(r.members & wal_by_member.keys()) >= len(r.members) - r.k + 1
         # Asynchronous replication: a participant may be promoted without the primary once that is fenced.
-        lease_expired = r.k == 0 and (broken == "lease" or not s.nodes[r.leader[0]].leased)
+        former = s.nodes[r.leader[0]]  # the record in the DCS does not show a lease that grants have extended
+        lease_expired = r.k == 0 and (broken == "lease" or not former.leased or former.grants is not None)
         if enough or lease_expired or broken == "intersect":
             enough = enough or not lease_expired
             for w in wal_by_member if broken == "best-log" or not enough else choices(r, wal_by_member):
@@ -262,7 +285,7 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
                 wal = n.wal + ((r.epoch, BARRIER),)
                 reports = tuple((s.nodes[j].incarnation, len(wal) if j == i else 0) for j in NODES)
                 kw = dict(role=PRIMARY, epoch=r.epoch, upstream=None, wal=wal, members=members, k=k, reports=reports,
-                          stale=((0, 0),) * 3, open=broken == "closed-until-serving")
+                          stale=((0, 0),) * 3, open=broken == "closed-until-serving", known=r.voters, grants=None)
                 cluster = r
                 if broken == "barrier":
                     kw["open"] = True
@@ -375,6 +398,44 @@ def reconfiguration(s: State, i: int, broken: str | None) -> Iterator[tuple[str,
                 cluster=r._replace(members=members, k=k), changes=s.changes - 1)
 
 
+def lease_grants(s: State, i: int) -> Iterator[tuple[str, State]]:
+    """Extend a primary's lease without the DCS. Nodes that have promised a later epoch refuse."""
+    n = s.nodes[i]
+    asked = n.known - {i}
+    if s.extensions and n.leased and all(s.nodes[j].promised <= n.epoch for j in asked):
+        yield f"{NAMES[i]} extends its lease by grants from {[NAMES[j] for j in sorted(asked)]}", s._replace(
+            nodes=put(s, i, grants=asked), extensions=s.extensions - 1)
+
+
+def survives_leader_loss(s: State) -> bool:
+    r = s.cluster
+    return sum(j in r.voters for j, _ in r.members) >= len(r.members) - r.k + 1
+
+
+def membership(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
+    """Record one change at a time, and let the primary complete it. It may not learn that its update succeeded."""
+    n, me, r, j = s.nodes[i], NAMES[i], s.cluster, s.cluster.changing
+    if not (r.phase == "serving" and r.leader == (i, n.incarnation) and n.role == PRIMARY):
+        return
+    if j is None:
+        for j in NODES if s.requests else ():
+            if j != i:
+                yield f"the operator asks to {'remove' if j in r.voters else 'add'} {NAMES[j]}", s._replace(
+                    cluster=r._replace(changing=j), requests=s.requests - 1)
+    elif j == i:
+        yield f"the removal of {me} is cancelled", s._replace(cluster=r._replace(changing=None))
+    elif j not in r.voters and (j in n.known or broken == "ask-joining"):
+        grants = n.grants if n.grants is None or broken == "admit-granted" else n.grants | {j}
+        yield f"{NAMES[j]} becomes a voter", s._replace(
+            nodes=put(s, i, grants=grants), cluster=r._replace(voters=r.voters | {j}, changing=None))
+    elif j in r.voters and (broken == "quorum-first" or all(m != j for m, _ in r.members | n.members)):
+        after = s._replace(nodes=put(s, j, upstream=None), cluster=r._replace(voters=r.voters - {j}, changing=None))
+        yield f"{NAMES[j]} leaves the voters", after._replace(
+            stranded=survives_leader_loss(s) and not survives_leader_loss(after))
+    if n.known != (known := r.voters | {r.changing} - {None}):
+        yield f"{me} reads the voters", s._replace(nodes=put(s, i, known=known))
+
+
 def violated(s: State) -> bool:
     r = s.cluster
     lead = s.nodes[r.leader[0]]
@@ -409,7 +470,7 @@ def check(a: argparse.Namespace) -> int:
             print(f"no violation in the first {len(seen)} states, breadth first (limit reached, scope not exhausted)")
             return 0
     print(f"no violation: {len(seen)} states, every interleaving of {a.writes} writes, {a.elections} elections, "
-          f"{a.faults} faults, {a.changes} changes")
+          f"{a.faults} faults, {a.changes} changes, {a.members} membership requests")
     return 0
 
 
@@ -433,17 +494,24 @@ def main() -> int:
     p = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     p.add_argument("--break", dest="broken", choices=RULES)
     p.add_argument("--list", action="store_true")
-    p.add_argument("--k", type=int, choices=(1, 2), help="initial num_sync (default: 1, or 2 with --break slot)")
+    p.add_argument("--k", type=int, choices=(0, 1, 2), help="initial num_sync (default: 1, or 2 with --break slot)")
     p.add_argument("--writes", type=int, default=1)
     p.add_argument("--elections", type=int, default=1)
     p.add_argument("--faults", type=int, default=1)
     p.add_argument("--changes", type=int, default=0)
+    p.add_argument("--members", type=int, default=0, help="requests to add or remove a node")
+    p.add_argument("--spare", action="store_true", help="begin with a node that is not a voter")
     p.add_argument("--limit", type=int, default=3_000_000)
     p.add_argument("--walks", type=int, default=0, help="random walks instead of every interleaving")
     p.add_argument("--depth", type=int, default=120)
     p.add_argument("--seed", type=int, default=1)
     a = p.parse_args()
-    a.k = a.k or (2 if a.broken == "slot" else 1)
+    if a.broken in VOTER_RULES and not a.members:
+        a.members, a.faults = 1, 0
+        if a.broken != "quorum-first":
+            a.k, a.spare = 0, True
+    if a.k is None:
+        a.k = 2 if a.broken == "slot" else 1
     if a.list:
         print("\n".join(f"{k:22} {v}" for k, v in RULES.items()))
         return 0
