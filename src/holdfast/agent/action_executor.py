@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
@@ -12,6 +13,7 @@ import structlog
 from holdfast.agent.coordinator import ActionHandlers, Coordinator
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.dependencies import CaptureHooks, LocalServer
+from holdfast.agent.membership import delete_node_records
 from holdfast.agent.observation_builder import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentState, PersistentStateStore
@@ -31,7 +33,7 @@ from holdfast.model.cluster_state import (
     Quorum,
 )
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, PostgresError
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.model.lsn import WalPosition
 from holdfast.model.server_view import Upstream
@@ -201,17 +203,35 @@ class ActionExecutor(Coordinator):
         if cluster_state is None:
             return
         incarnation = self._id_generator.new_incarnation()
-        epoch = self._state_store.current.epoch if self._state_store.current else 0
+        previous = self._state_store.current
+        epoch = previous.epoch if previous else 0
         name = self._settings.cluster.name
-        await self._state_store.save(
-            PersistentState(name, cluster_state.cluster_id, max(epoch, cluster_state.epoch), incarnation)
-        )
+        state = PersistentState(name, cluster_state.cluster_id, max(epoch, cluster_state.epoch), incarnation)
+        await self._state_store.save(replace(state, replaced_incarnation=previous.incarnation if previous else None))
         self._event_log.record("clone.started", cluster_state.epoch, rule, source=source.node)
-        await self._server.clone(source, Member(self._node, incarnation), self._report_progress)
+        try:
+            await self._server.clone(source, Member(self._node, incarnation), self._report_progress)
+        except HoldfastError:
+            await self.restore_incarnation()
+            raise
         await self._server.set_incarnation(incarnation)
+        await self._state_store.set_incarnation(incarnation)
         self._observer.on_cloned()
         self._capture.reset()
         self._event_log.record("clone.done", cluster_state.epoch, rule, source=source.node, incarnation=incarnation)
+
+    async def restore_incarnation(self) -> bool:
+        """Keep the identity of a data directory that an unfinished clone has left untouched; return whether it has.
+
+        Under a new incarnation, the directory would be taken for the clone that the operator has asked for.
+        """
+        replaced = self._state_store.current.replaced_incarnation if self._state_store.current else None
+        if replaced is None or self._server.get_system_identifier() is None:
+            return False
+        is_untouched = replaced == self._server.read_incarnation()
+        if is_untouched:
+            await self._state_store.set_incarnation(replaced)
+        return is_untouched
 
     async def _assign_new_incarnation(self) -> str:
         incarnation = self._id_generator.new_incarnation()
@@ -274,7 +294,7 @@ class ActionExecutor(Coordinator):
         return True
 
     async def _persist_state_version(self, action: a.PersistStateVersion, rule: str, o: Observation) -> bool:
-        await self._state_store.advance_version(action.version)
+        await self._state_store.advance_version(action.version, o.membership)
         return True
 
     async def _detach(self, action: a.Detach, rule: str, o: Observation) -> bool:
@@ -408,6 +428,17 @@ class ActionExecutor(Coordinator):
         self._in_doubt_swap = None
         return swapped
 
+    async def _complete_node_change(self, action: a.CompleteNodeChange, rule: str, o: Observation) -> bool:
+        if o.cluster_state is None or (change := o.cluster_state.node_change) is None:
+            return False
+        new_state = o.cluster_state.complete_node_change()
+        detail = {"operation": change.operation.value, "node": change.node}
+        if not await self._swap_cluster_state(o, new_state, "membership.changed", rule, **detail):
+            return False
+        if change.node not in new_state.voters:
+            await delete_node_records(self._dcs, self._keys, change.node)
+        return True
+
     async def _raise_alarm(self, action: a.RaiseAlarm, rule: str, o: Observation) -> bool:
         if self.alarm != action.reason:
             self.alarm = action.reason
@@ -435,6 +466,7 @@ class ActionExecutor(Coordinator):
         a.CommitConfiguration: _commit_configuration,
         a.ApplyPostgresQuorum: _update_postgres_quorum,
         a.ApplyDcsQuorum: _update_dcs_quorum,
+        a.CompleteNodeChange: _complete_node_change,
         a.ReadEndOfWal: _read_end_of_wal,
         a.Rewind: _rewind,
         a.Clone: _clone,

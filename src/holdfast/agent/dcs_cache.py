@@ -56,6 +56,8 @@ class DcsCache:
         self.parse_error: str | None = None
         self.nodes: dict[str, NodeRecord] = {}
         """Node records. They are kept after their DCS lease expires, so that an unresponsive node is still polled."""
+        self._node_keys: set[str] = set()
+        """The existing keys of node records and addresses."""
         self.proxies: dict[str, ProxyHealthReport] = {}
         self.proxy_addresses: dict[str, ProxyRecord] = {}
         self.proxy_epochs: dict[str, int] = {}
@@ -149,6 +151,7 @@ class DcsCache:
         # After a resync, revisions cannot be compared with earlier ones.
         self.clear_lease()
         self._participants.clear()
+        self._node_keys.clear()
         self.proxies.clear()
         self.proxy_addresses.clear()
         self.scheduled_switchover = None
@@ -162,6 +165,8 @@ class DcsCache:
         Needless iterations delay a failover. An agent that waits for proxies to apply an epoch already polls quickly.
         """
         key, keys = entry.key, self._keys
+        if key.startswith((keys.nodes, keys.addresses)):
+            self._node_keys.add(key)
         try:
             if key == keys.cluster_state:
                 if entry.revision > self.cluster_state_revision:
@@ -205,6 +210,11 @@ class DcsCache:
                 self.cluster_state, self.parse_error = None, str(error)
         return not key.startswith((keys.event_log_prefix, keys.clocks))
 
+    def _forget_if_removed(self, node: str) -> None:
+        is_outside = self.cluster_state is not None and node not in self.cluster_state.lease_grantors
+        if is_outside and self._node_keys.isdisjoint((self._keys.node(node), self._keys.address(node))):
+            self.nodes.pop(node, None)
+
     def _apply_delete(self, key: str) -> None:
         if key == self._keys.cluster_state:
             self.cluster_state, self.cluster_state_revision = None, ABSENT_REVISION
@@ -216,6 +226,9 @@ class DcsCache:
             self.scheduled_switchover = None
         elif key == self._keys.lease:
             self.clear_lease()
+        elif key in self._node_keys:
+            self._node_keys.remove(key)
+            self._forget_if_removed(key.rpartition("/")[2])
         else:
             self._participants.pop(key, None)
             self.proxies.pop(key, None)

@@ -32,6 +32,7 @@ from holdfast.config.settings import NodeSettings
 from holdfast.ha import actions as a
 from holdfast.ha.durability import commits_asynchronously, may_grant_lease
 from holdfast.ha.election import CoordinationDecision, coordinate
+from holdfast.ha.membership import COMPLETION_RULE, find_missing_membership, plan_completion
 from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms
 from holdfast.ha.repair_backoff import ActionBackoff, find_blocked_rebuild, find_external_changes
@@ -220,11 +221,13 @@ class Agent:
             change = plan_membership_change(o, o.cluster_state)
             if change is not None:
                 acted |= await self._execute_actions(change.actions, change.rule.value, o)
-        self._manage_lease(decision, o)
+        self._manage_lease(decision, o)  # before a node is admitted, so that it is asked for lease grants
+        if is_leader and o.cluster_state is not None and not acted and not self._executor.in_doubt:
+            acted = await self._execute_actions(plan_completion(o, o.cluster_state), COMPLETION_RULE, o)
         if acted:
             self._wake.set()
         epoch = self.epoch if self.serves_writes() or self.serves_reads() else 0
-        self._publisher.publish(build_node_record(self.settings, o, epoch))
+        self._publisher.publish(build_node_record(self.settings, o, epoch), is_member=not o.is_outside_cluster)
         await self._slot_manager.ensure(o)
         await self._report_repairs(o)
 
@@ -277,6 +280,7 @@ class Agent:
 
     async def _report_repairs(self, o: Observation) -> None:
         self.findings.replace("external changes", find_external_changes(o))
+        self.findings.replace("membership", find_missing_membership(o))
         self.findings.replace("rebuild", find_blocked_rebuild(o))
         alarm = self._backoff.alarm
         if alarm != self._reported_alarm:
@@ -307,7 +311,7 @@ class Agent:
     async def _assign_incarnation(self) -> None:
         """Make an unknown data directory a new member. Stop it first, so that it cannot stream under the old name."""
         await self._server.stop("fast", self._timeouts.stop_timeout_ms)
-        if self._state_store.current is not None:
+        if self._state_store.current is not None and not await self._executor.restore_incarnation():
             incarnation = self._id_generator.new_incarnation()
             await self._state_store.set_incarnation(incarnation)
             await self._server.set_incarnation(incarnation)
@@ -335,7 +339,9 @@ class Agent:
             return
         # Without a lease, an asynchronous primary would be killed.
         if o.policy.paused and o.state_problem is None and commits_asynchronously(o):
-            await self._lease_keeper.acquire(LeaseHolder(o.member, o.cluster_state.epoch, None, o.cluster_state.voters))
+            await self._lease_keeper.acquire(
+                LeaseHolder(o.member, o.cluster_state.epoch, None, o.cluster_state.lease_grantors)
+            )
 
     async def _reassign_incarnation_if_replaced(self) -> bool:
         """Make a data directory that the operator has replaced a new member; return whether there was one."""
@@ -383,7 +389,7 @@ class Agent:
         if lease_action is LeaseAction.RENEW and o.member is not None and o.cluster_state is not None:
             lsn = o.server.position.lsn if o.server.position else None
             self._lease_keeper.set_desired_holder(
-                LeaseHolder(o.member, o.cluster_state.epoch, lsn, o.cluster_state.voters)
+                LeaseHolder(o.member, o.cluster_state.epoch, lsn, o.cluster_state.lease_grantors)
             )
         elif lease_action is LeaseAction.RENEW_BY_GRANTS:
             self._lease_keeper.distrust_dcs()
@@ -500,9 +506,11 @@ class Agent:
         )
 
     def serves_reads(self) -> bool:
-        streaming = self._last_observation is not None and self._last_observation.server.streaming
+        o = self._last_observation
         return (
-            streaming
+            o is not None
+            and o.server.streaming
+            and o.retiring_since_ms is None
             and not self._isolation.blocks_clients
             and (
                 self._is_in_state(ObservedState.ATTACHED, GoalState.FOLLOW)

@@ -125,6 +125,7 @@ class AgentApi:
             HttpRoute("POST", "/switchover", self._wrap_control_handler(self._handle_switchover), operator_tokens),
             HttpRoute("POST", "/policy", self._wrap_control_handler(control.set_policy), operator_tokens),
             HttpRoute("POST", "/authorize", _confirm_operator_right, operator_tokens),
+            HttpRoute("POST", "/membership", self._wrap_control_handler(control.change_node), operator_tokens),
             HttpRoute("POST", "/approve", self._wrap_control_handler(self._handle_approve), operator_tokens),
             HttpRoute("POST", "/ramp", self._wrap_control_handler(control.control_ramp), operator_tokens),
             HttpRoute(

@@ -20,6 +20,7 @@ from holdfast.model.cluster_state import (
     ElectionParticipant,
     EpochPhase,
     Member,
+    Membership,
     NodeRecord,
 )
 from holdfast.model.lease import LeaseRecord
@@ -84,6 +85,8 @@ class Observer:
     _last_poll_ms: int | None = None
     _awake_since_ms: int = 0
     _newest_state_version: ClusterStateVersion = (0, 0)
+    _membership: Membership | None = None
+    _retiring_since_ms: int | None = None
     _phase: tuple[int, EpochPhase] | None = None
     _phase_since_ms: int = 0
     _progress_ms: int = 0
@@ -131,6 +134,8 @@ class Observer:
         self._track_streaming(poll)
         streaming_overdue = self._is_rejoin_overdue(self._not_streaming_since_ms, poll.now_ms)
         member, saved = self._local_member(poll), poll.persistent_state
+        state_problem = self._validate_cluster_state(poll)
+        self._track_retirement(poll, member)
         o = Observation(
             now_ms=poll.now_ms,
             node=self.node,
@@ -154,7 +159,7 @@ class Observer:
             bootstrap_requested=poll.bootstrapping,
             cluster_state=poll.cluster_state,
             cluster_state_revision=poll.cluster_state_revision,
-            state_problem=self._validate_cluster_state(poll),
+            state_problem=state_problem,
             participants=poll.participants,
             phase_since_ms=self._phase_since_ms,
             progress_ms=self._progress_ms,
@@ -169,6 +174,8 @@ class Observer:
             lease_renewed_ms=poll.lease_renewed_ms,
             leased_until_ms=poll.leased_until_ms,
             lease_granted_until_ms=poll.lease_granted_until_ms,
+            membership=self._membership or (saved.membership if saved else None),
+            retiring_since_ms=self._retiring_since_ms,
         )
         return self._add_onset_times(o)
 
@@ -176,7 +183,14 @@ class Observer:
         problem = _check_cluster_state(poll, self._newest_state_version)
         if problem is None and poll.cluster_state is not None:
             self._newest_state_version = poll.cluster_state.version
+            if self._membership is None or self._membership.version != self._newest_state_version:
+                self._membership = poll.cluster_state.membership
         return problem
+
+    def _track_retirement(self, poll: PollResult, member: Member | None) -> None:
+        state = poll.cluster_state
+        is_retiring = state is not None and (self.node not in state.voters or state.is_retiring(member))
+        self._retiring_since_ms = (self._retiring_since_ms or poll.now_ms) if is_retiring else None
 
     def _track_suspension(self, now_ms: int) -> None:
         """Detect a suspension of this process, during which missing responses are no evidence against peers."""

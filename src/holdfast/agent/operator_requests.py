@@ -6,12 +6,14 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Protocol
 
 from pydantic import JsonValue
 
 from holdfast.admission.quarantine import apply_operator_decision
 from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
 from holdfast.config.timeouts import Timeouts
@@ -172,6 +174,11 @@ class ClusterControl:
             self._dcs_cache.scheduled_switchover = None
         self._record("switchover.unscheduled", self.epoch, timestamp)
         return True, "scheduled switchover cancelled"
+
+    async def change_node(self, body: dict[str, Any]) -> tuple[bool, str]:
+        """Start to add, remove or reinitialize a node. Only the primary's agent accepts the request."""
+        record = partial(self._record, "membership.requested", self.epoch, self._event_log.take_timestamp())
+        return await request_node_change(body, self._last_observation(), self._dcs, self._dcs_cache, self._keys, record)
 
     def policy(self) -> Policy:
         return self._dcs_cache.policy

@@ -41,6 +41,8 @@ class PeerMonitor:
 
     def poll_all(self) -> None:
         """Start a poll of each peer that has none in progress. The results appear in ``states``."""
+        for name in self.states.keys() - self._records().keys():
+            del self.states[name]
         for name, record in self._records().items():
             if name != self._node and name not in self._poll_tasks:
                 task = asyncio.create_task(self._poll(name, record.api_url), name=f"poll-{name}")

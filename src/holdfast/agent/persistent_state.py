@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.model.cluster_state import ClusterStateVersion
+from holdfast.model.cluster_state import ClusterStateVersion, Membership
 from holdfast.model.errors import ConfigurationError
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_durably
@@ -25,7 +25,7 @@ class PersistentState:
     """The promised epoch (the highest joined), its cluster, and the incarnation of the data directory.
 
     ``incarnation`` is None while there is no valid data directory. ``generation`` is that of the newest cluster state
-    of this epoch that was persisted.
+    of this epoch that was persisted, and ``membership`` has the voters of the newest one of any epoch.
     """
 
     cluster: str
@@ -34,6 +34,9 @@ class PersistentState:
     incarnation: str | None
     generation: int = 0
     format: int = PERSISTENT_STATE_FORMAT
+    membership: Membership | None = None
+    replaced_incarnation: str | None = None
+    """The incarnation of the data directory that a clone in progress will replace."""
 
 
 _STATE_ADAPTER = TypeAdapter(PersistentState)
@@ -69,15 +72,16 @@ class PersistentStateStore(ABC):
         if epoch > self.current.epoch:
             await self.save(replace(self.current, epoch=epoch, generation=0))
 
-    async def advance_version(self, version: ClusterStateVersion) -> None:
+    async def advance_version(self, version: ClusterStateVersion, membership: Membership | None = None) -> None:
         """Reject cluster states older than ``version`` from now on, including after a restart."""
         if self.current is not None and version > (self.current.epoch, self.current.generation):
             epoch, generation = version
-            await self.save(replace(self.current, epoch=epoch, generation=generation))
+            await self.save(replace(self.current, epoch=epoch, generation=generation, membership=membership))
 
     async def set_incarnation(self, incarnation: str | None) -> None:
-        if self.current is not None and self.current.incarnation != incarnation:
-            await self.save(replace(self.current, incarnation=incarnation))
+        state = self.current
+        if state is not None and (state.incarnation != incarnation or state.replaced_incarnation is not None):
+            await self.save(replace(state, incarnation=incarnation, replaced_incarnation=None))
 
 
 class PersistentStateFile(PersistentStateStore):

@@ -19,8 +19,12 @@ class NodePublisher:
         self._record: NodeRecord | None = None
         self._address: NodeRecord | None = None
 
-    def publish(self, record: NodeRecord) -> None:
-        self._record = record
+    def publish(self, record: NodeRecord, *, is_member: bool = True) -> None:
+        """Publish the record. A node that is not a member leaves no permanent address behind."""
+        if is_member and self._record is None:
+            self._address = None  # a removal has deleted it
+            self._leased_record.rewrite()
+        self._record = record if is_member else None
         self._leased_record.publish(self._keys.node(record.member.node), record.to_json())
 
     async def run(self) -> None:

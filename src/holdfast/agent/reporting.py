@@ -80,6 +80,7 @@ def build_node_report(
         isolation_reason=isolated,
         cache=cache,
         findings=findings,
+        membership=o.membership if o is not None else None,
     )
 
 

@@ -24,6 +24,7 @@ from holdfast.dcs.interface import Dcs
 from holdfast.ha import actions as a
 from holdfast.ha.durability import may_grant_lease
 from holdfast.ha.election import coordinate
+from holdfast.ha.membership import find_missing_membership
 from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import EpochPhase, Member, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
@@ -69,11 +70,10 @@ class Witness:
         self.findings = HealthFindings(event_log, lambda: self.control.epoch)
         self._last_observation: Observation | None = None
         self._retry_after_ms = 0
+        self._record = NodeRecord(Member(name, NO_INCARNATION), NodeState.WITNESS, 0, "", 0, settings.api.url)
 
     async def run(self) -> None:
         """Run until `stop`. Raises ConfigurationError if etcd refuses the first connection."""
-        member = Member(self._name, NO_INCARNATION)
-        self._publisher.publish(NodeRecord(member, NodeState.WITNESS, 0, "", 0, self._settings.api.url))
         async with asyncio.TaskGroup() as group:
             helper_tasks = [
                 group.create_task(self._dcs_cache.run()),
@@ -107,6 +107,8 @@ class Witness:
         self._last_observation = o
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         self._health_recorder.record(o.health_status)
+        self._publisher.publish(self._record, is_member=not o.is_outside_cluster)
+        self.findings.replace("membership", find_missing_membership(o))
         self._coordinator.begin_iteration()
         try:
             coordination = coordinate(o)

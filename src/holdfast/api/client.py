@@ -7,6 +7,7 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -75,6 +76,7 @@ class ClusterClient:
             stored = await self._read_topology()
             self.topology = self._known.merge(stored)
             if stored.is_complete and stored.addresses:
+                self.topology = replace(self.topology, nodes=stored.nodes, witnesses=stored.witnesses)
                 return
         except DcsUnavailableError as error:
             failure = error
@@ -203,6 +205,11 @@ class ClusterClient:
         """Return each node's current report, or None if its agent does not respond."""
         return await self._fetch_reports(self.nodes, Timeouts().peer_timeout_ms)
 
+    async def fetch_known_reports(self) -> dict[str, NodeReport | None]:
+        """Return the reports of the nodes, and of any other agent whose address is known."""
+        others = (name for name, address in self.topology.addresses.items() if address.postgres_port)
+        return await self._fetch_reports(tuple(dict.fromkeys((*self.nodes, *others))), Timeouts().peer_timeout_ms)
+
     async def fetch_voter_reports(self) -> dict[str, NodeReport | None]:
         """Return the reports of nodes and witnesses, with a timeout long enough for a busy agent."""
         return await self._fetch_reports((*self.nodes, *self.witnesses), Timeouts().probe_timeout_ms)
@@ -261,7 +268,7 @@ class ClusterClient:
         if quorum.num_sync == 0 and policy.durability is not Durability.ASYNCHRONOUS:
             return False
         reports = await self.fetch_reports()
-        records = await self.node_records()
+        records = {name: r for name, r in (await self.node_records()).items() if name in cluster_state.voters}
         return (
             reports[leader.node] is not None  # a node record in the DCS outlives its agent
             and all(

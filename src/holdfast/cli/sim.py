@@ -50,6 +50,7 @@ def list_rules(as_json: bool) -> None:
 @click.option(
     "--break", "disabled_rule", default=None, metavar="RULE", help="Leave a rule out (see `holdfast sim rules`)."
 )
+@click.option("--membership", is_flag=True, help="Run the seeds that add, remove and reinitialize nodes during faults.")
 @click.option("--jobs", type=click.IntRange(1), default=None, help="Worker processes.  [default: one per CPU]")
 @json_option
 @output_option
@@ -60,6 +61,7 @@ def run_seeds(
     first: int | None,
     seed: int | None,
     disabled_rule: str | None,
+    membership: bool,
     jobs: int | None,
     as_json: bool,
     output: Path | None,
@@ -67,6 +69,7 @@ def run_seeds(
     """Run simulations. Exit with status 1 if an invariant is violated."""
     from holdfast.sim.campaign import silence_logs
     from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
+    from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED
 
     if disabled_rule is not None and disabled_rule not in MUTANT_DESCRIPTIONS:
         raise click.UsageError(
@@ -74,6 +77,10 @@ def run_seeds(
         )
     if seed is not None and (seeds is not None or first is not None):
         raise click.UsageError("--seed cannot be combined with --seeds or --first.")
+    if membership and seed is not None:
+        seed = FIRST_MEMBERSHIP_SEED + seed % FIRST_MEMBERSHIP_SEED
+    elif membership:
+        first = FIRST_MEMBERSHIP_SEED + (first or 0) % FIRST_MEMBERSHIP_SEED
     silence_logs()
     with redirect_stdout(sys.stderr if as_json else sys.stdout):
         if seed is not None:

@@ -107,6 +107,11 @@ class ApplyDcsQuorum:
 
 
 @dataclass(frozen=True, slots=True)
+class CompleteNodeChange:
+    """Apply the pending addition or removal to the voters, or end the pending reinitialization."""
+
+
+@dataclass(frozen=True, slots=True)
 class ReadEndOfWal:
     """Read the end of WAL of the stopped server."""
 
@@ -205,6 +210,7 @@ Action = (
     | CommitConfiguration
     | ApplyPostgresQuorum
     | ApplyDcsQuorum
+    | CompleteNodeChange
     | ReadEndOfWal
     | Rewind
     | Clone

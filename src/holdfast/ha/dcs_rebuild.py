@@ -7,7 +7,7 @@ with all of its WAL, so the former quorum need not be known.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from holdfast.ha.sync_standbys import parse_effective_quorum
 from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum
@@ -44,6 +44,7 @@ class RebuildRefusal:
 
 
 def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
+    inputs = _apply_newest_membership(inputs)
     known = {name: r for name in inputs.data_nodes if (r := inputs.reports.get(name)) is not None}
     reasons = _find_blockers(inputs, known)
     counted = {name: r for name, r in known.items() if name not in inputs.ignored and r.member is not None}
@@ -75,6 +76,18 @@ def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
         witnesses=inputs.witnesses,
     )
     return RebuildPlan(cluster_state, _explain_plan(newest, epoch, inputs), _list_risks(inputs, newest))
+
+
+def _apply_newest_membership(inputs: RebuildInput) -> RebuildInput:
+    """Prefer the voters that the agents remember: configuration files and backups of etcd may predate a change."""
+    reports = [r for name, r in inputs.reports.items() if r is not None and name not in inputs.ignored]
+    cluster_ids = {r.cluster_id for r in reports if r.node in inputs.data_nodes and r.member is not None}
+    seen = [r.membership for r in reports if r.membership is not None and r.cluster_id in cluster_ids]
+    if not seen:
+        return inputs
+    if inputs.existing_state is not None and inputs.existing_state.cluster_id in cluster_ids:
+        seen.append(inputs.existing_state.membership)
+    return replace(inputs, data_nodes=max(seen).data_nodes, witnesses=max(seen).witnesses)
 
 
 def _find_blockers(inputs: RebuildInput, known: Mapping[str, NodeReport]) -> list[str]:

@@ -76,8 +76,9 @@ def find_available_members(o: Observation, state: ClusterState, since_ms: int) -
     """Return the members, including this one, that would join an election according to reports since ``since_ms``."""
     available = {
         p.report.member
-        for p in o.peers.values()
-        if p.report is not None
+        for name, p in o.peers.items()
+        if name in state.voters
+        and p.report is not None
         and p.report.member is not None
         and p.responded_ms is not None
         and p.responded_ms >= since_ms

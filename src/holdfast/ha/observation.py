@@ -8,7 +8,14 @@ from enum import StrEnum
 
 from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.config.timeouts import Timeouts
-from holdfast.model.cluster_state import ClusterState, ClusterStateVersion, ElectionParticipant, EpochPhase, Member
+from holdfast.model.cluster_state import (
+    ClusterState,
+    ClusterStateVersion,
+    ElectionParticipant,
+    EpochPhase,
+    Member,
+    Membership,
+)
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition, is_on_history
 from holdfast.model.node_report import HealthStatus, NodeReport
@@ -124,6 +131,16 @@ class Observation:
     """On the primary: end of its lease, less the time needed to kill it."""
     lease_granted_until_ms: int | None = None
     """End of this voter's promise to a primary without DCS access not to join an election."""
+    membership: Membership | None = None
+    """The voters in the newest valid cluster state that this agent has seen or stored."""
+    retiring_since_ms: int | None = None
+    """Time since which this node has been outside the cluster, or its removal or reinitialization pending."""
+
+    @property
+    def is_outside_cluster(self) -> bool:
+        """True if a valid cluster state does not list this node as a voter."""
+        state = self.cluster_state
+        return state is not None and self.state_problem is None and self.node not in state.voters
 
     @property
     def leader_or_candidate(self) -> Member | None:

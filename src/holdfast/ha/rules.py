@@ -248,6 +248,27 @@ def _stop_unusable(o: Observation) -> tuple[Action, ...]:
     return (StopPostgres(immediate=not is_standby and _require_cluster_state(o).leader != o.member),)
 
 
+def _stop_retired(o: Observation) -> tuple[Action, ...]:
+    """Stop the server. A standby first gives the proxies time to move their sessions."""
+    is_standby = o.server.status is ServerStatus.STANDBY
+    if is_standby and o.now_ms - (o.retiring_since_ms or 0) < o.timeouts.switchover_drain_timeout_ms:
+        return ()
+    # A clean shutdown would overwrite the row versions that a capture keeps.
+    return (StopPostgres(immediate=not (is_standby and o.is_outside_cluster)),)
+
+
+def _wait_for_membership(o: Observation) -> tuple[Action, ...]:
+    """Remember the removal, so that a rebuilt cluster state does not list this node again."""
+    return _persist_state_version(o) if o.cluster_id is not None else ()
+
+
+def _reinit(o: Observation) -> tuple[Action, ...]:
+    """Clone the primary. The capture needs the end of WAL, which a damaged data directory may never yield."""
+    if o.stopped_end_of_wal is None and o.now_ms - (o.stopped_ms or o.now_ms) < o.timeouts.rejoin_timeout_ms:
+        return (ReadEndOfWal(),)
+    return (*_promise_epoch(o), Clone(_require_leader(o)))
+
+
 def _no_action(o: Observation) -> tuple[Action, ...]:
     return ()
 
@@ -353,6 +374,9 @@ _ALL = (
         lambda o: (*_promise_epoch(o), StopPostgres(immediate=True)),
     ),
     NodeRule("rejoin.rewind", "run pg_rewind, or clone the primary if that did not help", _rejoin),
+    NodeRule("membership.stop", "stop the server of a node that was removed or is to be cloned again", _stop_retired),
+    NodeRule("membership.wait", "the node is not a member: wait for `holdfast node add`", _wait_for_membership),
+    NodeRule("reinit.clone", "take a capture, then replace the data directory as the operator asked", _reinit),
     NodeRule("external.stop", "stop a server that runs in the wrong role or with unusable parameters", _stop_unusable),
     NodeRule("external.abstain", "a standby that was promoted outside Holdfast takes no part in elections", _no_action),
 )

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from holdfast.ha.actions import Action
-from holdfast.ha.discard_wal import may_rebuild, should_discard_wal
+from holdfast.ha.discard_wal import get_promoted_report, may_rebuild, should_discard_wal
 from holdfast.ha.durability import commits_asynchronously, holds_lease
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import is_flushed_by_quorum
 from holdfast.ha.rules import NODE_RULES, NodeRule, expected_quorum
-from holdfast.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase
+from holdfast.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase, NodeOperation
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.server_view import ServerStatus
 
@@ -74,6 +74,10 @@ class GoalState(StrEnum):
     LEASE_GRANTED = "lease_granted"
     """An election is running, but this node's lease grant to the primary has not expired."""
     PAUSED = "paused"
+    AWAIT_MEMBERSHIP = "await_membership"
+    """The node is not a voter: it has not been added yet, or has been removed."""
+    REINIT = "reinit"
+    """The operator has asked for a new clone, and the quorum no longer needs the data directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +166,14 @@ _ROWS: dict[GoalState, dict[ObservedState, str]] = {
     },
     _D.LEASE_GRANTED: dict.fromkeys(_S, "lease.grant-wait"),
     _D.PAUSED: dict.fromkeys(_S, "pause.observe"),
+    _D.AWAIT_MEMBERSHIP: {
+        **dict.fromkeys(_S, "membership.stop"), _S.REBUILDING: "wait.busy",
+        **dict.fromkeys((_S.ABSENT, _S.WAL_END_UNKNOWN, _S.STOPPED, _S.FOREIGN_WAL), "membership.wait"),
+    },
+    _D.REINIT: {
+        **dict.fromkeys((*_PRIMARIES, *_STANDBYS, _S.STARTING, _S.UNRESPONSIVE, _S.MUST_STOP), "membership.stop"),
+        **dict.fromkeys((_S.WAL_END_UNKNOWN, _S.STOPPED, _S.FOREIGN_WAL), "reinit.clone"),
+    },
 }  # fmt: skip
 
 _EXTERNAL_CHANGES: dict[ObservedState, dict[GoalState, str]] = {
@@ -251,6 +263,8 @@ def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
         return GoalState.LEASE_EXPIRED
     if o.policy.paused:
         return GoalState.PAUSED
+    if o.is_outside_cluster:
+        return GoalState.AWAIT_MEMBERSHIP
     if state.phase is EpochPhase.ELECTING:
         return _get_election_goal(o, state)
     if is_leader:
@@ -273,6 +287,8 @@ def _get_follower_goal(o: Observation, state: ClusterState, observed_state: Obse
         return GoalState.CHECK_DIVERGENCE  # the primary's data directory was lost; the others must fail over
     if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
         return follow
+    if _is_reinit_due(o, state):
+        return GoalState.REINIT
     if observed_state is ObservedState.ATTACHED and o.server.streaming:
         return follow
     on_leader_history = o.is_on_leader_history()
@@ -289,6 +305,16 @@ def _get_follower_goal(o: Observation, state: ClusterState, observed_state: Obse
     if needs_only_restart or may_rebuild(o, state):
         return GoalState.REJOIN
     return follow if on_leader_history else GoalState.AWAIT_REMOVAL  # without divergence, it keeps trying to stream
+
+
+def _is_reinit_due(o: Observation, state: ClusterState) -> bool:
+    """Return whether the operator has asked to replace this data directory, and a running primary can do without it."""
+    change = state.node_change
+    if change is None or change.operation is not NodeOperation.REINIT or not change.retires(o.member):
+        return False
+    return (
+        state.leader is not None and get_promoted_report(o, state, state.leader) is not None and may_rebuild(o, state)
+    )
 
 
 def get_rule(observed_state: ObservedState, goal_state: GoalState) -> NodeRule:

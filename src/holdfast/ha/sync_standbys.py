@@ -105,6 +105,7 @@ def _is_leaving(o: Observation, member: Member) -> bool:
     return (
         idle_ms >= o.timeouts.standby_removal_timeout_ms
         or _is_superseded(o, member)
+        or (o.cluster_state is not None and o.cluster_state.is_retiring(member))
         or not o.policy.is_promotable(member.node)
     )
 

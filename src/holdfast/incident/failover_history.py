@@ -241,6 +241,8 @@ _FAILOVER_TEMPLATES = {
     "primary.symptoms_detected": "recorded a diagnostic snapshot of PostgreSQL because {reason}",
     "switchover.started": "was asked to switch over to {target}{requested_by}",
     "policy.changed": "received a policy change{requested_by}: {changed}",
+    "membership.requested": "was asked to {operation} {node}{requested_by}",
+    "membership.changed": "completed the request to {operation} {node}",
     "switchover.cancelled": "cancelled the switchover",
     "epoch.opened": "opened epoch {epoch}: {reason}",
     "election.joined": "joined the election for epoch {epoch}; its WAL ends at {position} on timeline {timeline}",

@@ -126,6 +126,39 @@ ClusterStateVersion = tuple[int, int]
 """Epoch and generation."""
 
 
+class NodeOperation(StrEnum):
+    """Kind of a change that the operator requests for one node."""
+
+    ADD = "add"
+    REMOVE = "remove"
+    REINIT = "reinit"
+
+
+@dataclass(frozen=True, slots=True)
+class NodeChange:
+    """A requested change that the primary has not completed yet."""
+
+    operation: NodeOperation
+    node: NodeName
+    incarnation: str | None = None
+    """For `NodeOperation.REINIT`, the data directory to replace."""
+    is_witness: bool = False
+
+    def retires(self, member: Member | None) -> bool:
+        """Return whether the change takes this data directory out of service."""
+        is_target = member is not None and member.node == self.node and self.incarnation in (None, member.incarnation)
+        return is_target and self.operation is not NodeOperation.ADD
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Membership:
+    """The voters in one version of the cluster state. Agents remember it for `holdfast dcs rebuild`."""
+
+    version: ClusterStateVersion
+    data_nodes: tuple[NodeName, ...]
+    witnesses: tuple[NodeName, ...]
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterState(JsonRecord):
     """State of the leadership protocol, changed only by compare-and-swap.
@@ -151,6 +184,8 @@ class ClusterState(JsonRecord):
     """Candidates since the committed epoch whose promotion failed, the most recent last."""
     deposed_leaders: tuple[DeposedLeader, ...] = ()
     """Nodes whose last term as the primary ended in a failover. Only ``isolation.command`` depends on it."""
+    node_change: NodeChange | None = None
+    """The one addition, removal or reinitialization of a node that is in progress."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
@@ -172,6 +207,32 @@ class ClusterState(JsonRecord):
     @property
     def data_nodes(self) -> tuple[NodeName, ...]:
         return tuple(name for name in self.voters if name not in self.witnesses)
+
+    @property
+    def membership(self) -> Membership:
+        return Membership(self.version, self.data_nodes, self.witnesses)
+
+    @property
+    def lease_grantors(self) -> tuple[NodeName, ...]:
+        """The voters, and a node that may become one before the primary learns of it."""
+        change = self.node_change
+        return self.voters if change is None or change.node in self.voters else (*self.voters, change.node)
+
+    def is_retiring(self, member: Member | None) -> bool:
+        """Return whether this data directory is about to be removed from the cluster or replaced."""
+        return self.node_change is not None and self.node_change.retires(member)
+
+    def with_node_change(self, change: NodeChange | None) -> ClusterState:
+        return self._next_generation(node_change=change)
+
+    def complete_node_change(self) -> ClusterState:
+        """Apply the pending change to the voters."""
+        change, voters, witnesses = self.node_change, self.voters, self.witnesses
+        if change is not None and change.operation is NodeOperation.ADD:
+            voters, witnesses = (*voters, change.node), (*witnesses, change.node) if change.is_witness else witnesses
+        elif change is not None and change.operation is NodeOperation.REMOVE:
+            voters, witnesses = (tuple(name for name in names if name != change.node) for names in (voters, witnesses))
+        return self._next_generation(voters=voters, witnesses=witnesses, node_change=None)
 
     def open_epoch(self) -> ClusterState:
         """Start an election in the next epoch, keeping the committed configuration and the switchover target."""
@@ -196,7 +257,8 @@ class ClusterState(JsonRecord):
         return self.phase is EpochPhase.PROMOTING and self.switchover_target is not None
 
     def with_leader(self, leader: Member, quorum: Quorum) -> ClusterState:
-        """Complete the promotion by committing a new configuration."""
+        """Complete the promotion by committing a new configuration. A pending change of ``leader`` is cancelled."""
+        change = self.node_change
         deposed = self.deposed_leaders
         if not self.is_switchover_promotion:
             deposed = (*deposed, DeposedLeader(self.committed.leader.node, self.epoch))
@@ -207,6 +269,7 @@ class ClusterState(JsonRecord):
             switchover_target=None,
             failed_candidates=(),
             deposed_leaders=tuple(entry for entry in deposed if entry.node != leader.node),
+            node_change=None if change is None or change.node == leader.node else change,
         )
 
     def with_switchover_target(self, target: str | None) -> ClusterState:
@@ -219,8 +282,8 @@ class ClusterState(JsonRecord):
         return replace(self, generation=self.generation + 1, **changes)
 
     def to_json(self) -> bytes:
-        """Serialize the state, omitting ``failed_candidates`` and ``deposed_leaders`` when they are empty."""
-        exclude = {name for name in ("failed_candidates", "deposed_leaders") if not getattr(self, name)}
+        """Serialize the state, omitting the fields that are usually empty when they are."""
+        exclude = {name for name in ("failed_candidates", "deposed_leaders", "node_change") if not getattr(self, name)}
         return get_adapter(ClusterState).dump_json(self, exclude=exclude)
 
     @classmethod

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from holdfast.model.cluster_state import Member
+from holdfast.model.cluster_state import Member, Membership
 from holdfast.model.findings import HealthFinding
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
@@ -167,3 +167,5 @@ class NodeReport(JsonRecord):
     findings: tuple[HealthFinding, ...] = ()
     disk_low_bytes: int = DEFAULT_DISK_LOW_BYTES
     """The node's ``thresholds.disk_low_bytes``, for commands that do not read its settings."""
+    membership: Membership | None = None
+    """The voters in the newest valid cluster state that the agent has seen, even before a restart."""

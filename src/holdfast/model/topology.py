@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 
 from holdfast.model.cluster_state import ClusterState, NodeRecord
@@ -73,8 +73,12 @@ class ClusterTopology(JsonRecord):
             addresses,
             tuple(proxies),
         )
-        voters = cls(cluster) if state is None else cls(cluster, state.data_nodes, state.witnesses, is_complete=True)
-        return voters.merge(published)
+        if state is None:
+            return cls(cluster).merge(published)
+        # An agent that has published an address is not necessarily a member.
+        return replace(
+            cls(cluster).merge(published), nodes=state.data_nodes, witnesses=state.witnesses, is_complete=True
+        )
 
     def merge(self, newer: ClusterTopology) -> ClusterTopology:
         """Return the processes of both, with the addresses of ``newer`` where they differ."""

@@ -40,7 +40,7 @@ async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> Re
             existing = ClusterState.from_json(entry.value)
         except StoredStateError as error:
             parse_error = str(error)
-    reports = await cluster.fetch_reports()
+    reports = await cluster.fetch_known_reports()
     result = plan_rebuild(RebuildInput(cluster.name, cluster.nodes, cluster.witnesses, reports, ignored, existing))
     if isinstance(result, RebuildRefusal):
         raise HoldfastError("; ".join(result.reasons))

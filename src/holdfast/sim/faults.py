@@ -248,6 +248,14 @@ def _switchover(world: World, args: tuple[str, ...]) -> None:
         world.loop.spawn(host.process, host.agent.control.switchover(args[0] if args else None))
 
 
+def _change_node(world: World, args: tuple[str, ...]) -> None:
+    """Send a request to the primary's agent, which may refuse it: ``node add n4``."""
+    cluster_state = world.dcs.read_cluster_state()
+    host = world.hosts[cluster_state.committed.leader.node] if cluster_state is not None else None
+    if host is not None and host.agent is not None and host.process is not None:
+        world.loop.spawn(host.process, host.agent.control.change_node({"operation": args[0], "node": args[1]}))
+
+
 def _set_policy(world: World, args: tuple[str, ...]) -> None:
     """Change the policy through the first running agent: ``policy durability=asynchronous``."""
     _change_policy(world, dict(arg.split("=", 1) for arg in args))
@@ -303,6 +311,7 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "slow": _slow_host,
     "slow-replay": _slow_replay,
     "switchover": _switchover,
+    "node": _change_node,
     "policy": _set_policy,
     "zones": _set_zones,
     "timeouts": _set_timeouts,

@@ -26,6 +26,7 @@ LIVENESS = "no-recovery"
 BLOCKER_NOT_REPORTED = "blocker-not-reported"
 LIVELOCK = "simulation-livelock"
 AGENT_CRASHED = "agent-crashed"
+NON_MEMBER_USED = "non-member-used"
 
 PROPERTIES = {
     WRITE_LOST: "the candidate and the primary have every acknowledged write",
@@ -42,6 +43,7 @@ PROPERTIES = {
     LIVENESS: "after the last fault, the cluster becomes healthy within a time limit if enough nodes remain",
     BLOCKER_NOT_REPORTED: "a cluster that cannot recover reports exactly which nodes are missing and what to do",
     LIVELOCK: "simulated time advances",
+    NON_MEMBER_USED: "only voters join elections, are promoted and are in the quorum",
     AGENT_CRASHED: "no agent exits with an unexpected exception",
 }
 """Description of each invariant, by violation kind."""
@@ -255,6 +257,9 @@ class InvariantChecker:
         self._promised_epochs[host] = epoch
 
     def on_election_joined(self, host: str, epoch: int) -> None:
+        state = self.cluster_state
+        if state is not None and not self.restored and epoch > state.committed.epoch and host not in state.voters:
+            raise InvariantViolation(NON_MEMBER_USED, f"{host} joins the election of epoch {epoch}, but is not a voter")
         self._joined_epochs[host] = max(epoch, self._joined_epochs.get(host, 0))
 
     def on_disk_lost(self, host: str) -> None:
@@ -292,6 +297,9 @@ class InvariantChecker:
             )
         if old is not None and new.epoch > old.epoch:
             self._check_election_feasible(new, sent_s)
+        for member in (*sorted(new.committed.quorum.members), new.candidate or new.committed.leader):
+            if member.node not in new.voters:
+                raise InvariantViolation(NON_MEMBER_USED, f"epoch {new.epoch} relies on {member}, which is not a voter")
         self._newest_epoch = new.epoch
         if new.phase is EpochPhase.SERVING:
             self.serving_since_s.setdefault(new.epoch, self._loop.time())

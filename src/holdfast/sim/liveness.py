@@ -34,8 +34,16 @@ class RecoveryChecker:
         members = {m.node: m for m in sorted(cluster_state.committed.quorum.members)}
         streaming = {s.name for s in leader.walsenders if s.caught_up}
         zones = ZoneRule(world.dcs.read_policy(), cluster_state.data_nodes)
+        change = cluster_state.node_change
+        # A change may wait for a node that will not return; the operator can cancel it.
+        if change is not None and not any(machine.destroyed for machine in world.machines.values()):
+            return f"{change.operation.value} of {change.node} has not completed"
         for name, host in world.hosts.items():
-            if host.destroyed or name == cluster_state.leader.node:
+            if host.destroyed or name == cluster_state.leader.node or cluster_state.is_retiring(host.member()):
+                continue
+            if name not in cluster_state.voters:
+                if host.postgres.running:
+                    return f"{name} is not a member, but its server is running"
                 continue
             member = host.member() if zones.excludes(cluster_state.leader.node, name) else members.get(name)
             if member is None:
@@ -56,8 +64,9 @@ class RecoveryChecker:
         """
         world = self._world
         state: ClusterState | None = world.checks.cluster_state
-        alive = {name: host for name, host in world.hosts.items() if not host.destroyed or name in returning}
         voters = [name for name, machine in world.machines.items() if not machine.destroyed or name in returning]
+        voters = [name for name in voters if world.is_voter(name)]
+        alive = {name: host for name, host in world.hosts.items() if name in voters}
         min_nodes = 1 if world.dcs.read_policy().allows_async_commit else 2
         if state is None:
             return self._bootstrap and "n1" in alive and len(alive) >= min_nodes

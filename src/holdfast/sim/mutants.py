@@ -19,6 +19,7 @@ from holdfast.ha import (
     discard_wal,
     durability,
     election,
+    membership,
     quorum,
     rules,
     state_table,
@@ -307,6 +308,18 @@ class NoBlockerReport(Mutant):
     patches = ((liveness, "find_cluster_blocker", _report_no_blocker),)
 
 
+class RemoveVoterFirst(Mutant):
+    """Remove a node from the voters while it is still in the quorum."""
+
+    patches = ((membership, "is_in_quorum", lambda o, cluster_state, node: False),)
+
+
+class NoMembershipCheck(Mutant):
+    """Let a node that is not a voter follow the primary and join elections."""
+
+    patches = ((Observation, "is_outside_cluster", False),)
+
+
 MUTANTS: dict[str, Callable[[], Mutant]] = {
     "intersect": NoQuorumIntersection,
     "revoke-first": NoDetachBeforeElection,
@@ -324,6 +337,8 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "slot": NoSlotExclusion,
     "lease": NoLeaseWait,
     "lease-first": NoLease,
+    "quorum-first": RemoveVoterFirst,
+    "voters-only": NoMembershipCheck,
     "pre-vote": NoPreVote,
     "back-off": NoBackoff,
     "drop-unresponsive": KeepUnresponsiveStandbys,

@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from holdfast.sim.faults import Fault
 
 FIRST_FAULT_MS = 1300
+FIRST_MEMBERSHIP_SEED = 1_000_000_000
+"""Seeds from this one on change the members of the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +27,8 @@ class FaultPlan:
     """If true, the run starts with empty disks and an empty DCS."""
     pattern: str = "scripted"
     witnesses: int = 0
+    spares: tuple[str, ...] = ()
+    """Further nodes (``n4``) and witnesses (``w1``), whose processes run but are not members at first."""
 
     def without_fault(self, index: int) -> FaultPlan:
         return replace(self, faults=self.faults[:index] + self.faults[index + 1 :])
@@ -32,6 +36,8 @@ class FaultPlan:
 
 def generate_plan(seed: int) -> FaultPlan:
     """Return the plan for a seed. It depends on nothing else."""
+    if seed >= FIRST_MEMBERSHIP_SEED:
+        return _generate_membership_plan(seed)
     # A separate generator, so that adding extra patterns does not change the plans of other seeds.
     extra_rng = random.Random(f"plan apart {seed}")
     if extra_rng.random() < _EXTRA_PATTERN_PROBABILITY:
@@ -54,6 +60,36 @@ def _generate_extra_plan(seed: int, rng: random.Random) -> FaultPlan:
     faults = pattern(rng, [f"n{number}" for number in range(1, nodes + 1)], start_ms)
     by_time = tuple(sorted(faults, key=lambda fault: fault.at_ms))
     return FaultPlan(seed, nodes, by_time, pattern=pattern.__name__[1:], witnesses=witnesses)
+
+
+def _generate_membership_plan(seed: int) -> FaultPlan:
+    """Return a plan that adds, removes and reinitializes nodes during faults."""
+    rng = random.Random(f"membership {seed}")
+    nodes = rng.choice((3, 3, 4, 4, 5))
+    members = [f"n{number}" for number in range(1, nodes + 1)]
+    spares = (*(f"n{nodes + number}" for number in range(1, rng.randint(1, 2) + 1)), *["w1"] * (rng.random() < 0.3))
+    hosts = [name for name in (*members, *spares) if name[0] == "n"]
+    durability = rng.choice(("strict", "strict", "degrading", "asynchronous"))
+    faults, at_ms = [Fault(700, "policy", (f"durability={durability}",))], FIRST_FAULT_MS + rng.randrange(600)
+    for _ in range(rng.randint(2, 5)):
+        outside = [name for name in (*hosts, *spares) if name not in members]
+        operation = rng.choice(
+            ("add", "add", "remove", "remove", "reinit") if len(members) > 3 else ("add",) * 3 + ("reinit", "remove")
+        )
+        node = rng.choice(outside if operation == "add" and outside else members)
+        if operation == "add" and outside:
+            members.append(node)
+        elif operation == "remove" and len(members) > 3:
+            members.remove(node)
+        faults.append(Fault(at_ms, "node", (operation, node)))
+        for _ in range(rng.choice((0, 1, 1, 2))):
+            kind = _weighted_choice(rng, rng.choice((_FAULT_WEIGHTS, _NODE_LOSS_WEIGHTS)))
+            target = rng.choice(("n1", node if node in hosts else "n1", rng.choice(hosts)))
+            offset_ms = rng.choice((-300, 0, 0, 20, 100, 800)) + rng.randrange(30)
+            faults.extend(_make_faults(rng, kind, target, hosts, at_ms + offset_ms))
+        at_ms += rng.choice((100, 1500, 4000, 7000)) + rng.randrange(500)
+    by_time = tuple(sorted(faults, key=lambda fault: fault.at_ms))
+    return FaultPlan(seed, nodes, by_time, pattern="membership_changes", spares=spares)
 
 
 def _random_duration_ms(rng: random.Random) -> int:

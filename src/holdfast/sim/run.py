@@ -63,7 +63,7 @@ def run_simulation(
 class _Simulation:
     def __init__(self, plan: FaultPlan, factory: ComponentFactory, timeouts: Timeouts) -> None:
         self._plan = plan
-        self._world = world = World(plan.seed, plan.nodes, timeouts, factory, plan.witnesses)
+        self._world = world = World(plan.seed, plan.nodes, timeouts, factory, plan.witnesses, plan.spares)
         world.checks.eligible_members = world.eligible_members
         world.checks.existing_members = world.existing_members
         world.checks.async_allowed = lambda: world.dcs.read_policy().allows_async_commit

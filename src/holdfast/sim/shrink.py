@@ -35,7 +35,7 @@ def _generate_smaller_plans(plan: FaultPlan) -> Iterator[FaultPlan]:
     for index in range(len(plan.faults)):
         yield plan.without_fault(index)
     mentioned = {int(a[1:]) for fault in plan.faults for a in fault.args if a[0] == "n" and a[1:].isdigit()}
-    if plan.nodes > max(3, *mentioned):
+    if plan.nodes > max((3, *mentioned)) and not plan.spares:
         yield replace(plan, nodes=plan.nodes - 1)
     if plan.witnesses and not any(a.startswith("w") for fault in plan.faults for a in fault.args):
         yield replace(plan, witnesses=0)

@@ -28,18 +28,29 @@ class World:
     """All hosts of one run and their shared `Environment`."""
 
     def __init__(
-        self, seed: int, nodes: int, timeouts: Timeouts, factory: ComponentFactory, witnesses: int = 0
+        self,
+        seed: int,
+        nodes: int,
+        timeouts: Timeouts,
+        factory: ComponentFactory,
+        witnesses: int = 0,
+        spares: tuple[str, ...] = (),
     ) -> None:
         self.env = env = Environment(seed, timeouts)
         self.loop, self.random, self.network = env.loop, env.random, env.network
         self.checks, self.dcs, self.servers = env.checks, env.dcs, env.servers
         self.factory = factory
+        self._spares = spares
         self.dcs.on_cluster_state_change.append(self._on_cluster_state_changed)
         names = _make_node_names("n", nodes)
         self.machines: dict[str, SimulatedMachine] = {}
-        self.hosts = {name: SimulatedHost(name, names, env, self.machines, factory) for name in names}
+        self.hosts = {
+            name: SimulatedHost(name, names, env, self.machines, factory)
+            for name in (*names, *(s for s in spares if s[0] == "n"))
+        }
         self.witnesses = {
-            name: SimulatedWitnessHost(name, env, self.machines) for name in _make_node_names("w", witnesses)
+            name: SimulatedWitnessHost(name, env, self.machines)
+            for name in (*_make_node_names("w", witnesses), *(s for s in spares if s[0] == "w"))
         }
         self.machines |= {**self.hosts, **self.witnesses}
         for name, host in self.hosts.items():
@@ -62,19 +73,22 @@ class World:
         members = {
             name: Member(name, self.factory.create_id_generator(self.env, name).new_incarnation())
             for name in self.hosts
+            if name not in self._spares
         }
         leader, *standbys = members.values()
         quorum = Quorum(frozenset(standbys), (len(standbys) + 1) // 2)
-        voters, witnesses = tuple(self.machines), tuple(self.witnesses)
+        voters = tuple(name for name in self.machines if name not in self._spares)
+        witnesses = tuple(name for name in voters if name in self.witnesses)
         committed = LeaderConfiguration(leader, 1, quorum)
         cluster_state = ClusterState(
             CLUSTER, "the-cluster", "system-n1", 1, EpochPhase.SERVING, None, voters, committed, witnesses=witnesses
         )
-        for name, host in self.hosts.items():
+        for name in members:
+            host = self.hosts[name]
             host.persistent_state = PersistentState(CLUSTER, "the-cluster", 1, members[name].incarnation)
             postgres = host.postgres
             postgres.directory = SimulatedDataDirectory("system-n1", wal, members[name].incarnation)
-            postgres.directory.slots = set(self.hosts) - {name}
+            postgres.directory.slots = set(members) - {name}
             postgres.process_generation = 1
             postgres.status = ServerStatus.PRIMARY if name == leader.node else ServerStatus.STANDBY
             if name == leader.node:
@@ -92,12 +106,17 @@ class World:
         for name, host in self.hosts.items():
             host.start_agent(bootstrap=name == "n1")
 
+    def is_voter(self, name: str) -> bool:
+        state = self.checks.cluster_state
+        return name not in self._spares if state is None else name in state.voters
+
     def eligible_members(self) -> frozenset[Member]:
         """Return the members that could join an election: their agent is running and can reach the DCS."""
         return frozenset(
             member
             for host in self.hosts.values()
             if host.process is not None
+            and self.is_voter(host.name)
             and not host.process.frozen
             and not self.network.is_partitioned(host.name, DCS_HOST)
             and (member := host.member()) is not None
@@ -117,7 +136,7 @@ class World:
 
     def existing_members(self) -> frozenset[Member]:
         """Return the members with a complete data directory on a host that is not destroyed."""
-        members = (host.member() for host in self.hosts.values() if not host.destroyed)
+        members = (host.member() for host in self.hosts.values() if not host.destroyed and self.is_voter(host.name))
         return frozenset(member for member in members if member is not None)
 
     def _on_cluster_state_changed(self, state: ClusterState) -> None:
@@ -128,6 +147,8 @@ class World:
         detail: dict[str, JsonValue] = {"quorum": str(committed.quorum)}
         if state.switchover_target is not None:
             detail["switchover_target"] = state.switchover_target
+        if state.node_change is not None:
+            detail[state.node_change.operation.value] = state.node_change.node
         self.env.add_trace(DCS_HOST, f"state: epoch {state.epoch} {phase.value} {leader or ''}".rstrip(), detail)
 
     def _on_network_change(self, source: str, target: str) -> None:

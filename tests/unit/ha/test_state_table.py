@@ -55,6 +55,8 @@ CLUSTER_STATES = {
     GoalState.LEASE_EXPIRED: LEADER_N2.with_quorum(Quorum(BOTH.members, 0)),
     GoalState.LEASE_GRANTED: make_state(2, EpochPhase.ELECTING),
     GoalState.PAUSED: make_state(),
+    GoalState.AWAIT_MEMBERSHIP: replace(make_state(), voters=("n1", "n3")),
+    GoalState.REINIT: make_state(),
     GoalState.SWITCHOVER: replace(LEADER_N2, switchover_target="n3"),
     **dict.fromkeys(
         (GoalState.FOLLOW, GoalState.CHECK_DIVERGENCE, GoalState.AWAIT_REMOVAL, GoalState.REJOIN), make_state()

@@ -42,6 +42,7 @@ class LeaseGrant:
         self._dcs_cache = dcs_cache
         self._timeouts = timeouts
         self._started_ms = self._granted_until_ms = monotonic_ms()
+        self._was_outside_cluster = False
 
     def grant(self, duration_ms: int) -> None:
         """Extend the grant by ``duration_ms`` from now, or by the local ``leader_lease_ms`` if that is longer."""
@@ -49,7 +50,14 @@ class LeaseGrant:
         self._granted_until_ms = max(self._granted_until_ms, until_ms)
 
     def expires_at_ms(self) -> int:
-        """Return the expiry of the grant, including one that a previous agent process may have made."""
+        """Return the expiry of the grant, including one that a previous agent process may have made.
+
+        A new voter makes the same assumption, because the primary may hold grants for which it was not asked.
+        """
+        state = self._dcs_cache.cluster_state
+        if self._was_outside_cluster:
+            self._started_ms = monotonic_ms()
+        self._was_outside_cluster = state is not None and self._node not in state.voters
         if not may_have_granted_lease(self._node, self._dcs_cache.cluster_state, self._dcs_cache.lease):
             return self._granted_until_ms
         return max(self._granted_until_ms, self._started_ms + lease_duration_ms(self._dcs_cache.lease, self._timeouts))
@@ -149,7 +157,8 @@ class LeaseKeeper:
         if extended is None:  # grants can extend a lease that the DCS gave, but not start one
             started_ms = monotonic_ms()
             extended = self._remaining_ms(holder) > 0 and await self._peers.request_lease_grants(
-                holder.voters, *_holder_key(holder)
+                (self._desired_holder or holder).voters,
+                *_holder_key(holder),  # a node may have been added meanwhile
             )
         if not extended:
             return

@@ -208,6 +208,7 @@ class Routing(Versioned):
             if node in self._live_nodes
             and record.state is NodeState.STANDBY
             and record.epoch == epoch
+            and node in cluster_state.voters
             and not self.is_primary_or_candidate(node)
             and self.policy.is_readable(node)
         ]

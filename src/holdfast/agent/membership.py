@@ -1,0 +1,75 @@
+"""The primary's handling of requests to add, remove or reinitialize a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from holdfast.agent.dcs_cache import DcsCache
+from holdfast.config.policy import Policy
+from holdfast.dcs.interface import Dcs
+from holdfast.ha.membership import ChangeRefusedError, plan_node_change, remove_from_policy
+from holdfast.ha.observation import Observation
+from holdfast.model.cluster_state import NODE_NAME, NodeOperation
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, StoredStateError
+
+RETRY_MESSAGE = "the primary or the cluster state is changing: try again"
+"""The response to a request that changed nothing and may succeed when it is repeated."""
+
+
+async def delete_node_records(dcs: Dcs, keys: DcsKeys, node: str) -> None:
+    """Delete the policy entry and the address of a removed node. Raises DcsUnavailableError and StoredStateError."""
+    while (entry := await dcs.get(keys.policy)) is not None and node in (policy := Policy.from_json(entry.value)).nodes:
+        await dcs.compare_and_swap(keys.policy, remove_from_policy(policy, node).to_json(), entry.revision)
+    await dcs.delete(keys.address(node))
+
+
+async def request_node_change(
+    body: dict[str, Any],
+    o: Observation | None,
+    dcs: Dcs,
+    dcs_cache: DcsCache,
+    keys: DcsKeys,
+    record_event: Callable[..., None],
+) -> tuple[bool, str]:
+    """Check a request and record it in the cluster state; the HA loops carry it out.
+
+    The message is a summary followed by one line for each step. Raises ConfigurationError for a malformed ``body``.
+    """
+    operation, node, dry_run = _parse_request(body)
+    state = o.cluster_state if o is not None and o.state_problem is None else None
+    if o is None or state is None or o.member is None or state.leader != o.member:
+        return False, RETRY_MESSAGE
+    record = dcs_cache.nodes.get(node)
+    try:
+        plan = plan_node_change(o, state, operation, node, is_witness=record is not None and not record.postgres_port)
+        if not dry_run and plan.change != state.node_change:
+            new_state = state.with_node_change(plan.change)
+            revision = await dcs.compare_and_swap(keys.cluster_state, new_state.to_json(), o.cluster_state_revision)
+            if revision is None:
+                return False, RETRY_MESSAGE
+            record_event(operation=operation.value, node=node)
+            dcs_cache.update_cluster_state(new_state, revision)
+        elif not dry_run:
+            entry = await dcs.get(keys.cluster_state)  # "nothing to do" must not rest on an outdated cache
+            if entry is None or entry.revision != o.cluster_state_revision:
+                return False, RETRY_MESSAGE
+            if operation is NodeOperation.REMOVE and node not in state.voters:
+                await delete_node_records(dcs, keys, node)  # the primary may have failed just after the removal
+    except (ChangeRefusedError, DcsUnavailableError, StoredStateError) as error:
+        return False, str(error)
+    return True, "\n".join((plan.summary, *plan.steps))
+
+
+def _parse_request(body: dict[str, Any]) -> tuple[NodeOperation, str, bool]:
+    operation, node, dry_run = body.get("operation"), body.get("node"), body.get("dry_run", False)
+    is_known = operation in list(NodeOperation) and set(body) <= {"operation", "node", "dry_run"}
+    if not (is_known and isinstance(node, str) and isinstance(dry_run, bool)):
+        raise ConfigurationError(
+            'the body must be JSON such as {"operation": "add", "node": "n4"}, optionally with "dry_run": true; '
+            f"the operations are {', '.join(NodeOperation)}"
+        )
+    if not NODE_NAME.match(node):
+        raise ConfigurationError(f"{node!r} is not a valid node name: use the node.name or witness.name of its file")
+    return NodeOperation(str(operation)), node, dry_run

@@ -1,0 +1,215 @@
+"""Rules for adding, removing and reinitializing a node (docs/internals/protocol.md, "Changing the members")."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from holdfast.config.policy import Durability, Policy
+from holdfast.ha.actions import CompleteNodeChange
+from holdfast.ha.durability import compute_num_sync
+from holdfast.ha.observation import Observation
+from holdfast.ha.policy_validation import validate_policy
+from holdfast.ha.sync_standbys import find_caught_up_members, parse_effective_quorum
+from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
+from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.node_report import NodeReport
+
+NOT_A_MEMBER = "not_a_member"
+COMPLETION_RULE = "membership.complete"
+MIN_VOTERS = 3
+"""Fewest voters of which a majority remains when the primary has failed."""
+
+
+class ChangeRefusedError(Exception):
+    """A requested change is invalid or unsafe. The message gives the reason and a hint."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeChangePlan:
+    """The pending change that the cluster state should have after a request, and what will happen."""
+
+    change: NodeChange | None
+    summary: str
+    steps: tuple[str, ...] = ()
+
+
+def plan_node_change(
+    o: Observation, state: ClusterState, operation: NodeOperation, node: str, *, is_witness: bool
+) -> NodeChangePlan:
+    """Check a request on the primary. Raises `ChangeRefusedError`.
+
+    A repeated request changes nothing, and one for the node of the pending change replaces that change.
+    """
+    pending, is_voter = state.node_change, node in state.voters
+    if pending is not None and (pending.node, pending.operation) == (node, operation):
+        return NodeChangePlan(pending, f"{_format_command(pending)} is already in progress")
+    if operation is (NodeOperation.ADD if is_voter else NodeOperation.REMOVE):
+        if pending is not None and pending.node == node:
+            return NodeChangePlan(None, f"cancel {_format_command(pending)}")
+        return NodeChangePlan(pending, f"{node} is {'already' if is_voter else 'not'} a member")
+    if pending is not None and pending.node != node:
+        undo = "remove" if pending.operation is NodeOperation.ADD else "add"
+        raise ChangeRefusedError(
+            f"{_format_command(pending)} is in progress, and only one member changes at a time: run it again to "
+            f"wait for it, or cancel it with `holdfast node {undo} {pending.node}`"
+        )
+    if o.policy.paused:
+        raise ChangeRefusedError("the cluster is paused: run `holdfast resume` first")
+    if state.switchover_target is not None:
+        raise ChangeRefusedError("a switchover is in progress: try again when it has completed")
+    if node == state.committed.leader.node:
+        raise ChangeRefusedError(f"{node} is the primary: run `holdfast switchover` first")
+    if operation is NodeOperation.ADD:
+        return _plan_addition(o, node, is_witness=is_witness)
+    return _plan_removal(o, state, node) if operation is NodeOperation.REMOVE else _plan_reinit(o, state, node)
+
+
+def _format_command(change: NodeChange) -> str:
+    return f"`holdfast node {change.operation.value} {change.node}`"
+
+
+def _get_recent_report(o: Observation, node: str) -> NodeReport | None:
+    peer = o.peers.get(node)
+    if peer is None or peer.responded_ms is None or o.now_ms - peer.responded_ms > o.timeouts.unreachable_timeout_ms:
+        return None
+    return peer.report
+
+
+def _require_report(o: Observation, node: str) -> NodeReport:
+    report = _get_recent_report(o, node)
+    if report is None:
+        raise ChangeRefusedError(
+            f"no agent or witness named {node} responds to the primary: start it with this cluster's name, DCS "
+            "endpoints and secrets, and check the network path to its api.port"
+        )
+    if report.alarm is not None:
+        raise ChangeRefusedError(f"{node} has an alarm: {report.alarm}")
+    if not report.dcs_connected:
+        raise ChangeRefusedError(f"{node} is not connected to the DCS: check its dcs.endpoints")
+    return report
+
+
+def _plan_addition(o: Observation, node: str, *, is_witness: bool) -> NodeChangePlan:
+    report = _require_report(o, node)
+    if all(finding.code != NOT_A_MEMBER for finding in report.findings):
+        raise ChangeRefusedError(f"{node} does not report that it waits to be added: check its log and try again")
+    steps = [f"add {node} to the voters"]
+    if not is_witness:
+        steps += [
+            f"create a replication slot for {node} on every node",
+            f"clone {o.node}" if report.member is None else "reuse its data directory, or else rewind or clone it",
+            f"add {node} to the quorum once it has caught up, if the policy allows",
+        ]
+    change = NodeChange(NodeOperation.ADD, node, is_witness=is_witness)
+    return NodeChangePlan(change, f"add the {'witness' if is_witness else 'node'} {node}", tuple(steps))
+
+
+def _plan_removal(o: Observation, state: ClusterState, node: str) -> NodeChangePlan:
+    voters = [name for name in state.voters if name != node]
+    if len(voters) < MIN_VOTERS:
+        raise ChangeRefusedError(
+            f"without {node}, only {' and '.join(voters)} would vote, and a failover needs at least {MIN_VOTERS} "
+            "voters: first add a node or a witness with `holdfast node add`"
+        )
+    silent = [name for name in voters if name != o.node and _get_recent_report(o, name) is None]
+    if _get_recent_report(o, node) is not None and silent and len(voters) - len(silent) - 1 <= len(voters) // 2:
+        raise ChangeRefusedError(
+            f"without {node}, too few voters would be running to replace a failed primary: first start or remove "
+            f"{', '.join(silent)}"
+        )
+    steps = [f"remove {node} from the voters, and delete its address"]
+    if node not in state.witnesses:
+        _check_policy(o.policy, [name for name in state.data_nodes if name != node], node)
+        _check_quorum(o, state, node, may_degrade=False)
+        steps = [
+            f"stop sending reads to {node}, and remove it from the quorum",
+            *steps,
+            f"drop the replication slots and the policy entry of {node}",
+            f"stop PostgreSQL on {node} and keep its data directory",
+        ]
+    return NodeChangePlan(NodeChange(NodeOperation.REMOVE, node), f"remove {node}", tuple(steps))
+
+
+def _check_policy(policy: Policy, remaining: list[str], node: str) -> None:
+    is_strict = policy.durability is Durability.STRICT
+    promotable = [name for name in remaining if policy.is_promotable(name)]
+    if policy.is_promotable(node) and len(promotable) < (3 if is_strict else 2):
+        raise ChangeRefusedError(
+            f"without {node}, only {' and '.join(promotable)} would be promotable, and one failure would stop writes: "
+            "first add a node with `holdfast node add`" + (", or set durability=degrading" if is_strict else "")
+        )
+    if problems := validate_policy(remove_from_policy(policy, node), remaining):
+        raise ChangeRefusedError(f"the policy would not be valid without {node}: {'; '.join(problems)}")
+
+
+def remove_from_policy(policy: Policy, node: str) -> Policy:
+    return policy.model_copy(update={"nodes": {name: tags for name, tags in policy.nodes.items() if name != node}})
+
+
+def _check_quorum(o: Observation, state: ClusterState, node: str, *, may_degrade: bool) -> None:
+    """Refuse to give up a member of the quorum unless the standbys that have caught up can confirm commits."""
+    members = state.committed.quorum.members
+    if all(member.node != node for member in members):
+        return
+    others = {m for m in members if m.node != node}
+    streaming = others & find_caught_up_members(o, state)
+    needed = compute_num_sync(o.policy, len(others))
+    if may_degrade or (streaming and needed is not None and len(streaming) >= needed):
+        return
+    if not streaming:
+        detail = f"it has the last copy of acknowledged commits besides the primary {o.node}"
+    else:
+        detail = f"only {', '.join(sorted(m.node for m in streaming))} would be left to confirm commits"
+    raise ChangeRefusedError(
+        f"the quorum needs {node}: {detail}. Restore or add another standby, and wait until `holdfast status` shows "
+        "it in the quorum"
+    )
+
+
+def _plan_reinit(o: Observation, state: ClusterState, node: str) -> NodeChangePlan:
+    if node not in state.data_nodes:
+        raise ChangeRefusedError(f"there is no data node {node}; the nodes are {', '.join(state.data_nodes)}")
+    member = _require_report(o, node).member
+    if member is None:
+        return NodeChangePlan(state.node_change, f"{node} has no complete data directory and is already being rebuilt")
+    _check_quorum(o, state, node, may_degrade=o.policy.allows_async_commit)
+    steps = (
+        f"stop sending reads to {node}, and remove it from the quorum (without another standby, commit asynchronously)",
+        f"stop PostgreSQL on {node} and take a capture",
+        f"replace its data directory with a clone of {o.node}",
+        f"add {node} to the quorum once it has caught up, if the policy allows",
+    )
+    return NodeChangePlan(NodeChange(NodeOperation.REINIT, node, member.incarnation), f"reinitialize {node}", steps)
+
+
+def plan_completion(o: Observation, state: ClusterState) -> tuple[CompleteNodeChange, ...]:
+    """Return the primary's action if the pending change can be completed now."""
+    change = state.node_change
+    if change is None:
+        return ()
+    if change.operation is NodeOperation.REMOVE and is_in_quorum(o, state, change.node):
+        return ()
+    if change.operation is NodeOperation.REINIT:
+        report = _get_recent_report(o, change.node)
+        if report is None or report.member is None or report.member.incarnation == change.incarnation:
+            return ()
+    return (CompleteNodeChange(),)
+
+
+def is_in_quorum(o: Observation, state: ClusterState, node: str) -> bool:
+    """Return whether the cluster state or the primary's setting names the node, or the setting is not known."""
+    in_postgres = parse_effective_quorum(o.server.synchronous_standby_names)
+    return in_postgres is None or any(m.node == node for m in state.committed.quorum.members | in_postgres.members)
+
+
+def find_missing_membership(o: Observation) -> Iterator[HealthFinding]:
+    """Yield an alarm if this agent or witness is not a member of the cluster."""
+    if o.is_outside_cluster:
+        yield HealthFinding(
+            NOT_A_MEMBER,
+            Severity.ALARM,
+            f"{o.node} is not a member of the cluster",
+            "It neither votes nor serves clients, and its data is left unchanged.",
+            f"Run `holdfast node add {o.node}` to add it. If it was removed, stop this process.",
+        )
