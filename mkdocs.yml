@@ -31,6 +31,7 @@ nav:
   - Administration:
       - admin/operations.md
       - admin/switchover.md
+      - admin/membership.md
       - admin/security.md
       - admin/monitoring.md
       - admin/http-api.md

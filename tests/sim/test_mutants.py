@@ -9,7 +9,7 @@ import pytest
 from holdfast.sim.campaign import create_factory
 from holdfast.sim.invariants import PROPERTIES
 from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
-from holdfast.sim.plan import generate_plan
+from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED, generate_plan
 from holdfast.sim.run import run_simulation
 
 SEED_BY_RULE = {
@@ -29,6 +29,8 @@ SEED_BY_RULE = {
     "slot": 170,
     "lease": 2444,
     "lease-first": 379,
+    "quorum-first": FIRST_MEMBERSHIP_SEED + 0,
+    "voters-only": FIRST_MEMBERSHIP_SEED + 0,
     "pre-vote": 123,
     "back-off": 1154,
     "drop-unresponsive": 644,

@@ -63,6 +63,7 @@ OPERATIONS: Final = {
     "POST /switchover": _describe_request("Switch over. Optional keys: `target`, `dry_run`, `at_ms`, `cancel`."),
     "POST /policy": _describe_request("Change the policy settings that the body names."),
     "POST /authorize": _describe_request("Confirm that the token has the operator right, and change nothing."),
+    "POST /membership": _describe_request("Start the `operation` `add`, `remove` or `reinit` for `node`."),
     "POST /approve": _describe_request("Approve the pending promotion."),
     "POST /ramp": _describe_request("Control the traffic ramp. `action` is `hold`, `resume`, `faster` or `end`."),
     "POST /quarantine": _describe_request("Review the quarantined `query`. `decision` is `release` or `keep`."),

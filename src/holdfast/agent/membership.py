@@ -8,14 +8,11 @@ from typing import Any
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.config.policy import Policy
 from holdfast.dcs.interface import Dcs
-from holdfast.ha.membership import ChangeRefusedError, plan_node_change, remove_from_policy
+from holdfast.ha.membership import RETRY_MESSAGE, ChangeRefusedError, plan_node_change, remove_from_policy
 from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import NODE_NAME, NodeOperation
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, StoredStateError
-
-RETRY_MESSAGE = "the primary or the cluster state is changing: try again"
-"""The response to a request that changed nothing and may succeed when it is repeated."""
 
 
 async def delete_node_records(dcs: Dcs, keys: DcsKeys, node: str) -> None:

@@ -290,6 +290,17 @@ class ClusterClient:
         """A hash of the effective settings, to match drill results with a cluster; None if unknown."""
         return None
 
+    def can_start_node(self, name: str) -> bool:
+        """Return whether `start_node` can provide a node of this name."""
+        return False
+
+    def start_node(self, name: str) -> None:
+        """Create a node's directories and configuration unless they exist, and start its agent."""
+        raise HoldfastError(f"could not start {name}: start its agent on its host")
+
+    async def release_node(self, name: str) -> None:
+        """Stop the agent of a removed node if this client controls it, and keep its data."""
+
     def is_supervised(self) -> bool:
         """Return whether processes that exit are restarted."""
         return True

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import click
 
+from holdfast.cli.node_membership import MEMBERSHIP_COMMANDS
+
 
 @click.group()
 def node() -> None:
     """Manage the nodes of a running cluster."""
+
+
+for _command in MEMBERSHIP_COMMANDS:
+    node.add_command(_command)

@@ -23,6 +23,7 @@ from holdfast.drill.faults.machines import (
     WaitForQuorumSize,
     WaitUntilHealthy,
 )
+from holdfast.drill.faults.membership import ChangeNode
 from holdfast.drill.faults.storage import FillDisk, FreeDisk, StallStorage, ThawStorage, WipeDisk
 from holdfast.drill.hosts.namespaces import TrafficDirection
 from holdfast.drill.hosts.volumes import Volume, VolumeKind
@@ -30,6 +31,7 @@ from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.primary_crash import PRIMARY_CRASH
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 from holdfast.drill.zone_loss import ZONE_LOSS
+from holdfast.model.cluster_state import NodeOperation
 
 EXPECT_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000)
 """Expectation for a primary failure that must be detected by timeout."""
@@ -228,6 +230,24 @@ PLANNED_DRILLS = (
         # A switchover waits for open transactions, so long writers would dominate the stall.
         load=WorkloadSpec(long_writers=0),
         scenarios=("A13",),
+    ),
+    Drill(
+        "membership",
+        "The cluster grows from three to five nodes and shrinks again, and the primary crashes while a node is added",
+        "adding and removing nodes causes no client error, and an addition survives a failover",
+        prepare=(
+            DrillStep(ChangeNode(NodeOperation.ADD, "n4")),
+            DrillStep(ChangeNode(NodeOperation.ADD, "n5", wait=False)),
+        ),
+        prepare_after_warm_up=True,
+        steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
+        repair=(
+            DrillStep(ChangeNode(NodeOperation.ADD, "n5")),
+            DrillStep(WaitUntilHealthy()),
+            DrillStep(ChangeNode(NodeOperation.REMOVE, "n1")),
+            DrillStep(ChangeNode(NodeOperation.REMOVE)),
+        ),
+        expect=EXPECT_FAILOVER,
     ),
     Drill(
         "switchover-under-long-transaction",

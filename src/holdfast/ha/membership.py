@@ -17,6 +17,9 @@ from holdfast.model.node_report import NodeReport
 
 NOT_A_MEMBER = "not_a_member"
 COMPLETION_RULE = "membership.complete"
+RETRY_MESSAGE = "the primary or the cluster state is changing: try again"
+"""The response to a request that changed nothing and may succeed when it is repeated."""
+NO_AGENT_MESSAGE = "no agent or witness named {node} responds to the primary"
 MIN_VOTERS = 3
 """Fewest voters of which a majority remains when the primary has failed."""
 
@@ -80,7 +83,7 @@ def _require_report(o: Observation, node: str) -> NodeReport:
     report = _get_recent_report(o, node)
     if report is None:
         raise ChangeRefusedError(
-            f"no agent or witness named {node} responds to the primary: start it with this cluster's name, DCS "
+            f"{NO_AGENT_MESSAGE.format(node=node)}: start it with this cluster's name, DCS "
             "endpoints and secrets, and check the network path to its api.port"
         )
     if report.alarm is not None:

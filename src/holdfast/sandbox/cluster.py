@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import subprocess
 import sys
 import time
@@ -23,16 +24,20 @@ from holdfast.sandbox.layout import (
     APP_DATABASE,
     APP_USER,
     LOOPBACK,
+    MAX_NODES,
     WITNESS_NAME,
     ClusterFile,
     ClusterLayout,
+    NodePorts,
     allocate_ports,
     check_directory_unused,
     claim_directory,
     ensure_socket_directories,
     make_directories,
+    make_node_directories,
     make_node_names,
 )
+from holdfast.sandbox.ports import iter_free_ports
 from holdfast.sandbox.processes import find_postmaster, open_postgres_processes
 from holdfast.sandbox.servers import find_servers, make_plan
 from holdfast.sandbox.startup_progress import PRIMARY_STATUS_TEXT, describe_node
@@ -157,6 +162,52 @@ class LocalCluster(ClusterClient):
         at_ms = time.time() * 1000
         processes.kill()
         return at_ms
+
+    def can_start_node(self, name: str) -> bool:
+        return name in make_node_names(MAX_NODES) and name not in self.file.nodes
+
+    def start_node(self, name: str) -> None:
+        supervisor, ports = self.read_supervisor_state().supervisor, self.file.ports
+        if supervisor is None or not supervisor.is_alive():
+            raise HoldfastError(f"could not start {name}: the supervisor is not running; run `holdfast up`")
+        spare = iter_free_ports(ports.seed, taken=(port for _, port in ports.iter_labelled()))
+        ports = replace(ports, nodes={**ports.nodes, name: NodePorts(next(spare), next(spare))})
+        file = replace(self.file, nodes=(*self.file.nodes, name), ports=ports)
+        make_node_directories(self.layout, file, name, prerequisites.get_owner_ids(file.os_user))
+        self._replace_file(file)
+        supervisor.send_signal(signal.SIGUSR1)
+
+    async def release_node(self, name: str) -> None:
+        from holdfast.sandbox.supervisor import wait_for_exit
+
+        file, ports = self.file, self.file.ports
+        if name == file.witness:
+            file = replace(file, witness=None, ports=replace(ports, witness_api=None))
+        else:
+            ports = replace(ports, nodes={node: pair for node, pair in ports.nodes.items() if node != name})
+            file = replace(file, nodes=tuple(ports.nodes), ports=ports)
+        if file == self.file or file.find_inconsistency() is not None:  # the other members were started by hand
+            return
+        state = self.read_supervisor_state().processes.get(name)
+        await self._wait_until_stopped(name)
+        self._replace_file(file)
+        if state is not None and state.process is not None:
+            state.process.send_signal(signal.SIGTERM)
+            await wait_for_exit(state.process, self.timeouts.local_stop_timeout_ms / 1000)
+
+    async def _wait_until_stopped(self, name: str) -> None:
+        """Wait for the agent of a removed node to stop its server, which it does once the proxy has left it."""
+        from holdfast.sandbox.supervisor import wait_for_exit
+
+        if (postmaster := find_postmaster(self.layout.data_dir(name))) is not None:
+            await wait_for_exit(postmaster, self.timeouts.local_stop_timeout_ms / 1000)
+
+    def _replace_file(self, file: ClusterFile) -> None:
+        self.file, self._known = file, build_topology(file)
+        self.topology = replace(self.topology, addresses={**self.topology.addresses, **self._known.addresses})
+        write_configs(self.layout, file)
+        self.layout.save(file)
+        self._write_plan()
 
     def is_supervised(self) -> bool:
         return self.read_supervisor_state().is_alive

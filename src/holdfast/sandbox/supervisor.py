@@ -95,7 +95,7 @@ class Supervisor:
         self._log = _LazyLogger()
 
     async def run(self) -> None:
-        """Run until SIGTERM, SIGINT, SIGHUP or, if tied, the end of standard input.
+        """Run until SIGTERM, SIGINT, SIGHUP or, if tied, the end of standard input. SIGUSR1 starts new processes.
 
         Raises `AlreadySupervisedError`.
         """
@@ -113,6 +113,8 @@ class Supervisor:
         tasks = [asyncio.create_task(self._monitor_process(s.name, found.get(s.command))) for s in self._plan.processes]
         for monitor in tasks:
             monitor.add_done_callback(self._on_monitor_done)
+        monitors = dict(zip((spec.name for spec in self._plan.processes), tasks, strict=True))
+        loop.add_signal_handler(signal.SIGUSR1, self._start_new_processes, monitors, tasks)
         background_tasks = [asyncio.create_task(work()) for work in (self._log_started, self._rotate_logs)]
         try:
             await self._stop.wait()
@@ -124,6 +126,16 @@ class Supervisor:
             with contextlib.suppress(OSError):
                 self._write_state()
             await self._shut_down()
+
+    def _start_new_processes(self, monitors: dict[str, asyncio.Task[None]], tasks: list[asyncio.Task[None]]) -> None:
+        """Start the processes that have been added to the plan."""
+        with contextlib.suppress(OSError, ValueError):  # keep the last valid plan
+            self._plan = SupervisorPlan.load(self._files.plan)
+        for spec in () if self._stop.is_set() else self._plan.processes:
+            if spec.name not in monitors or monitors[spec.name].done():
+                monitors[spec.name] = monitor = asyncio.create_task(self._monitor_process(spec.name, None))
+                monitor.add_done_callback(self._on_monitor_done)
+                tasks.append(monitor)
 
     def _on_monitor_done(self, monitor: asyncio.Task[None]) -> None:
         """Shut down if a monitor fails, for example because the directory was removed."""
@@ -185,6 +197,8 @@ class Supervisor:
                     self._plan = SupervisorPlan.load(self._files.plan)
                 spec = self._plan.get_spec(name)
                 if spec is None:
+                    del self._state.processes[name]
+                    self._write_state()
                     return
                 state.process = self._start(spec)
                 state.adopted = False

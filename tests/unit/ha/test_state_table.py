@@ -94,7 +94,10 @@ def test_every_state_pair_yields_safe_actions_or_is_rejected(
         assert all(isinstance(action, (a.RaiseAlarm, a.ReadEndOfWal)) for action in actions)
     if observed_state is not ObservedState.BARRIER_REPLICATED:
         assert not any(isinstance(action, (a.ApplyPostgresQuorum, a.CommitConfiguration)) for action in actions)
-    if observed_state not in (ObservedState.STOPPED, ObservedState.FOREIGN_WAL, ObservedState.ABSENT):  # no server runs
+    no_server_runs = [ObservedState.STOPPED, ObservedState.FOREIGN_WAL, ObservedState.ABSENT]
+    if goal_state is GoalState.REINIT:  # only the operator may discard a data directory whose WAL cannot be read
+        no_server_runs.append(ObservedState.WAL_END_UNKNOWN)
+    if observed_state not in no_server_runs:
         assert not any(isinstance(action, (a.Rewind, a.Clone, a.Initialize)) for action in actions)
 
 

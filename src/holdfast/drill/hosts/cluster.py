@@ -18,6 +18,7 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import IO
 
@@ -25,6 +26,7 @@ import aiohttp
 
 from holdfast.config.settings import PoolMode
 from holdfast.config.timeouts import Timeouts
+from holdfast.config.toml_writer import to_toml
 from holdfast.drill.hosts import namespaces
 from holdfast.drill.hosts.delay_link import LinkDelayProcess
 from holdfast.drill.hosts.volumes import Volume, mount, unmount
@@ -32,7 +34,7 @@ from holdfast.model.errors import HostEnvironmentError
 from holdfast.sandbox import layout as sandbox_layout
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.cluster import LocalCluster, StartupProgressCallback
-from holdfast.sandbox.configs import write_configs
+from holdfast.sandbox.configs import build_dcs_settings, build_node_settings, write_configs
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER, ClusterFile, ClusterLayout, ClusterPorts, NodePorts
 from holdfast.sandbox.processes import ProcessHandle, find_postmaster
 from holdfast.sandbox.servers import (
@@ -72,6 +74,8 @@ class NamespaceCluster(LocalCluster):
         self._jitter_ms = jitter_ms
         self._delay_process = LinkDelayProcess(links, 0.0, seed=1) if links else None
         self._supervisors: dict[str, subprocess.Popen[bytes]] = {}
+        self._dcs_nodes = file.nodes
+        """The nodes whose hosts also run an etcd member."""
         self.volumes: tuple[str, ...] = ()
         """Nodes whose directory is a separate file system."""
 
@@ -160,12 +164,13 @@ class NamespaceCluster(LocalCluster):
     def _build_specs(self, name: str) -> tuple[ProcessSpec, ...]:
         if name in self.file.proxies:
             return (build_proxy_spec(self.layout, self.file, name, self.timeouts),)
-        return (self._build_dcs_spec(name), build_agent_spec(self.layout, self.file, name, self.timeouts))
+        agent = build_agent_spec(self.layout, self.file, name, self.timeouts)
+        return (self._build_dcs_spec(name), agent) if name in self._dcs_nodes else (agent,)
 
     def _build_dcs_spec(self, name: str) -> ProcessSpec:
         address, ports = self.file.address(name), self.file.ports
         client, peer = self.file.url(address, ports.etcd_client), self.file.url(address, ports.etcd_peer)
-        members = ",".join(f"{n}={self.file.url(self.file.address(n), ports.etcd_peer)}" for n in self.nodes)
+        members = ",".join(f"{n}={self.file.url(self.file.address(n), ports.etcd_peer)}" for n in self._dcs_nodes)
         directory = self.dcs_dir(name)
         arguments = (
             *build_etcd_tls_arguments(self.layout, self.file),
@@ -198,6 +203,24 @@ class NamespaceCluster(LocalCluster):
         self._write_plan()
         for name in self.hosts:
             self.start_host(name)
+
+    def start_node(self, name: str) -> None:
+        """Start a new host that runs only an agent. The files of the other hosts are not changed."""
+        file, address = self.file, f"10.77.1.{len(self.file.nodes) + 1}"
+        ports = replace(file.ports, nodes={**file.ports.nodes, name: NodePorts(POSTGRES_PORT, API_PORT)})
+        self.file = replace(file, nodes=(*file.nodes, name), ports=ports, addresses={**file.addresses, name: address})
+        host_dir(self.layout, name).mkdir(mode=0o711)
+        (host_dir(self.layout, name) / "run").mkdir(mode=0o700)
+        sandbox_layout.make_node_directories(self.layout, self.file, name, prerequisites.get_owner_ids(file.os_user))
+        dcs = build_dcs_settings(replace(file, nodes=self._dcs_nodes))
+        settings = build_node_settings(self.layout, self.file, name).model_copy(update={"dcs": dcs})
+        write_atomically(self.layout.node_config(name), to_toml(settings, f"Agent of node {name}"), None, synced=True)
+        self.hosts[name] = namespaces.NamespaceHost(name, len(self.hosts) + 1, address)
+        self._write_plan()
+        self.start_host(name)
+
+    async def release_node(self, name: str) -> None:
+        """Leave the host running, as an operator may."""
 
     def start_host(self, name: str) -> None:
         """Start the supervisor of a host that is powered on."""

@@ -1,0 +1,60 @@
+"""Operator actions that change the members of the cluster."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.probes import wait_until
+from holdfast.drill.scenario import DrillAction, DrillContext
+from holdfast.model.cluster_state import NodeOperation
+from holdfast.model.errors import HoldfastError
+from holdfast.ops.membership import change_node
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeNode(DrillAction):
+    """Equivalent of `holdfast node add`, `remove` or `reinit`. Without a ``node``, it acts on the last standby.
+
+    With ``wait`` it is a planned operation, during which any client error fails the drill.
+    """
+
+    operation: NodeOperation
+    node: str | None = None
+    wait: bool = True
+
+    @property
+    def description(self) -> str:
+        return f"holdfast node {self.operation.value} {self.node or 'of a standby'}{'' if self.wait else ' --no-wait'}"
+
+    async def perform(self, context: DrillContext) -> None:
+        state, before = await context.read_cluster_state(), _count_client_errors(context)
+        node = self.node or max(set(state.data_nodes) - {state.committed.leader.node})
+        try:
+            answer = await change_node(
+                context.namespace_cluster, self.operation, node, context.report_progress, wait=self.wait
+            )
+        except HoldfastError as error:
+            raise FaultInjectionError(str(error)) from error
+        if self.operation is NodeOperation.REMOVE:
+            await _wait_until_stopped(context, node)
+        if self.wait and (errors := _count_client_errors(context) - before):
+            context.record_problem(f"clients saw {errors} errors during the request to {self.operation.value} {node}")
+        context.save("answer", answer)
+
+    async def verify(self, context: DrillContext) -> str:
+        return f"response: {context.saved['answer']}"
+
+
+async def _wait_until_stopped(context: DrillContext, node: str) -> None:
+    async def is_stopped() -> bool:
+        return context.namespace_cluster.postmaster(node) is None
+
+    if not await wait_until(is_stopped, 30.0, interval_s=0.1):
+        context.record_problem(f"PostgreSQL still runs on {node}, which was removed")
+
+
+def _count_client_errors(context: DrillContext) -> int:
+    counters, connections = context.workload.counters(), context.workload.connection_counters
+    failures = connections.failed_connects + connections.primary_read_errors
+    return counters.errors + counters.unknown + counters.read_errors + counters.dropped + failures

@@ -1,0 +1,37 @@
+"""Changes of the members in the simulator."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.sim.campaign import run_seeds
+from holdfast.sim.faults import Fault
+from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED, FaultPlan
+from holdfast.sim.run import run_simulation
+
+
+def run_script(*lines: str, spares: tuple[str, ...] = ()) -> list[str]:
+    """Run three nodes until they are healthy, and return the trace."""
+    result = run_simulation(FaultPlan(1, 3, tuple(map(Fault.parse, lines)), spares=spares))
+    assert result.violation is None
+    assert result.recovered
+    return [f"{entry.source} {entry.message.split()[0]} {entry.detail.get('node', '')}".strip() for entry in result.trace]
+
+
+def test_added_witness_allows_a_data_node_to_be_removed() -> None:
+    script = "at 700 policy durability=degrading", "at 2000 node add w1", "at 4000 node remove n3"
+    trace = run_script(*script, "at 8000 crash-host n1 for 6000", spares=("w1",))
+    assert {"n1 membership.changed w1", "n1 membership.changed n3", "n3 postgres.stopped"} <= set(trace)
+    assert "n2 primary.promoted" in trace
+    assert "n3 election.joined n3" not in trace
+
+
+def test_interrupted_reinit_is_repeated_until_the_clone_is_complete() -> None:
+    trace = run_script("at 2000 node reinit n2", "at 2030 partition n1 n2 for 1200", "at 3000 kill-agent n2 for 100")
+    assert trace.count("n2 clone.started") > 1
+    assert trace.index("n2 clone.done") < trace.index("n1 membership.changed n2")
+
+
+@pytest.mark.extended
+def test_no_property_is_violated_by_membership_changes() -> None:
+    assert run_seeds(FIRST_MEMBERSHIP_SEED, 100).violations == []
