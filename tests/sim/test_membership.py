@@ -15,7 +15,9 @@ def run_script(*lines: str, spares: tuple[str, ...] = ()) -> list[str]:
     result = run_simulation(FaultPlan(1, 3, tuple(map(Fault.parse, lines)), spares=spares))
     assert result.violation is None
     assert result.recovered
-    return [f"{entry.source} {entry.message.split()[0]} {entry.detail.get('node', '')}".strip() for entry in result.trace]
+    return [
+        f"{entry.source} {entry.message.split()[0]} {entry.detail.get('node', '')}".strip() for entry in result.trace
+    ]
 
 
 def test_added_witness_allows_a_data_node_to_be_removed() -> None:
