@@ -121,20 +121,21 @@ def _plan_removal(o: Observation, state: ClusterState, node: str) -> NodeChangeP
             f"without {node}, too few voters would be running to replace a failed primary: first start or remove "
             f"{', '.join(silent)}"
         )
-    steps = [f"remove {node} from the voters, and delete its address"]
+    steps = [f"remove {node} from the voters, and delete its address and its policy entry"]
     if node not in state.witnesses:
-        _check_policy(o.policy, [name for name in state.data_nodes if name != node], node)
+        _check_policy(o.policy, state, node)
         _check_quorum(o, state, node, may_degrade=False)
         steps = [
             f"stop sending reads to {node}, and remove it from the quorum",
             *steps,
-            f"drop the replication slots and the policy entry of {node}",
+            f"drop the replication slots of {node}",
             f"stop PostgreSQL on {node} and keep its data directory",
         ]
     return NodeChangePlan(NodeChange(NodeOperation.REMOVE, node), f"remove {node}", tuple(steps))
 
 
-def _check_policy(policy: Policy, remaining: list[str], node: str) -> None:
+def _check_policy(policy: Policy, state: ClusterState, node: str) -> None:
+    remaining = [name for name in state.data_nodes if name != node]
     is_strict = policy.durability is Durability.STRICT
     promotable = [name for name in remaining if policy.is_promotable(name)]
     if policy.is_promotable(node) and len(promotable) < (3 if is_strict else 2):
@@ -142,7 +143,7 @@ def _check_policy(policy: Policy, remaining: list[str], node: str) -> None:
             f"without {node}, only {' and '.join(promotable)} would be promotable, and one failure would stop writes: "
             "first add a node with `holdfast node add`" + (", or set durability=degrading" if is_strict else "")
         )
-    if problems := validate_policy(remove_from_policy(policy, node), remaining):
+    if problems := validate_policy(remove_from_policy(policy, node), remaining, state.witnesses):
         raise ChangeRefusedError(f"the policy would not be valid without {node}: {'; '.join(problems)}")
 
 
