@@ -30,6 +30,7 @@ nav:
       - tutorial/three-hosts.md
   - Administration:
       - admin/operations.md
+      - admin/configuration.md
       - admin/switchover.md
       - admin/membership.md
       - admin/security.md

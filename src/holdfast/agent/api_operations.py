@@ -8,6 +8,7 @@ from typing import Any, Final
 from holdfast.api.openapi import Operation
 from holdfast.config.policy import Policy
 from holdfast.model.capture import CaptureManifest
+from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
@@ -64,6 +65,9 @@ OPERATIONS: Final = {
     "POST /policy": _describe_request("Change the policy settings that the body names."),
     "POST /authorize": _describe_request("Confirm that the token has the operator right, and change nothing."),
     "POST /membership": _describe_request("Start the `operation` `add`, `remove` or `reinit` for `node`."),
+    "GET /config": Operation("Return the node's configuration and pending restart.", response=NodeConfigStatus),
+    "POST /config/check": _describe_request("Check cluster-wide `parameters` and `hba` without storing them."),
+    "POST /restart": _describe_request("Restart the server if it has `role`, or only check that with `dry_run`."),
     "POST /approve": _describe_request("Approve the pending promotion."),
     "POST /ramp": _describe_request("Control the traffic ramp. `action` is `hold`, `resume`, `faster` or `end`."),
     "POST /quarantine": _describe_request("Review the quarantined `query`. `decision` is `release` or `keep`."),

@@ -65,6 +65,8 @@ class DcsCache:
         self._participants: dict[str, ElectionParticipant] = {}
         self.policy = DEFAULT_POLICY
         self.policy_revision = ABSENT_REVISION
+        self.config_entry: DcsEntry | None = None
+        self.config_changed = asyncio.Event()
         self.approved_epoch: int | None = None
         self.scheduled_switchover: PlannedSwitchover | None = None
         self.lease: LeaseRecord | None = None
@@ -156,6 +158,7 @@ class DcsCache:
         self.proxy_addresses.clear()
         self.scheduled_switchover = None
         self.proxy_epochs.clear()
+        self.config_entry = None
         for entry in entries:
             self._apply_put(entry)
 
@@ -197,6 +200,9 @@ class DcsCache:
                 return False
             elif key == keys.policy:
                 self.update_policy(entry)
+            elif key == keys.config:
+                self.config_entry = entry
+                self.config_changed.set()
             elif key == keys.lease:
                 self.update_lease(entry)
                 return self.lease is None or self.lease.revoked
@@ -220,6 +226,8 @@ class DcsCache:
             self.cluster_state, self.cluster_state_revision = None, ABSENT_REVISION
         elif key == self._keys.policy:
             self.policy, self.policy_revision = DEFAULT_POLICY, ABSENT_REVISION
+        elif key == self._keys.config:
+            self.config_entry = None
         elif key == self._keys.approval:
             self.approved_epoch = None
         elif key == self._keys.planned_switchover:

@@ -114,6 +114,7 @@ class Agent:
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
         self.cache_report: Callable[[], CacheReport | None] = lambda: None  # replaced by the prewarm service
+        self.pending_restart: Callable[[], tuple[str, ...]] = tuple  # replaced by the configuration service
         self._slot_manager = SlotManager(server, timeouts, self._peers, event_log, lambda: self._last_observation)
 
     async def prepare(self) -> None:
@@ -557,4 +558,6 @@ class Agent:
             self.settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health,
             identifier, self._isolation.description, self.cache_report(), self.findings.current,
         )  # fmt: skip
-        return replace(report, disk_low_bytes=self.settings.thresholds.disk_low_bytes)
+        return replace(
+            report, pending_restart=self.pending_restart(), disk_low_bytes=self.settings.thresholds.disk_low_bytes
+        )

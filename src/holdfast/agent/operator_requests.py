@@ -106,10 +106,14 @@ class ClusterControl:
         )
         return cached if cached.is_complete else cached.merge(configured)
 
-    async def switchover(self, to: str | None) -> tuple[bool, str]:
+    async def switchover(
+        self,
+        to: str | None,
+        select_target: Callable[[Observation, str | None], tuple[str | None, str]] = select_switchover_target,
+    ) -> tuple[bool, str]:
         """Start a switchover from this node to ``to``, or to the best standby if None."""
         o = self._last_observation()
-        target, message = select_switchover_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
+        target, message = select_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
         if o is None or target is None or o.cluster_state is None:
             return False, message
         try:
@@ -117,7 +121,7 @@ class ClusterControl:
             cluster_state, revision = self._dcs_cache.cluster_state, self._dcs_cache.cluster_state_revision
             if cluster_state is None or cluster_state != o.cluster_state:
                 return False, CONCURRENT_CHANGE_MESSAGE
-            confirmed_target, message = select_switchover_target(self._last_observation() or o, target)
+            confirmed_target, message = select_target(self._last_observation() or o, target)
             if confirmed_target is None:
                 return False, message
             new_state = cluster_state.with_switchover_target(target)

@@ -12,6 +12,7 @@ import structlog
 from aiohttp import web
 
 from holdfast.agent.certificate_monitor import CertificateMonitor
+from holdfast.agent import config_service
 from holdfast.agent.crash_reporter import CrashReporter
 from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.durability_monitor import DurabilityMonitor
@@ -75,6 +76,7 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         access_control=server,
     )
     agent = Agent(settings, dependencies, bootstrap=bootstrap)
+    configuration = config_service.ConfigService(agent, instance)
     await agent.prepare()
     log.info("agent.started", node=settings.node.name, postgresql=version)
     lost_reports = partial(read_lost_transaction_reports, settings.node.state_dir)
@@ -92,11 +94,12 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         UpkeepService(agent, server.repairs),
         warmer,
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
+        configuration,
         HealthChecker(settings, agent, dcs, server.sample_health),
         CrashReporter(agent, server.crashes),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
-    routes = build_service_routes(settings, agent, instance, collector.directory, outcomes, warmer)
+    routes = build_service_routes(settings, agent, instance, collector.directory, outcomes, warmer, configuration)
     try:
         api = AgentApi(
             settings.api,
@@ -120,6 +123,7 @@ def build_service_routes(
     captures_dir: Path | None = None,
     outcomes: outcome.OutcomeService | None = None,
     warmer: prewarm.PrewarmService | None = None,
+    configuration: config_service.ConfigService | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     if isinstance(settings, NodeSettings):
@@ -145,6 +149,7 @@ def build_service_routes(
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),
+        *config_service.build_routes(configuration),
         *outcome.build_routes(outcomes),
     ]
 

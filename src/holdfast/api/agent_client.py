@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from pydantic import TypeAdapter
 
-from holdfast.config.timeouts import STREAM_IDLE_TIMEOUT_S
+from holdfast.config.timeouts import STREAM_IDLE_TIMEOUT_S, Timeouts
 from holdfast.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.model.capture import CaptureManifest
+from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.errors import (
     ConfigurationError,
     HoldfastError,
@@ -117,6 +118,9 @@ class AgentClient:
 
     async def fetch_topology(self) -> ClusterTopology:
         return await self._get("/topology", ClusterTopology.from_json)
+
+    async def fetch_config_status(self) -> NodeConfigStatus:
+        return await self._get("/config", NodeConfigStatus.from_json, Timeouts.config_check_timeout_ms // 3)
 
     async def fetch_proxy_status(self) -> dict[str, Any]:
         """Return the status of the proxy that ``url`` names instead of an agent."""

@@ -20,12 +20,7 @@ _MAX_INCLUDE_DEPTH = 10
 _DEFAULT_DCS_URL = "http://127.0.0.1:2379"
 
 
-@click.group()
-def config() -> None:
-    """Generate configuration files."""
-
-
-@config.command("import-pgbouncer")
+@click.command("import-pgbouncer")
 @click.argument("file", type=click.Path(path_type=Path), metavar="PGBOUNCER.INI")
 @click.option("--cluster", default="main", show_default=True, help="Name of the cluster.")
 @click.option(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast.cli.node_membership import MEMBERSHIP_COMMANDS
+from holdfast.cli.restart import restart_one
 
 
 @click.group()
@@ -14,3 +15,4 @@ def node() -> None:
 
 for _command in MEMBERSHIP_COMMANDS:
     node.add_command(_command)
+node.add_command(restart_one)

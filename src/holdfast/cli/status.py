@@ -137,6 +137,9 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
     for node in snapshot.nodes:
         if node.progress:
             yield f"{node.name}: {node.progress}", ""
+        if node.pending_restart:
+            reasons = ", ".join(node.pending_restart)
+            yield f"PENDING RESTART {node.name}: {reasons} (run `holdfast restart --rolling --pending`)", "yellow"
         if node.isolated:
             yield f"ISOLATED {node.name}: {node.isolated}", "yellow"
     for name, findings in (*((node.name, node.findings) for node in snapshot.nodes), *snapshot.findings.items()):

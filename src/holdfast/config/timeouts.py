@@ -180,6 +180,10 @@ class Timeouts(Section):
     """Interval between attempts at a capture whose directory is not writable."""
     role_check_interval_ms: ClassVar[int] = 1000
     """Interval at which the primary's agent checks the passwords of Holdfast's roles."""
+    config_check_timeout_ms: ClassVar[int] = 30_000
+    """Time for the trial start that validates a PostgreSQL configuration."""
+    config_status_interval_ms: ClassVar[int] = 10_000
+    """Interval between checks for a pending restart that was caused outside Holdfast."""
     deadlock_check_interval_ms: ClassVar[int] = 2000
     """Interval at which the primary's agent checks for new deadlocks."""
     prewarm_interval_ms: ClassVar[int] = 60_000

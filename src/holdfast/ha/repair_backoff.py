@@ -13,6 +13,7 @@ from holdfast.ha.observation import Observation
 from holdfast.ha.state_table import NodeDecision, ObservedState
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.server_view import RESTART_REQUESTED
 
 REPAIR_FAILING: Final = "repair_failing"
 PROMOTED_EXTERNALLY: Final = "promoted_externally"
@@ -173,7 +174,7 @@ def find_external_changes(o: Observation) -> Iterator[HealthFinding]:
             "It cannot take part in a failover, because its WAL has diverged from the cluster's.",
             f"It is stopped, captured and rejoined {when}. Use `holdfast switchover` to change the primary.",
         )
-    elif o.server.restart_reason is not None:
+    elif o.server.restart_reason is not None and o.server.restart_reason != RESTART_REQUESTED:
         detail = f"{o.server.restart_reason[0].upper()}{o.server.restart_reason[1:]}."
         hint = f"The agent restarts it {when}."
         yield HealthFinding("restart_required", Severity.ALARM, "PostgreSQL must be restarted", detail, hint)

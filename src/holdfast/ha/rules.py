@@ -188,6 +188,8 @@ def has_all_wal(o: Observation, successor: NodeReport) -> bool:
 
 
 def _complete_switchover(o: Observation) -> tuple[Action, ...]:
+    if _require_cluster_state(o).switchover_target == o.node:  # a planned restart
+        return (StartPostgres(standby=False),)
     target = o.peers.get(_require_cluster_state(o).switchover_target or "")
     report = target.report if target is not None else None
     if report is not None and report.member is not None and has_all_wal(o, report):

@@ -21,6 +21,8 @@ class DcsKeys:
         self.event_bases = f"{self.event_log_prefix}-bases/"
         self.clocks = f"{self.prefix}clocks/"
         self.policy = f"{self.prefix}policy"
+        self.config = f"{self.prefix}config"
+        self.rolling_restart = f"{self.prefix}rolling-restart"
         self.lease = f"{self.prefix}leader-lease"
         self.planned_switchover = f"{self.prefix}planned-switchover"
         self.approval = f"{self.prefix}approval"

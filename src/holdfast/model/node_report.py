@@ -165,6 +165,8 @@ class NodeReport(JsonRecord):
     cache: CacheReport | None = None
     """None if prewarming is off."""
     findings: tuple[HealthFinding, ...] = ()
+    pending_restart: tuple[str, ...] = ()
+    """Parameters and binaries that take effect at the next start of the server."""
     disk_low_bytes: int = DEFAULT_DISK_LOW_BYTES
     """The node's ``thresholds.disk_low_bytes``, for commands that do not read its settings."""
     membership: Membership | None = None

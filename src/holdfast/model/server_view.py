@@ -8,6 +8,9 @@ from enum import StrEnum
 from holdfast.model.cluster_state import Member
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
+RESTART_REQUESTED = "the operator has requested a restart"
+"""The only `ServerView.restart_reason` that is not a fault."""
+
 
 class ServerStatus(StrEnum):
     """Process state of the server."""

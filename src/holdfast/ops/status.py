@@ -54,6 +54,8 @@ class NodeStatus:
     cache: CacheReport | None = None
     """The state of buffer cache prewarming; None if it is disabled."""
     findings: tuple[HealthFinding, ...] = ()
+    pending_restart: tuple[str, ...] = ()
+    """Parameters and binaries that take effect at the next start of the server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -486,4 +488,5 @@ def _build_node_status(
         isolated=report.isolation_reason,
         cache=report.cache,
         findings=report.findings,
+        pending_restart=report.pending_restart,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
@@ -15,6 +16,7 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.config.settings import PostgresSettings
+from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.cluster_state import BARRIER_NAME, NODE_NAME, Member
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.server_view import Upstream
@@ -93,6 +95,7 @@ _COMPUTED = frozenset(
 )
 _FORBIDDEN = frozenset(
     {"data_directory", "config_file", "hba_file", "ident_file", "external_pid_file", "promote_trigger_file"}
+    | {"include", "include_dir", "include_if_exists"}
     | {"recovery_target", "recovery_target_action", "recovery_target_inclusive", "recovery_target_lsn"}
     | {"recovery_target_name", "recovery_target_time", "recovery_target_xid"}
 )
@@ -163,7 +166,7 @@ class ConfigWriter:
         """Rules that replace `postgres.hba` while the node is isolated."""
         self.agent_user: str | None = None
         """OS user for peer authentication of the agent, set while the superuser password does not match its file."""
-        self._parameters = _validate_parameters(settings.parameters)
+        self.configure(settings, ClusterConfig())
         if ignored := sorted(self._parameters.keys() & self.tls.parameters.keys()):
             _log.warning("[tls] overrides settings in postgres.parameters", names=ignored, node=node)
         self.socket = settings.socket_dir / f".s.PGSQL.{settings.port}"
@@ -173,6 +176,27 @@ class ConfigWriter:
                 f"socket path {self.socket} is {length} bytes long, but the maximum is {MAX_SOCKET_PATH_BYTES}: "
                 "choose a shorter postgres.socket_dir"
             )
+
+    def configure(self, settings: PostgresSettings, cluster_config: ClusterConfig) -> None:
+        """Use these parameters and HBA rules from the next write on. Raises `ConfigurationError` without a change."""
+        shared = _validate_parameters(cluster_config.parameters, "the cluster-wide configuration")
+        for rule in cluster_config.hba:
+            if not rule.isprintable() or rule.endswith("\\") or rule.startswith("include"):
+                raise ConfigurationError(f"invalid HBA rule {rule!r}: write one complete rule, separated by spaces")
+        self.node_parameters = _validate_parameters(settings.parameters, "postgres.parameters")
+        self._settings, self.cluster_config, self._parameters = settings, cluster_config, shared | self.node_parameters
+
+    def preview(self, settings: PostgresSettings, cluster_config: ClusterConfig) -> ConfigWriter:
+        """Return a writer for rendering the files of another configuration, without isolation. See `configure`."""
+        writer = copy.copy(self)
+        writer.isolation_hba = None
+        writer.configure(settings, cluster_config)
+        return writer
+
+    def are_parameters_outdated(self) -> bool:
+        """Return whether `holdfast.conf` exists and differs from the configured parameters."""
+        written, desired = dict(read_settings(self._layout.data_dir / CONF_FILE)), self._merge_settings(RuntimeConfig())
+        return bool(written) and any(written.get(n) != desired.get(n) for n in {*written, *desired} - _DYNAMIC)
 
     def write(self, runtime: RuntimeConfig) -> None:
         """Write all files for `runtime`: the password file first, the settings last."""
@@ -248,8 +272,9 @@ class ConfigWriter:
         return [f"--{name}={values[name].strip().lower()}" for name in _PINNED]
 
     def render_hba(self) -> str:
-        """Return the contents of `pg_hba.conf`: Holdfast's rules, then those of `postgres.hba`."""
-        extra_rules = ["# postgres.hba", *self._settings.hba]
+        """Return the contents of `pg_hba.conf`: Holdfast's rules, the cluster-wide ones, then `postgres.hba`."""
+        shared = ["# holdfast config", *self.cluster_config.hba] if self.cluster_config.hba else []
+        extra_rules = [*shared, "# postgres.hba", *self._settings.hba]
         if self.isolation_hba is not None:
             extra_rules = ["# Isolated: postgres.hba applies again when isolation ends.", *self.isolation_hba]
         return "\n".join(
@@ -431,21 +456,20 @@ def quote_setting(value: str) -> str:
     return "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def _validate_parameters(parameters: Mapping[str, str]) -> dict[str, str]:
+def _validate_parameters(parameters: Mapping[str, str], source: str) -> dict[str, str]:
     checked = {}
     for raw_name, value in parameters.items():
         name = raw_name.strip().lower()
         if name in MANAGED_SETTINGS:
-            raise ConfigurationError(f"postgres.parameters cannot set {name}: Holdfast manages it; remove the entry")
+            raise ConfigurationError(f"{source} cannot set {name}: Holdfast manages it; remove the entry")
         if not _SETTING_NAME.match(name):
-            raise ConfigurationError(f"postgres.parameters: {raw_name!r} is not the name of a PostgreSQL setting")
+            raise ConfigurationError(f"{source}: {raw_name!r} is not the name of a PostgreSQL setting")
         if "\n" in value or "\0" in value:
-            raise ConfigurationError(f"postgres.parameters: the value of {name} must be one line")
+            raise ConfigurationError(f"{source}: the value of {name} must be one line")
         allowed = _RESTRICTED.get(name)
         if allowed is not None and value.strip().lower() not in allowed:
             raise ConfigurationError(
-                f"postgres.parameters: {name} = {value!r} would break the cluster's guarantees; "
-                f"use {' or '.join(sorted(allowed))}"
+                f"{source}: {name} = {value!r} would break the cluster's guarantees; use {' or '.join(sorted(allowed))}"
             )
         checked[name] = value
     return checked

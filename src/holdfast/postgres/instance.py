@@ -92,6 +92,8 @@ class Instance:
         self.command_line: dict[str, str] = {}
         self.smart_shutdown_pid: int | None = None
         """The last postmaster that was found in a smart shutdown."""
+        self.restart_pid: int | None = None
+        """The postmaster of a standby that the operator wants restarted."""
         self.promoted_externally = False
         """The result of `is_promoted_externally` at the last `inspect_data_dir`."""
         self.log_cursor: ServerLogCursor | None = None
@@ -271,9 +273,13 @@ class Instance:
         """Return the error that the server has logged since its start, if any."""
         return self.log_cursor.find_exit_error() if self.log_cursor is not None else None
 
-    async def apply_config(self, runtime: RuntimeConfig) -> None:
-        """Write the settings, reload, and wait until new sessions use them. Raises `PostgresError`."""
+    async def apply_config(self, runtime: RuntimeConfig | None = None) -> None:
+        """Write the settings, reload, and wait until new sessions use them. Raises `PostgresError`.
+
+        Without ``runtime``, the current one is kept.
+        """
         async with self._config_lock:
+            runtime = runtime or self.runtime
             postmaster = self.require_postmaster()
             session = self.get_session("work")
             deadline_ms = self.timeouts.reload_timeout_ms

@@ -22,7 +22,7 @@ from holdfast.model.findings import ServerSample
 from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.node_health import ActivityStats, HostResources
-from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
+from holdfast.model.server_view import ABSENT_SERVER, RESTART_REQUESTED, ServerStatus, ServerView, Upstream, WalSender
 from holdfast.postgres import activity_stats, bootstrap, rejoin, replication
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.crashes import CrashMonitor, is_crashed_primary
@@ -400,6 +400,8 @@ class Server:
         if not poll.is_standby and instance.primary_history is None and instance.promoting_to is None:
             await instance.inspect_data_dir()  # it may have been promoted by another process
         if poll.is_standby:
+            if instance.restart_pid == instance.require_postmaster().pid and instance.promoting_to is None:
+                reason = reason or RESTART_REQUESTED
             if poll.walreceiver_pids:
                 instance.receive_tracker.record_walreceiver()
             else:

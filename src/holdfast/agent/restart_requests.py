@@ -1,0 +1,61 @@
+"""The route by which an operator has the agent restart its server."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from aiohttp import web
+
+from holdfast.agent.ha_loop import Agent
+from holdfast.agent.operator_requests import NOT_READY_MESSAGE
+from holdfast.api.service import ServiceRoute, build_error_response
+from holdfast.ha.restart_order import find_restart_blocker, select_own_node
+from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.server_view import ServerStatus
+from holdfast.postgres.instance import Instance
+
+
+class RestartHandler:
+    """Handler of restart requests. It only marks the server; the HA loop stops and starts it."""
+
+    def __init__(self, agent: Agent, instance: Instance, check_configuration: Callable[[], Awaitable[None]]) -> None:
+        self._agent = agent
+        self._instance = instance
+        self._check_configuration = check_configuration
+
+    async def request(self, role: str | None) -> tuple[bool, str]:
+        """Restart the server if it has ``role``. With None, only check that it would start again."""
+        if role is None:
+            await self._check_configuration()
+        o = self._agent.observation
+        if o is None or (blocker := find_restart_blocker(o)) is not None:
+            return False, NOT_READY_MESSAGE if o is None else str(blocker)
+        if role is None:
+            return True, "the server can be restarted"
+        if role != o.server.status.value:
+            return False, f"it is no longer a {role}: check `holdfast status`"
+        if o.server.status is ServerStatus.PRIMARY:
+            return await self._agent.control.switchover(None, select_own_node)
+        self._instance.restart_pid = self._instance.postmaster_pid
+        return True, "the standby restarts"
+
+
+def build_restart_route(handler: RestartHandler | None) -> ServiceRoute:
+    """Return ``POST /restart``; ``handler`` is None on a witness."""
+
+    async def handle(request: web.Request) -> web.Response:
+        try:
+            body = await request.json()
+        except ValueError:
+            body = None
+        try:
+            if handler is None:
+                raise ConfigurationError("a witness has no PostgreSQL server")
+            if body not in ({"dry_run": True}, {"role": "standby"}, {"role": "primary"}):
+                raise ConfigurationError('the body must be JSON such as {"role": "standby"} or {"dry_run": true}')
+            ok, message = await handler.request(body.get("role"))
+        except HoldfastError as error:
+            return build_error_response(error)
+        return web.json_response({"ok": ok, "message": message}, status=200 if ok else 409)
+
+    return ServiceRoute("POST", "/restart", handle, needs_cluster_token=True)

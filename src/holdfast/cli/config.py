@@ -1,0 +1,249 @@
+"""``holdfast config``."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast.cli.cluster_lookup import read_config, run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.import_pgbouncer import import_pgbouncer
+from holdfast.cli.output import (
+    StepPrinter,
+    cluster_options,
+    echo,
+    expand_commands,
+    format_timestamp,
+    json_option,
+    print_json,
+)
+from holdfast.model.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
+    from holdfast.model.cluster_config import ClusterConfig
+    from holdfast.ops.cluster_config import ConfigChangeResult, ConfigSnapshot, NodeStatuses
+
+_Values = tuple[dict[str, str], list[str]]
+"""Parameters and HBA rules."""
+
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change on every node, but do not store it.")
+
+
+@click.group(commands=[import_pgbouncer])
+def config() -> None:
+    """Manage the PostgreSQL parameters and HBA rules of all nodes."""
+
+
+@config.command()
+@cluster_options
+@json_option
+def show(as_json: bool) -> None:
+    """Show the cluster-wide configuration, the nodes that override it, and the nodes that need a restart."""
+    snapshot = _read_snapshot()
+    current = snapshot.config
+    if as_json:
+        values = {"version": current.version, "parameters": current.parameters, "hba": current.hba}
+        print_json({**values, "dcs_reachable": snapshot.revision is not None, "nodes": _to_dict(snapshot.nodes)})
+        return
+    echo(f"version {current.version}{'' if snapshot.revision is not None else ' (from the agents; etcd is down)'}")
+    for name, value in current.parameters.items():
+        echo(f"  {name} = '{value}'")
+    for rule in current.hba:
+        echo(f"  HBA rule: {rule}")
+    if not current.parameters and not current.hba:
+        echo("  no cluster-wide parameters or HBA rules are set")
+    _print_nodes(snapshot.nodes, current.version)
+
+
+@config.command("set")
+@click.argument("assignments", nargs=-1, metavar="[NAME=VALUE]...")
+@click.option("--hba", "rules", multiple=True, metavar="RULE", help="Append a pg_hba.conf line. Can be repeated.")
+@_dry_run_option
+@cluster_options
+@json_option
+def set_values(assignments: tuple[str, ...], rules: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
+    """Set PostgreSQL parameters on all nodes, as in `work_mem=64MB`, and reload the servers.
+
+    Every node first checks the result with its own PostgreSQL programs. No server is restarted.
+    """
+    if not assignments and not rules:
+        raise click.UsageError("Give NAME=VALUE or --hba RULE.")
+    values = {}
+    for assignment in assignments:
+        name, equals, value = assignment.partition("=")
+        if not equals:
+            raise ConfigurationError(f"{assignment!r} is not NAME=VALUE, such as work_mem=64MB")
+        values[name.strip().lower()] = value.strip()
+
+    def edit(current: ClusterConfig) -> _Values:
+        return current.parameters | values, list(dict.fromkeys((*current.hba, *map(str.strip, rules))))
+
+    _change(edit, dry_run, as_json)
+
+
+@config.command()
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@click.option("--hba", "rules", multiple=True, metavar="RULE", help="Remove a pg_hba.conf line. Can be repeated.")
+@_dry_run_option
+@cluster_options
+@json_option
+def unset(names: tuple[str, ...], rules: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
+    """Remove parameters or HBA rules from the cluster-wide configuration."""
+    if not names and not rules:
+        raise click.UsageError("Give NAME or --hba RULE.")
+    removed_names, removed_rules = {name.lower() for name in names}, {rule.strip() for rule in rules}
+
+    def edit(current: ClusterConfig) -> _Values:
+        if missing := sorted((removed_names - current.parameters.keys()) | (removed_rules - set(current.hba))):
+            raise ConfigurationError(f"{missing[0]!r} is not set cluster-wide: see `holdfast config show`")
+        kept = {name: value for name, value in current.parameters.items() if name not in removed_names}
+        return kept, [rule for rule in current.hba if rule not in removed_rules]
+
+    _change(edit, dry_run, as_json)
+
+
+@config.command("edit")
+@click.option("--file", type=click.Path(path_type=Path), help="Take the whole configuration from this TOML file.")
+@_dry_run_option
+@cluster_options
+@json_option
+def edit_values(file: Path | None, dry_run: bool, as_json: bool) -> None:
+    """Edit the parameters and HBA rules in $EDITOR. The change is refused if another one was made meanwhile."""
+    if file is not None:
+        values = parse_document(read_config(file, "--file"))
+        _change(lambda current: values, dry_run, as_json)
+        return
+    import tempfile
+
+    base = _read_snapshot()
+    with tempfile.NamedTemporaryFile("w", prefix="holdfast-config-", suffix=".toml", delete=False) as draft:
+        draft.write(format_document(base.config))
+    path, is_used = Path(draft.name), False
+    try:
+        click.edit(filename=draft.name)
+        edited = parse_document(read_config(path, "the edited file"))
+        _change(lambda current: edited, dry_run, as_json, base)
+        is_used = not dry_run
+    finally:
+        if is_used:
+            path.unlink()
+        else:
+            echo(expand_commands(f"Your edit is kept; apply it with `holdfast config edit --file {path}`"), err=True)
+
+
+@config.command()
+@cluster_options
+@json_option
+def history(as_json: bool) -> None:
+    """List the last 50 changes of the configuration, with their authors and the previous values."""
+    changes = _read_snapshot().config.history
+    if as_json:
+        print_json({"changes": [asdict(change) for change in changes]})
+        return
+    for change in changes:
+        echo(f"version {change.version}  {format_timestamp(change.at_ms)}  {change.author}")
+        for difference in change.differences:
+            echo(f"  {difference}")
+    if not changes:
+        echo("the configuration has never been changed")
+
+
+def format_document(current: ClusterConfig) -> str:
+    """Return the configuration as TOML for `parse_document`."""
+    import tomlkit
+
+    rules = tomlkit.array()
+    rules.extend(current.hba)
+    comment = '# hba holds pg_hba.conf lines, such as "host app app 10.0.0.0/24 scram-sha-256".\n'
+    return comment + tomlkit.dumps({"hba": rules.multiline(True), "parameters": current.parameters})
+
+
+def parse_document(text: str) -> _Values:
+    """Parse the list ``hba`` and the table ``parameters``. Raises `ConfigurationError`."""
+    try:
+        document = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigurationError(f"the configuration is not valid TOML: {error}") from error
+    table, rules = document.pop("parameters", None), document.pop("hba", [])
+    if document or not isinstance(table, dict) or not isinstance(rules, list):
+        raise ConfigurationError("the configuration must consist of `hba = [...]`, followed by a table `[parameters]`")
+    return _flatten(table, ""), [str(rule).strip() for rule in rules]
+
+
+def _flatten(table: dict[str, Any], prefix: str) -> dict[str, str]:
+    """Convert TOML values to PostgreSQL's syntax. TOML reads an extension's ``a.b = 1`` as a nested table."""
+    parameters: dict[str, str] = {}
+    for key, value in table.items():
+        name = prefix + key.lower()
+        if isinstance(value, dict):
+            parameters |= _flatten(value, f"{name}.")
+        elif isinstance(value, list):
+            raise ConfigurationError(f"parameters.{name} is a list: write a string, and put `hba` before [parameters]")
+        else:
+            parameters[name] = ("off", "on")[value] if isinstance(value, bool) else str(value)
+    return parameters
+
+
+def _read_snapshot() -> ConfigSnapshot:
+    from holdfast.ops import cluster_config
+
+    return run_with_cluster(cluster_config.read_config)
+
+
+def _change(
+    edit: Callable[[ClusterConfig], _Values], dry_run: bool, as_json: bool, base: ConfigSnapshot | None = None
+) -> None:
+    from holdfast.ops import cluster_config
+
+    async def change(cluster: ClusterClient) -> ConfigChangeResult:
+        snapshot, progress = base or await cluster_config.read_config(cluster), StepPrinter(quiet=as_json)
+        return await cluster_config.change_config(
+            cluster, snapshot, *edit(snapshot.config), dry_run=dry_run, progress=progress
+        )
+
+    result = run_with_cluster(change)
+    ok = not any(status and status.error for status in result.nodes.values())
+    if as_json:
+        print_json({"ok": ok, "dry_run": dry_run, **asdict(result), "nodes": _to_dict(result.nodes)})
+    else:
+        for difference in result.differences or ("the configuration already has these values",):
+            echo(difference)
+        for node in result.unchecked_nodes:
+            echo(f"WARNING: {node} could not check the change; it does so before it uses it")
+        if dry_run:
+            echo("dry run: nothing was changed")
+        _print_nodes(result.nodes, result.version)
+    if not ok:
+        raise click.exceptions.Exit(EXIT_FAILED)
+
+
+def _to_dict(nodes: NodeStatuses) -> dict[str, Any]:
+    return {
+        name: status and {**asdict(status), "config": {"version": status.config.version}}
+        for name, status in nodes.items()
+    }
+
+
+def _print_nodes(nodes: NodeStatuses, version: int) -> None:
+    for name, status in nodes.items():
+        if status is None:
+            echo(f"{name}: the agent does not respond")
+            continue
+        if status.error is not None:
+            state = f"keeps version {status.config.version}: {status.error}"
+        elif status.started_at is None:
+            state = "PostgreSQL does not respond"
+        else:
+            state = "up to date" if status.is_applied and status.config.version >= version else "not reloaded yet"
+        pending = f"; pending restart: {', '.join(status.pending_restart)}" if status.pending_restart else ""
+        echo(f"{name}: {state}{pending}")
+        for override in status.overrides:
+            echo(f"  {override.name} is overridden by {override.source}: '{override.value}'")
+    if any(status and status.pending_restart for status in nodes.values()):
+        echo(expand_commands("Apply the pending changes with `holdfast restart --rolling --pending`."))

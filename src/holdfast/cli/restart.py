@@ -1,0 +1,68 @@
+"""``holdfast restart`` and ``holdfast node restart``."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
+
+if TYPE_CHECKING:
+    from holdfast.ha.restart_order import RestartStep
+
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Show the steps, or why the restart would be refused.")
+_force_option = click.option("--force", is_flag=True, help="Restart a standby even if commits must wait for it.")
+
+
+@click.command()
+@click.option("--rolling", is_flag=True, help="Restart one node at a time. Required.")
+@click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
+@_dry_run_option
+@_force_option
+@cluster_options
+@json_option
+def restart(rolling: bool, pending: bool, dry_run: bool, force: bool, as_json: bool) -> None:
+    """Restart PostgreSQL on all nodes, to apply parameters or a minor upgrade.
+
+    The standbys restart first, and the primary through one switchover. To lower a limit such as max_connections, the
+    primary restarts in place before the standbys. After an interruption, run the command again to continue.
+    """
+    from holdfast.ops.restart import restart_rolling
+
+    if not rolling:
+        raise click.UsageError("Give --rolling to restart all nodes in turn, or use `holdfast node restart NAME`.")
+    progress = StepPrinter(quiet=as_json)
+    steps = run_with_cluster(
+        lambda cluster: restart_rolling(cluster, progress, only_pending=pending, dry_run=dry_run, force=force)
+    )
+    _print_steps(steps, dry_run, as_json)
+
+
+@click.command("restart")
+@click.argument("name")
+@_dry_run_option
+@_force_option
+@cluster_options
+@json_option
+def restart_one(name: str, dry_run: bool, force: bool, as_json: bool) -> None:
+    """Restart PostgreSQL on one node. A primary keeps its role, and the proxies hold new statements meanwhile."""
+    from holdfast.ops.restart import restart_node
+
+    progress = StepPrinter(quiet=as_json)
+    steps = run_with_cluster(lambda cluster: restart_node(cluster, name, progress, dry_run=dry_run, force=force))
+    _print_steps(steps, dry_run, as_json)
+
+
+def _print_steps(steps: list[RestartStep], dry_run: bool, as_json: bool) -> None:
+    if as_json:
+        print_json({"ok": True, "dry_run": dry_run, "steps": [asdict(step) for step in steps]})
+    elif not steps:
+        echo("no node needs a restart")
+    elif dry_run:
+        for number, step in enumerate(steps, 1):
+            echo(f"{number}. {step}")
+    else:
+        echo(f"restarted {', '.join(dict.fromkeys(step.node for step in steps))}")

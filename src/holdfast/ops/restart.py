@@ -1,0 +1,222 @@
+"""Planned restarts of PostgreSQL: of one node, and of all nodes in turn."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
+from holdfast.api.requests import record_audit_event
+from holdfast.config.timeouts import Timeouts
+from holdfast.ha.health_checks import is_receiving
+from holdfast.ha.restart_order import RestartMethod, RestartStep, is_needed_by_quorum, plan_rolling_restart
+from holdfast.ha.sync_standbys import CATCH_UP_BYTES
+from holdfast.model.cluster_config import NodeConfigStatus
+from holdfast.model.cluster_state import ClusterState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.model.json_record import JsonRecord
+from holdfast.ops.cluster_config import has_applied, read_config, wait_until_applied
+from holdfast.ops.switchover import dry_run_switchover, switch_over
+
+Progress = Callable[[str], None]
+
+
+@dataclass(frozen=True, slots=True)
+class RollingRestartRecord(JsonRecord):
+    """The start times of the postmasters that an unfinished rolling restart is to replace, by node."""
+
+    started_at: dict[str, str | None]
+
+
+async def restart_node(
+    cluster: ClusterClient, node: str, progress: Progress, *, dry_run: bool = False, force: bool = False
+) -> list[RestartStep]:
+    """Restart one server in its current role, and wait until it serves again. Raises `HoldfastError`.
+
+    ``force`` allows commits to wait for a standby that the quorum needs.
+    """
+    if node not in cluster.nodes:
+        raise ConfigurationError(f"there is no node {node}; the nodes are {', '.join(cluster.nodes)}")
+    is_primary = (await _require_serving(cluster)).committed.leader.node == node
+    steps = [RestartStep(node, RestartMethod.IN_PLACE if is_primary else RestartMethod.STANDBY)]
+    await _check_steps(cluster, steps, force=force)
+    if not dry_run:
+        await _run_steps(cluster, steps, progress, force=force)
+    return steps
+
+
+async def restart_rolling(
+    cluster: ClusterClient,
+    progress: Progress,
+    *,
+    only_pending: bool = False,
+    dry_run: bool = False,
+    force: bool = False,
+) -> list[RestartStep]:
+    """Restart the servers one at a time, and return the steps. Raises `HoldfastError`.
+
+    After an interruption, another call skips the nodes that have been restarted since the first one began.
+    """
+    key = DcsKeys(cluster.name).rolling_restart
+    nodes = await _wait_for_all_nodes(cluster, progress)
+    record = RollingRestartRecord({} if only_pending else {name: status.started_at for name, status in nodes.items()})
+    if (entry := await cluster.dcs().get(key)) is not None and not only_pending:
+        record = RollingRestartRecord.from_json(entry.value)
+        progress("continuing an interrupted rolling restart")
+    due = [name for name, status in nodes.items() if record.started_at.get(name) == status.started_at]
+    primary, policy = (await _require_serving(cluster)).committed.leader.node, await cluster.read_policy()
+    can_switch_over = any(policy.is_promotable(name) for name in nodes if name != primary)
+    steps = plan_rolling_restart(primary, nodes, due, can_switch_over=can_switch_over)
+    progress("checking that the nodes can be restarted")
+    await _check_steps(cluster, steps, force=force)
+    if dry_run:
+        return steps
+    if not only_pending:
+        await cluster.dcs().put(key, record.to_json())
+    await _run_steps(cluster, steps, progress, force=force)
+    if not only_pending:
+        await cluster.dcs().delete(key)
+    for name, status in (await read_config(cluster)).nodes.items():
+        if status is not None and status.pending_restart:
+            raise HoldfastError(
+                f"{name} still needs a restart for {', '.join(status.pending_restart)}. A standby keeps the primary's "
+                "higher limits: compare the nodes with `holdfast config show`, and run the command again"
+            )
+    return steps
+
+
+async def _wait_for_all_nodes(cluster: ClusterClient, progress: Progress) -> Mapping[str, NodeConfigStatus]:
+    """Return each node's status once it has the current configuration. An interrupted step may still be running."""
+    snapshot = await read_config(cluster)
+    for name, status in snapshot.nodes.items():
+        if status is None:
+            raise HoldfastError(f"cannot restart the cluster: the agent of {name} does not respond; start it first")
+    for name in cluster.nodes:
+        await _wait_until_serving(cluster, name, None, progress)
+    nodes = {}
+    for name, status in (await wait_until_applied(cluster, snapshot.config)).items():
+        if status is None or status.started_at is None or not has_applied(status, snapshot.config):
+            raise HoldfastError(f"{name} has not applied the current configuration: see `holdfast config show`")
+        nodes[name] = status
+    return nodes
+
+
+async def _require_serving(cluster: ClusterClient) -> ClusterState:
+    state = await cluster.read_cluster_state()
+    if state is None or state.leader is None:
+        raise HoldfastError("cannot restart: there is no primary; see `holdfast status`")
+    return state
+
+
+async def _check_steps(cluster: ClusterClient, steps: list[RestartStep], *, force: bool) -> None:
+    """Raise `HoldfastError` if a step would be refused, or a server would not start again."""
+    for step in steps:
+        if step.method is RestartMethod.STANDBY and not force:
+            await _check_quorum(cluster, step.node)
+    await asyncio.gather(*(_request_restart(cluster, node, dry_run=True) for node in {step.node for step in steps}))
+
+
+async def _check_quorum(cluster: ClusterClient, node: str) -> None:
+    quorum, reports = (await _require_serving(cluster)).committed.quorum, await cluster.fetch_voter_reports()
+    streaming = [r.member for r in reports.values() if r is not None and r.member is not None and is_receiving(r)]
+    if is_needed_by_quorum(node, quorum, streaming):
+        raise HoldfastError(
+            f"cannot restart {node}: too few other standbys stream to confirm commits ({quorum}). "
+            "Restore another standby, or use --force to let commits wait during the restart"
+        )
+
+
+async def _request_restart(cluster: ClusterClient, node: str, **body: object) -> None:
+    try:
+        reply = await cluster.agent_client(node).submit("/restart", body, cluster.timeouts.local_start_timeout_ms)
+    except AgentUnavailableError as error:
+        raise HoldfastError(f"cannot restart {node}: its agent does not respond ({error})") from error
+    if not reply.ok:
+        raise HoldfastError(f"cannot restart {node}: {reply.message}")
+
+
+async def _run_steps(cluster: ClusterClient, steps: list[RestartStep], progress: Progress, *, force: bool) -> None:
+    for number, step in enumerate(steps, 1):
+        progress(f"step {number} of {len(steps)}: {step}")
+        is_standby = step.method is RestartMethod.STANDBY
+        if ((await _require_serving(cluster)).committed.leader.node == step.node) is is_standby:
+            raise HoldfastError("the primary has changed: check `holdfast status`, and run the command again")
+        before = await cluster.agent_client(step.node).fetch_config_status()
+        if is_standby and not force:
+            await _check_quorum(cluster, step.node)
+        await record_audit_event(cluster, "restart.requested", node=step.node, method=step.method.value)
+        if step.method is RestartMethod.SWITCHOVER:
+            await _wait_for_switchover_target(cluster)
+            progress(await switch_over(cluster, None))
+        else:
+            await _request_restart(cluster, step.node, role="standby" if is_standby else "primary")
+        streaming = [] if is_standby else [s.node for s in steps if s.node != step.node]
+        status = await _wait_until_serving(cluster, step.node, before.started_at, progress)
+        for other in dict.fromkeys(streaming):  # a standby learns of lower limits by replaying the primary's WAL
+            await _wait_until_serving(cluster, other, None, progress)
+        pending = f"; still pending: {', '.join(status.pending_restart)}" if status.pending_restart else ""
+        progress(f"{step.node} runs PostgreSQL {status.server_version}{pending}")
+
+
+async def _wait_for_switchover_target(cluster: ClusterClient) -> None:
+    """Give the primary's agent time to see that the last standby is back. The switchover reports a lasting refusal."""
+
+    async def is_eligible() -> bool:
+        with contextlib.suppress(HoldfastError):
+            return bool(await dry_run_switchover(cluster, None))
+        return False
+
+    await _poll(cluster, is_eligible, Timeouts.config_check_timeout_ms)
+
+
+async def _wait_until_serving(
+    cluster: ClusterClient, node: str, old_start: str | None, progress: Progress
+) -> NodeConfigStatus:
+    """Wait until a postmaster other than the one of ``old_start`` accepts writes, or has caught up as a standby."""
+    target_lsn: int | None = None
+
+    async def is_serving() -> bool:
+        nonlocal target_lsn
+        if (await cluster.agent_client(node).fetch_config_status()).started_at in (None, old_start):
+            return False
+        state, primary = await cluster.read_cluster_state(), await cluster.find_serving_primary()
+        if state is None or primary is None or state.switchover_target is not None:
+            return False
+        if primary == node:
+            return True
+        own, source = [await cluster.agent_client(name).fetch_report() for name in (node, primary)]
+        sender = next((r for r in source.replicas if r.member == own.member and r.state == "streaming"), None)
+        if sender is None or source.position is None or not is_receiving(own):
+            return False
+        target_lsn = target_lsn or source.position.lsn
+        is_member = own.member in state.committed.quorum.members
+        return (
+            (own.replay_lsn or 0) >= target_lsn
+            and source.position.lsn - (sender.flush_lsn or 0) <= CATCH_UP_BYTES
+            and (is_member or not (await cluster.read_policy()).is_promotable(node))
+        )
+
+    timeout_ms, first_ms = cluster.timeouts.local_start_timeout_ms, 2000
+    if not await _poll(cluster, is_serving, first_ms):
+        progress(f"waiting for {node} to serve")
+        if not await _poll(cluster, is_serving, timeout_ms):
+            raise HoldfastError(
+                f"{node} is not serving after {timeout_ms // 1000} s, so no further node is restarted: "
+                "check `holdfast status`, and run the command again to continue"
+            )
+    return await cluster.agent_client(node).fetch_config_status()
+
+
+async def _poll(cluster: ClusterClient, condition: Callable[[], Awaitable[bool]], timeout_ms: int) -> bool:
+    deadline = time.monotonic() + timeout_ms / 1000
+    while time.monotonic() < deadline:
+        with contextlib.suppress(AgentUnavailableError, DcsUnavailableError):
+            if await condition():
+                return True
+        await asyncio.sleep(4 * cluster.timeouts.local_poll_interval_ms / 1000)
+    return False

@@ -1,0 +1,173 @@
+"""Validation of a configuration by a trial start of the real postmaster.
+
+The trial runs in a temporary directory with the node's configuration files and control file, but no data or WAL. The
+postmaster checks the parameters, loads the preload libraries, the certificates and ``pg_hba.conf``, and launches the
+startup process. That process then fails for lack of WAL, which shows that everything before it was accepted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.postgres.config import CONF_FILE, ConfigWriter, RuntimeConfig, quote_setting, read_settings
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.programs import run_program
+from holdfast.system.files import make_directory, write_atomically
+from holdfast.system.threads import run_in_thread
+
+AUTO_CONF_FILE: Final = "postgresql.auto.conf"
+_PREFIX: Final = "config-check-"
+_DIRECTORIES: Final = ("base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc")
+_NOT_LINKED: Final = re.compile(r"postmaster\.|backup_|tablespace_map|current_logfiles|.*\.signal\Z")
+_MESSAGE: Final = re.compile(r"^(LOG|WARNING|ERROR|FATAL|DETAIL|HINT|CONTEXT): +(.*)$", re.MULTILINE)
+_ROUTINE: Final = re.compile(r"starting PostgreSQL|listening on|database system is shut|.* contains errors")
+_HBA_LOCATION: Final = re.compile(r'line (\d+) of configuration file "[^"]*pg_hba\.conf"')
+_FILE_LOCATION: Final = re.compile(r' in file "[^"]*" line \d+')
+_SLOTS_QUERY: Final = "SELECT count(*), count(*) FILTER (WHERE slot_type = 'logical') FROM pg_replication_slots"
+
+
+async def check_configuration(instance: Instance, writer: ConfigWriter, installation: Installation) -> None:
+    """Verify that ``installation`` would start with the files of ``writer``. This requires a data directory.
+
+    Raises `ConfigurationError` with PostgreSQL's message, `HostEnvironmentError` and `PostgresError`.
+    """
+    if not instance.layout.is_complete():
+        return
+    try:
+        directory = await run_in_thread(_create_directory, instance, writer)
+        try:
+            async with asyncio.timeout(instance.timeouts.config_check_timeout_ms / 1000):
+                await _check_capacity(instance, installation, directory)
+                await _start_postmaster(instance, installation, directory)
+                if extra := await run_in_thread(_find_unchecked_values, directory, writer):
+                    await run_in_thread(_append_settings, instance, directory / AUTO_CONF_FILE, extra)
+                    await _start_postmaster(instance, installation, directory)
+        finally:
+            await run_in_thread(_remove_directories, instance)
+    except TimeoutError as error:
+        raise HostEnvironmentError("could not check the configuration: the trial start timed out") from error
+    except OSError as error:
+        raise HostEnvironmentError(f"could not check the configuration: {error}") from error
+
+
+def _create_directory(instance: Instance, writer: ConfigWriter) -> Path:
+    data_dir, user = instance.layout.data_dir, instance.user
+    directory = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=instance.layout.agent_dir)) / "data"
+    directory.parent.chmod(0o711)
+    make_directory(directory, user)
+    for name in _DIRECTORIES:
+        make_directory(directory / name, user)
+    control = b""
+    while control != (control := (data_dir / "global" / "pg_control").read_bytes()):
+        pass  # a read can overlap the server's write
+    contents: dict[str, bytes | str] = {
+        "global/pg_control": control,
+        "postgresql.conf": (data_dir / "postgresql.conf").read_bytes() + f"\ninclude '{CONF_FILE}'\n".encode(),
+        AUTO_CONF_FILE: path.read_bytes() if (path := data_dir / AUTO_CONF_FILE).exists() else b"",
+        CONF_FILE: writer.render(RuntimeConfig()),
+        "pg_hba.conf": writer.render_hba(),
+    }
+    for name, content in contents.items():
+        write_atomically(directory / name, content, user)
+    for path in data_dir.iterdir():  # included files and certificates
+        if path.name not in contents and not _NOT_LINKED.match(path.name) and (path.is_file() or path.suffix == ".d"):
+            (directory / path.name).symlink_to(path)
+    return directory
+
+
+def _remove_directories(instance: Instance) -> None:
+    """Remove the trial directory, and any that a killed agent has left."""
+    for path in instance.layout.agent_dir.glob(f"{_PREFIX}*"):
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def _find_unchecked_values(directory: Path, writer: ConfigWriter) -> dict[str, str]:
+    """Return settings that make a second trial cover overridden values, and libraries that only backends load."""
+    effective = dict([*read_settings(directory / CONF_FILE), *read_settings(directory / AUTO_CONF_FILE)])
+    extra = {name: value for name, value in writer.cluster_config.parameters.items() if effective[name] != value}
+    values = effective | extra
+    plugins = [name.strip() for name in values.get("local_preload_libraries", "").split(",") if name.strip()]
+    libraries = [values.get("session_preload_libraries"), values.get("archive_library")]
+    libraries += [name if "/" in name else f"$libdir/plugins/{name}" for name in plugins]
+    if any(libraries):
+        libraries.append(values.get("shared_preload_libraries"))
+        extra["shared_preload_libraries"] = ",".join(filter(None, libraries))
+    return extra
+
+
+def _append_settings(instance: Instance, path: Path, settings: Mapping[str, str]) -> None:
+    lines = "".join(f"\n{name} = {quote_setting(value)}" for name, value in settings.items())
+    write_atomically(path, path.read_bytes() + f"{lines}\n".encode(), instance.user)
+
+
+def _build_options(directory: Path) -> list[str]:
+    """Return options that keep the trial away from the files, ports and logs of the real server."""
+    settings = {
+        "data_directory": directory,
+        "hba_file": directory / "pg_hba.conf",
+        "external_pid_file": directory / "external.pid",
+        "listen_addresses": "",
+        "unix_socket_directories": f"@holdfast-{directory.parent.name}",
+        "logging_collector": "off",
+        "log_line_prefix": "",
+        "log_min_messages": "warning",
+        "log_error_verbosity": "default",
+        "huge_pages": "off",
+    }
+    return ["-D", str(directory), *(f"--{name}={value}" for name, value in settings.items())]
+
+
+async def _check_capacity(instance: Instance, installation: Installation, directory: Path) -> None:
+    """Check what depends on the host's memory and on the server's replication slots, which the trial lacks."""
+
+    async def read(name: str) -> str:
+        result = await run_program(installation, ["postgres", "-C", name, *_build_options(directory)], instance.user)
+        if result.status != 0:
+            raise ConfigurationError(_extract_error(result.stderr, "") or result.last_error)
+        return result.stdout.strip()
+
+    if installation.major >= 15:
+        needed_mib = int(await read("shared_memory_size"))
+    else:
+        needed_mib = int(await read("shared_buffers")) // 128
+    if needed_mib > (total_mib := psutil.virtual_memory().total // 1024**2):
+        raise ConfigurationError(
+            f"PostgreSQL would need {needed_mib} MB of shared memory, but the host has {total_mib} MB: "
+            "lower shared_buffers or max_connections"
+        )
+    if not (instance.running and instance.has_accepted_connection):
+        return
+    ((slots, logical_slots),) = await instance.get_session("configuration").fetch(_SLOTS_QUERY)
+    if slots > int(await read("max_replication_slots")):
+        raise ConfigurationError(f"{slots} replication slots exist: raise max_replication_slots, or drop slots")
+    if logical_slots and await read("wal_level") != "logical":
+        raise ConfigurationError("logical replication slots exist: keep wal_level = logical, or drop them")
+
+
+async def _start_postmaster(instance: Instance, installation: Installation, directory: Path) -> None:
+    command = ["postgres", *_build_options(directory), "--shared_buffers=16MB"]
+    result = await run_program(installation, command, instance.user)
+    if "startup process" not in result.stderr:
+        hba = await run_in_thread((directory / "pg_hba.conf").read_text)
+        raise ConfigurationError(_extract_error(result.stderr, hba) or result.last_error)
+
+
+def _extract_error(output: str, hba: str) -> str:
+    """Return PostgreSQL's messages as one line, with the text of an HBA rule instead of its place in the trial file."""
+    rules, parts = hba.splitlines(), []
+    for level, text in _MESSAGE.findall(re.sub(r"^\d{4}-.*? \[\d+\] ", "", output, flags=re.MULTILINE)):
+        if (location := _HBA_LOCATION.match(text)) and int(location[1]) <= len(rules):
+            parts.append(f'in HBA rule "{rules[int(location[1]) - 1]}"')
+        elif not _ROUTINE.match(text) and not (parts and "pg_hba.conf" in text):
+            parts.append(f"({text})" if level in ("DETAIL", "HINT") else _FILE_LOCATION.sub("", text))
+    return " ".join(parts)

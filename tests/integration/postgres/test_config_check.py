@@ -1,0 +1,75 @@
+"""Validation of a configuration by the real server programs, and detection of pending restarts."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus, ParameterOverride
+from holdfast.model.errors import ConfigurationError
+from holdfast.postgres.config_check import check_configuration
+from holdfast.postgres.config_status import add_server_status, find_overrides
+from tests.support.postgres.lab import Lab
+
+pytestmark = pytest.mark.live
+
+REJECTED = {
+    'unrecognized configuration parameter "work_memory"': ClusterConfig({"work_memory": "1MB"}),
+    'invalid value for parameter "shared_buffers": "lots"': ClusterConfig({"shared_buffers": "lots"}),
+    'invalid value for parameter "work_mem": "overridden"': ClusterConfig({"work_mem": "overridden"}),
+    "cannot set fsync": ClusterConfig({"fsync": "off"}),
+    "cannot set include": ClusterConfig({"include": "/etc/passwd"}),
+    "would break the cluster's guarantees": ClusterConfig({"synchronous_commit": "off"}),
+    "must be less than": ClusterConfig({"max_connections": "5"}),
+    "MB of shared memory": ClusterConfig({"shared_buffers": "7TB"}),
+    'could not access file "missing"': ClusterConfig({"shared_preload_libraries": "missing"}),
+    'could not access file "absent"': ClusterConfig({"session_preload_libraries": "absent"}),
+    'method "scram" in HBA rule "host all all all scram"': ClusterConfig(hba=("host all all all scram",)),
+    "one complete rule": ClusterConfig(hba=("host all all all reject\nlocal all all trust",)),
+}
+
+
+async def test_trial_start_rejects_invalid_configurations_and_changes_nothing(lab: Lab) -> None:
+    instance = (await lab.primary(parameters={"work_mem": "2MB"})).instance
+    files = set(instance.layout.agent_dir.iterdir()), (lab.data_dir("a") / "holdfast.conf").read_text()
+
+    async def check(config: ClusterConfig) -> None:
+        writer = instance.configuration.preview(instance.settings, config)
+        await check_configuration(instance, writer, instance.installation)
+
+    for message, config in REJECTED.items():
+        with pytest.raises(ConfigurationError, match=message):
+            await check(config)
+    await check(ClusterConfig({"work_mem": "8MB", "shared_preload_libraries": "plpgsql"}, ("host all all all reject",)))
+    assert (set(instance.layout.agent_dir.iterdir()), (lab.data_dir("a") / "holdfast.conf").read_text()) == files
+    assert await lab.execute("a", "SHOW work_mem") == [("2MB",)]
+
+
+async def test_status_names_pending_restarts_and_overridden_values(lab: Lab) -> None:
+    instance = (await lab.primary(parameters={"work_mem": "2MB"})).instance
+
+    async def apply(**parameters: str) -> NodeConfigStatus:
+        instance.configuration.configure(instance.settings, ClusterConfig(parameters))
+        await instance.apply_config()
+        return await add_server_status(instance, NodeConfigStatus(ClusterConfig()))
+
+    await lab.execute("a", "ALTER SYSTEM SET temp_buffers = '9MB'")
+    status = await apply(
+        max_locks_per_transaction="999",
+        max_wal_senders="15",
+        synchronous_commit="remote_apply",
+        work_mem="8MB",
+        temp_buffers="16MB",
+    )
+    assert status.pending_restart == ("max_locks_per_transaction", "max_wal_senders", "synchronous_commit")
+    assert (status.pending_increases, status.pending_decreases) == (
+        ("max_locks_per_transaction",),
+        ("max_wal_senders",),
+    )
+    assert find_overrides(instance) == (
+        ParameterOverride("work_mem", "2MB", "postgres.parameters"),
+        ParameterOverride("temp_buffers", "9MB", "ALTER SYSTEM"),
+    )
+    assert await lab.execute("a", "SELECT current_setting('work_mem'), current_setting('temp_buffers')") == [
+        ("2MB", "9MB")
+    ]
+    assert (await apply()).pending_restart == ()
