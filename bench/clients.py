@@ -75,8 +75,6 @@ def create_role(cluster: LocalCluster, primary: str) -> str:
     with psycopg.connect(cluster.superuser_dsn(primary, "postgres"), autocommit=True) as connection:
         verifier = connection.pgconn.encrypt_password(password.encode(), ROLE.encode(), b"scram-sha-256").decode()
         connection.execute(f"CREATE ROLE {ROLE} SUPERUSER LOGIN PASSWORD '{verifier}'".encode())
-    with cluster.layout.users_file.open("a") as users:
-        users.write(f"{ROLE} {password}\n")
     return password
 
 

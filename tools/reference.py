@@ -67,7 +67,7 @@ BASIC_SETTINGS = {
         "api.host", "api.port", "api.token_file", "witness.name", "witness.replication_password_file",
     ),
     "Proxy (in addition to `cluster.name` and `dcs.endpoints`)": (
-        "proxy.host", "proxy.write_port", "proxy.read_port", "proxy.api_port", "proxy.users_file",
+        "proxy.host", "proxy.write_port", "proxy.read_port", "proxy.api_port", "proxy.auth_token_file",
         "proxy.agent_token_file", "proxy.pool_mode", "proxy.default_pool_size", "proxy.max_client_conn",
     ),
     "Policy": ("durability", "synchronous_node_count", "max_failover_lag_bytes", "promotion", "NODE.promotable"),

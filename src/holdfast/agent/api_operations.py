@@ -13,6 +13,7 @@ from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
 from holdfast.model.replication_progress import ReplicationProgress
+from holdfast.model.role_lookup import RoleLookup
 from holdfast.model.topology import ClusterTopology
 
 
@@ -43,6 +44,11 @@ OPERATIONS: Final = {
     "GET /topology": Operation("Return the cluster's processes and their addresses.", response=ClusterTopology),
     "GET /events": Operation("Return the agent's recent events, one per line.", media_type="application/x-ndjson"),
     "GET /replication": Operation("Return the primary's replication progress.", response=ReplicationProgress),
+    "GET /role": Operation(
+        "Return a role's SCRAM secret and the HBA rules. Internal to the proxies, which use `api.auth_token_file`.",
+        {"name": "Name of the role."},
+        response=RoleLookup,
+    ),
     "GET /hot": Operation("Return the list of blocks that standbys prewarm.", media_type="text/plain"),
     "GET /lost": Operation("List the node's reports of lost transactions.", response=list[LostTransactionReport]),
     "GET /lost/file": _describe_download("Download a file of lost rows."),

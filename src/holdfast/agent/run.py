@@ -23,6 +23,7 @@ from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
+from holdfast.agent.role_lookup import build_role_route
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness
 from holdfast.agent.worker_service import WorkerService
@@ -146,6 +147,7 @@ def build_service_routes(
         ServiceRoute("GET", "/topology", handle_topology),
         WorkerService(None if instance is None else get_environment).route,
         WorkerService(None if instance is None else get_environment, read_only=True).route,
+        build_role_route(instance),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),

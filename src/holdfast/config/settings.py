@@ -184,6 +184,8 @@ class ApiSettings(SecuredSection):
     is accepted, and the first is sent. Changes apply without a restart."""
     read_token_file: Path | None = None
     """File with a read-only token for applications, proxies and commands that change nothing."""
+    auth_token_file: Path | None = None
+    """File with the token with which proxies read the SCRAM secrets of roles. Do not give it to applications."""
 
     @property
     def url(self) -> str:
@@ -412,8 +414,12 @@ class ListenerSettings(SecuredSection):
     """Addresses and networks of load balancers, whose connections must begin with a PROXY protocol header."""
     auth_type: Literal["scram-sha-256", "trust"] = "scram-sha-256"
     """Client authentication method."""
-    users_file: Path
-    """File with lines of `user password-or-SCRAM-secret`; also used to log in to the servers."""
+    auth_token_file: Path | None = None
+    """File with the agents' `api.auth_token_file` token. The proxy then looks roles up in PostgreSQL and applies its
+    HBA rules."""
+    users_file: Path | None = None
+    """File with lines of `user password-or-SCRAM-secret`; also used to log in to the servers. With `auth_token_file`,
+    it applies only to the admin console."""
     auth_user: str | None = None
     """User that runs `auth_query` for users not in `users_file`. Its own password must be in that file."""
     auth_query: str = (
@@ -425,7 +431,7 @@ class ListenerSettings(SecuredSection):
     auth_dbname: str = "postgres"
     """Database in which `auth_query` runs."""
     auth_cache_ttl_s: float = Field(3600, ge=0)
-    """Maximum age of a cached `auth_query` result that is used while no server is available."""
+    """Maximum age of a cached lookup result that is used while no server is available."""
     pool_mode: PoolMode = "session"
     """Period for which a client keeps a server connection."""
     pool_mode_overrides: dict[str, PoolMode] = Field({})
@@ -478,6 +484,18 @@ class ListenerSettings(SecuredSection):
         certificate = {} if has_certificate else {"tls_cert_file": tls.cert_file, "tls_key_file": tls.key_file}
         verification = {"tls_ca_file": tls.ca_file, "server_tls_ca_file": tls.ca_file}
         return {"tls_mode": "require", "server_tls_mode": "verify-full", **certificate, **verification}
+    @model_validator(mode="after")
+    def _validate_authentication(self) -> ListenerSettings:
+        if self.auth_token_file is None and self.users_file is None:
+            raise ValueError("no client could log in: set proxy.auth_token_file or proxy.users_file")
+        if self.auth_token_file is not None and (self.auth_user is not None or self.auth_type == "trust"):
+            raise ValueError('auth_user and auth_type = "trust" need proxy.users_file instead of proxy.auth_token_file')
+        return self
+
+    @property
+    def looks_up_users(self) -> bool:
+        """True if credentials come from the servers, through the agents or `auth_query`."""
+        return self.auth_token_file is not None or self.auth_user is not None
 
     def get_pool_mode(self, user: str, database: str) -> PoolMode:
         """Return the pool mode of a user and database; the most specific override applies."""

@@ -18,6 +18,7 @@ from holdfast.config.policy import ReadRoute
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.role_lookup import LoginAttempt, find_hba_refusal
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.scram import AuthenticationError, ChannelBindingError, ScramServer
 from holdfast.pgwire.startup import (
@@ -38,7 +39,7 @@ from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
-from holdfast.proxy.net.preamble import PreambleReader, is_in_networks
+from holdfast.proxy.net.preamble import PreambleReader, is_in_networks, parse_host
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
 from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perform_handshake
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
@@ -387,6 +388,29 @@ class ProxyClient(asyncio.Protocol):
                 m.fatal("53300", "too many clients", hint="Try again later, or raise proxy.max_client_conn.")
             )
 
+    async def _look_up_user(self, login: StartupMessage) -> UserRegistry:
+        """Return the registry with the user's current credentials, after applying the server's HBA rules."""
+        users = self._context.users
+        if login.database == CONSOLE_DATABASE and users.console_users and login.user in users.console_users:
+            return users.console_users
+        await self._endpoint.auth_query.refresh_user(login.user, self._context.login_throttle)
+        if self._endpoint.routing.auth_token is None:
+            return users
+        tls = self._transport and self._transport.get_extra_info("ssl_object")
+        host, member_of = parse_host(self._address), users.get_memberships(login.user) or frozenset()
+        attempt = LoginAttempt(host, login.user, login.database, member_of, bool(tls), bool(tls and tls.getpeercert()))
+        if (reason := find_hba_refusal(users.hba_rules, attempt)) is None:
+            return users
+        self._context.login_log_limit.write(
+            log.info, "client.refused_by_hba", user=login.user, address=self._address, reason=reason
+        )
+        text = (
+            f'pg_hba.conf does not admit host "{host}", user "{login.user}", database "{login.database}", '
+            f"{'SSL encryption' if tls else 'no encryption'}"
+        )
+        hint = "The proxy applies the server's rules to the client's address. Its log names the line."
+        raise _LoginRejectedError(m.fatal("28000", text, hint=hint))
+
     async def _authenticate(self, login: StartupMessage) -> None:
         self._check_client_limit(login)
         if login.parameters.get("replication", "false").lower() not in ("false", "off", "no", "0"):
@@ -397,8 +421,7 @@ class ProxyClient(asyncio.Protocol):
         if login.needs_negotiation:
             self.write(m.negotiate_version(min(login.minor, MAX_MINOR_VERSION), login.unknown_options))
         refusal = m.fatal("28P01", f'password authentication failed for user "{login.user}"')
-        users = self._context.users
-        await self._endpoint.auth_query.refresh_user(login.user, self._context.login_throttle)
+        users = await self._look_up_user(login)
         self._user = users.find_valid_user(login.user)
         if self._context.uses_trust_auth:
             if self._user is None:

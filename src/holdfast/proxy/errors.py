@@ -132,7 +132,7 @@ def build_ambiguous_snapshot_error(snapshot: str) -> m.ErrorReport:
 
 
 def build_auth_query_error() -> m.ErrorReport:
-    hint = "Check proxy.auth_user and proxy.auth_query, and see the proxy log."
+    hint = "Check proxy.auth_token_file, or proxy.auth_user and proxy.auth_query, and see the proxy log."
     return m.fatal("28000", "could not run authentication query", hint=hint)
 
 

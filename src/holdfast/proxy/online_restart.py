@@ -317,7 +317,7 @@ class TakeoverClient:
         for port, baseline in self._greeting.get("baseline", {}).items():  # optional
             proxy.endpoints[EndpointKind(port)].admission.import_baseline(baseline)
         for user, keys in self.parse_user_keys():
-            if user in proxy.users or proxy.settings.proxy.auth_user is not None:
+            if user in proxy.users or proxy.settings.proxy.looks_up_users:
                 proxy.users.import_keys(user, keys)
         self._takeover_task = asyncio.create_task(self._take_over(proxy))
 

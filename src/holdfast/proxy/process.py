@@ -24,7 +24,7 @@ async def run_proxy(
     With ``take_over``, replace the proxy that is running at the same address. Raises `ConfigurationError` or
     `HostEnvironmentError` if the proxy cannot start.
     """
-    proxy = Proxy(settings, dcs, UserRegistry.load(settings.proxy.users_file), read_settings)
+    proxy = Proxy(settings, dcs, UserRegistry.from_settings(settings.proxy), read_settings)
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):

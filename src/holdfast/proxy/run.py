@@ -72,6 +72,7 @@ from holdfast.proxy.throttle.primary_load import poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
 from holdfast.security.tls import check_certificates, read_expiry
+from holdfast.security.tokens import Tokens
 from holdfast.system import systemd
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
@@ -260,6 +261,7 @@ class Proxy:
             endpoint.pools.close()
             await endpoint.commit_tracker.close()
             await endpoint.commit_verifier.close()
+            await endpoint.auth_query.close()
         await _cancel_task(self._watch_task)
         await _cancel_task(self._close_idle_task)
         was_publishing = await _cancel_task(self._health_report_task)
@@ -530,7 +532,9 @@ class Proxy:
         proxy = settings.proxy
         read_expiry(settings.tls)  # an error in [tls] names those settings, not the ones that default to them
         tls, server_tls = watch_frontend_context(proxy), ServerTls.from_settings(proxy)
-        self.routing.agent_token = AgentToken(proxy.agent_token_file)
+        path = proxy.auth_token_file
+        auth_tokens = Tokens() if path is None else Tokens.from_file(path, "proxy.auth_token_file")
+        self.routing.agent_token, self.routing.auth_tokens = AgentToken(proxy.agent_token_file), auth_tokens
         self.routing.agent_token.log_findings()
         self.routing.agent_tls = settings.tls
         self.settings, self.tls, self.uses_trust_auth = settings, tls, proxy.auth_type == "trust"

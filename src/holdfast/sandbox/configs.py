@@ -28,7 +28,7 @@ from holdfast.config.settings import (
 )
 from holdfast.config.toml_writer import to_toml
 from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
-from holdfast.sandbox.layout import APP_USER, LOOPBACK, OPERATOR_NAME, PROXY_NAME, ClusterFile, ClusterLayout
+from holdfast.sandbox.layout import LOOPBACK, OPERATOR_NAME, PROXY_NAME, ClusterFile, ClusterLayout
 from holdfast.system.files import write_atomically
 
 _HOST_SPECIFIC_KEYS = {
@@ -120,8 +120,8 @@ def _build_tls_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
 
 
 def _build_api_settings(layout: ClusterLayout, port: int, **host: Any) -> ApiSettings:
-    read_token = layout.secret_file("read-token")
-    tokens = {"read_token_file": read_token} if read_token.exists() else {}
+    files = {f"{name}_token_file": layout.secret_file(f"{name}-token") for name in ("read", "auth")}
+    tokens: dict[str, Any] = {setting: path for setting, path in files.items() if path.exists()}
     return ApiSettings(port=port, token_file=layout.secret_file("api-token"), **tokens, **host)
 
 
@@ -134,6 +134,10 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
     overrides: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
     if file.pool_mode != "session":
         overrides["pool_mode"] = file.pool_mode
+    if layout.users_file.exists():  # created by an earlier version
+        overrides["users_file"] = layout.users_file
+    else:
+        overrides["auth_token_file"] = layout.secret_file("auth-token")
     token = "read-token" if layout.secret_file("read-token").exists() else "api-token"  # the read token is optional
     return ProxySettings(
         cluster=ClusterSettings(name=file.cluster, nodes=file.nodes),
@@ -141,9 +145,8 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
             write_port=file.ports.write,
             read_port=file.ports.read,
             api_port=file.ports.proxy_api,
-            users_file=layout.users_file,
             agent_token_file=layout.secret_file(token),
-            admin_users=(APP_USER,),
+            admin_users=("postgres",),
             **overrides,
         ),
         tls=_build_tls_settings(layout, file, name),

@@ -48,7 +48,7 @@ _SOCKET_NAME_BYTES = len("/.s.PGSQL.65535")
 _STRICT = ConfigDict(extra="forbid", strict=True)
 _Port = Annotated[int, Field(ge=1, le=65_535)]
 
-SECRETS = ("superuser", "replication", "api-token", "read-token", "app")
+SECRETS = ("superuser", "replication", "api-token", "read-token", "auth-token", "app")
 APP_USER = "app"
 APP_DATABASE = "app"
 PROXY_NAME = "proxy"
@@ -380,7 +380,6 @@ def make_directories(layout: ClusterLayout, file: ClusterFile, owner: tuple[int,
         _make_directory(layout.agent_log(file.witness).parent, 0o700)
     for name in SECRETS:
         write_atomically(layout.secret_file(name), secrets.token_urlsafe(24) + "\n", None, synced=True)
-    write_atomically(layout.users_file, f"{APP_USER} {layout.read_secret('app')}\n", None, synced=True)
     layout.save(file)
     return file
 

@@ -365,7 +365,7 @@ def test_secret_expires_at_valid_until() -> None:
 def test_unsupported_secret_invalidates_cached_user() -> None:
     users = UserRegistry.parse("")
     users.update_queried_user("app", "a password")
-    with pytest.raises(ConfigurationError, match="result for user 'app': md5 secrets are not supported"):
+    with pytest.raises(ConfigurationError, match="password of role 'app': md5 secrets are not supported"):
         users.update_queried_user("app", "md5" + "0" * 32)
     assert not users.get_secret("app")[1]
 

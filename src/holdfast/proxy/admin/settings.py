@@ -63,7 +63,7 @@ def reload(proxy: ProxyView) -> list[str]:
     Raises `ConfigurationError` without changing anything.
     """
     settings = proxy.read_settings()
-    users = UserRegistry.load(settings.proxy.users_file)
+    users = UserRegistry.from_settings(settings.proxy)
     pending_restart = proxy.configure(settings)
     proxy.users.replace_users(users)
     return pending_restart

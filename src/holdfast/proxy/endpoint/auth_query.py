@@ -1,4 +1,4 @@
-"""Lookup of credentials with ``proxy.auth_query``, for users that are not in the users file.
+"""Lookup of credentials through the agents, or with ``proxy.auth_query`` for users that are not in the users file.
 
 The query runs at every login, because a SCRAM exchange that began with an outdated salt cannot be restarted. Logins
 that are waiting when the query is sent share its result. Cached credentials are used only if the query cannot run, so
@@ -23,6 +23,7 @@ from holdfast.model.session_options import build_parameters
 from holdfast.pgwire.messages import ErrorReport
 from holdfast.proxy.endpoint.holds import HoldFailedError, ServerRequester
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.endpoint.role_lookup import RoleLookupClient, RoleLookupError
 from holdfast.proxy.errors import build_auth_query_error
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX
 from holdfast.proxy.pool.pool import Pool, PoolKey
@@ -30,6 +31,7 @@ from holdfast.proxy.pool.registry import PoolManager
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.session_state import ReplayStep
+from holdfast.proxy.routing.router import Routing
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -47,6 +49,7 @@ class ConnectionProvider(Protocol):
     settings: ProxySettings
     users: UserRegistry
     pools: PoolManager
+    routing: Routing
 
     @property
     def kind(self) -> str: ...
@@ -94,6 +97,7 @@ class AuthQueryRunner:
 
     def __init__(self, endpoint: ConnectionProvider) -> None:
         self._endpoint = endpoint
+        self._agents = RoleLookupClient(endpoint.routing)
         self._unsent: dict[str, _PendingAuthQuery] = {}
         self._requester: _AuthRequester | None = None  # keeps the weakly referenced pool alive
         self._last_error = ""
@@ -103,16 +107,21 @@ class AuthQueryRunner:
 
     @property
     def is_enabled(self) -> bool:
-        return self._endpoint.settings.proxy.auth_user is not None
+        return self._endpoint.settings.proxy.looks_up_users
+
+    async def close(self) -> None:
+        await self._agents.close()
 
     async def refresh_user(self, name: str, login_throttle: LoginThrottle) -> None:
         """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""
         users, proxy = self._endpoint.users, self._endpoint.settings.proxy
-        if proxy.auth_user is None:
+        if not self.is_enabled:
             users.clear_cache()
             return
-        users.seed_mock_auth(proxy.auth_user)
-        if name in users or (self._is_cached(name) and not self._endpoint.can_serve()):
+        routing = self._endpoint.routing
+        users.seed_mock_auth(proxy.auth_user or "", routing.auth_token)
+        can_ask = self._endpoint.can_serve() if routing.auth_token is None else routing.get_primary() is not None
+        if name in users or (self._is_cached(name) and not can_ask):
             return
         query = self._unsent.get(name)
         if query is None:
@@ -144,6 +153,8 @@ class AuthQueryRunner:
         task.add_done_callback(finish)
 
     def _is_cached(self, name: str) -> bool:
+        if self._endpoint.routing.auth_token is not None and self._endpoint.users.get_memberships(name) is None:
+            return False  # keys from an online restart are not enough to apply HBA rules
         return self._endpoint.users.get_cache_age_s(name) <= self._endpoint.settings.proxy.auth_cache_ttl_s
 
     def _mark_sent(self, name: str, query: _PendingAuthQuery) -> None:
@@ -154,27 +165,38 @@ class AuthQueryRunner:
     async def _run_query(self, name: str, query: _PendingAuthQuery, login_throttle: LoginThrottle) -> None:
         await login_throttle.wait()  # lets simultaneous logins join this query
         is_cached, timeouts = self._is_cached(name), self._endpoint.settings.timeouts
+        token, member_of = self._endpoint.routing.auth_token, None
+        # A second agent must get its turn after the first one has timed out.
+        cached_timeout_ms = timeouts.server_connect_timeout_ms * (1 if token is None else 2)
         try:
-            async with asyncio.timeout(
-                (timeouts.server_connect_timeout_ms if is_cached else timeouts.hold_timeout_ms) / 1000
-            ):
+            async with asyncio.timeout((cached_timeout_ms if is_cached else timeouts.hold_timeout_ms) / 1000):
                 async with self._slots[is_cached]:
                     query.is_running = True
-                    secret, valid_until_s = _parse_auth_rows(await self._fetch_rows(name, query))
+                    if token is None:
+                        secret, valid_until_s = _parse_auth_rows(await self._fetch_rows(name, query))
+                    else:
+                        self._mark_sent(name, query)
+                        timeout_ms = timeouts.server_connect_timeout_ms
+                        role = await self._agents.fetch(name, token, timeout_ms, retry=not is_cached)
+                        secret, member_of = role.secret, role.member_of
+                        valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
+                        self._endpoint.users.hba_rules = role.hba_rules
         except (HoldFailedError, TimeoutError) as ended:
+            if self._agents.last_error:
+                self._warn(self._agents.last_error)
             if is_cached:
                 return
             if isinstance(ended, HoldFailedError):
                 raise
             raise HoldFailedError(self._endpoint.record_wait_timeout(None, DEFAULT_CLASS)) from None
-        except (ServerRefusedError, ServerUnavailableError, ValueError) as error:
+        except (ServerRefusedError, ServerUnavailableError, RoleLookupError, ValueError) as error:
             self._warn(str(error))
             if not is_cached:
                 raise ServerRefusedError(build_auth_query_error()) from error
             return
         self._last_error = ""
         try:
-            self._endpoint.users.update_queried_user(name, secret, valid_until_s)
+            self._endpoint.users.update_queried_user(name, secret, valid_until_s, member_of)
         except ConfigurationError as error:
             self._log_limit.write(
                 log.warning, "auth_query.unusable_secret", port=self._endpoint.kind, reason=str(error)
@@ -209,6 +231,8 @@ class AuthQueryRunner:
     def _warn(self, reason: str) -> None:
         if reason != self._last_error:
             fix = "check that proxy.auth_user can run proxy.auth_query in proxy.auth_dbname to get a name and a secret"
+            if self._endpoint.routing.auth_token is not None:
+                fix = "check that the proxy can reach the agents, and that `holdfast status` shows a primary"
             self._log_limit.write(log.warning, "auth_query.failed", port=self._endpoint.kind, reason=reason, fix=fix)
         self._last_error = reason
 

@@ -15,7 +15,9 @@ from weakref import WeakValueDictionary
 
 import structlog
 
+from holdfast.config.settings import ListenerSettings
 from holdfast.model.errors import ConfigurationError
+from holdfast.model.role_lookup import HbaRule
 from holdfast.pgwire.scram import ITERATIONS, ScramKeys, ScramSecret, derive_keys
 from holdfast.proxy.net.limits import CACHED_USERS_MAX, KEYS_PER_CACHED_USER_MAX
 
@@ -40,10 +42,12 @@ class UserCredentials:
     """Expiry of the password, as a Unix time."""
     fetched_s: float = 0.0
     """Monotonic time of the authentication query that returned these credentials."""
+    member_of: frozenset[str] | None = None
+    """The roles that HBA rules count the user in, if an agent has reported them."""
 
 
 class UserRegistry:
-    """Users from the users file and from ``proxy.auth_query``.
+    """Users from the users file, and users looked up through the agents or with ``proxy.auth_query``.
 
     Each line of the file is ``user password`` or ``user SCRAM-SHA-256$…``; either field may be in double quotes. If
     only a stored secret is known, the ClientKey for server logins is recovered when the client authenticates.
@@ -56,6 +60,19 @@ class UserRegistry:
         self._queried_users: WeakValueDictionary[str, UserCredentials] = WeakValueDictionary()
         self._cached_users: dict[str, UserCredentials] = {}
         self._mock_auth_key = secrets.token_bytes(32)
+        self.hba_rules: tuple[HbaRule, ...] = ()
+        """The rules that an agent reported last."""
+        self.console_users: UserRegistry | None = None
+        """The users file, if it applies only to the admin console."""
+
+    @classmethod
+    def from_settings(cls, proxy: ListenerSettings) -> UserRegistry:
+        """Read the users file. With lookups through the agents, it cannot override a role's real password."""
+        users = cls.load(proxy.users_file)
+        if proxy.auth_token_file is not None:
+            users, console_users = cls({}), users
+            users.console_users = console_users
+        return users
 
     @classmethod
     def parse(cls, text: str, origin: str = "users_file") -> UserRegistry:
@@ -75,8 +92,10 @@ class UserRegistry:
         return cls(users)
 
     @classmethod
-    def load(cls, path: Path) -> UserRegistry:
+    def load(cls, path: Path | None) -> UserRegistry:
         """Read a users file, and warn if group or others have access to it. Raises `ConfigurationError`."""
+        if path is None:
+            return cls({})
         try:
             text = path.read_text(encoding="utf-8")
             mode = path.stat().st_mode
@@ -104,7 +123,7 @@ class UserRegistry:
                 continue
             if user.password is not None or existing.secret == user.secret:
                 user.keys, user.secret = existing.keys, existing.secret
-        self._users = new_users._users
+        self._users, self.console_users = new_users._users, new_users.console_users
 
     def find_valid_user(self, name: str) -> UserCredentials | None:
         """Return a user's unexpired credentials. A session must keep the reference for its lifetime."""
@@ -122,10 +141,10 @@ class UserRegistry:
             user.secret = self._derive(user, salt, ITERATIONS).to_secret()
         return user.secret, True
 
-    def seed_mock_auth(self, name: str) -> None:
-        """Derive mock secrets from this user's secret, so that like real ones they match across proxy processes."""
+    def seed_mock_auth(self, name: str, token: str | None = None) -> None:
+        """Derive mock secrets from the token or this user's secret, so that they too match across proxies."""
         user = self._users.get(name)
-        seed = user and (user.password or (user.secret and user.secret.to_stored()))
+        seed = token or (user and (user.password or (user.secret and user.secret.to_stored())))
         if seed:
             self._mock_auth_key = hmac.digest(seed.encode(), b"mock authentication", "sha256")
 
@@ -145,7 +164,9 @@ class UserRegistry:
             if user.keys and (user.password is None or name not in self._users):
                 yield name, list(user.keys.values())
 
-    def update_queried_user(self, name: str, text: str | None, valid_until_s: float = math.inf) -> None:
+    def update_queried_user(
+        self, name: str, text: str | None, valid_until_s: float = math.inf, member_of: frozenset[str] | None = None
+    ) -> None:
         """Store the result of an authentication query. ``text`` is None if the user or the password does not exist.
 
         Raises `ConfigurationError` if the secret is unusable.
@@ -154,12 +175,12 @@ class UserRegistry:
         self._cached_users.pop(name, None)
         if text is None:
             return
-        fetched = _parse_credentials(text, f"proxy.auth_query result for user {name!r}")
+        fetched = _parse_credentials(text, f"password of role {name!r}")
         if user is None:
             user = self._queried_users[name] = fetched
         elif fetched.password is None or fetched.password != user.password:  # otherwise keep the derived secret
             user.password, user.secret = fetched.password, fetched.secret
-        user.valid_until_s, user.fetched_s = valid_until_s, time.monotonic()
+        user.valid_until_s, user.fetched_s, user.member_of = valid_until_s, time.monotonic(), member_of
         self._cache_user(name, user)
 
     def import_keys(self, name: str, keys: ScramKeys) -> None:
@@ -184,6 +205,11 @@ class UserRegistry:
         """Return the age of the user's cached credentials, or infinity if there are none."""
         user = self._cached_users.get(name)
         return time.monotonic() - user.fetched_s if user is not None else math.inf
+
+    def get_memberships(self, name: str) -> frozenset[str] | None:
+        """Return the `UserCredentials.member_of` of a cached user, even if the password has expired."""
+        user = self._cached_users.get(name)
+        return user.member_of if user is not None else None
 
     def clear_cache(self) -> None:
         self._cached_users.clear()

@@ -10,6 +10,7 @@ from pathlib import Path
 import structlog
 
 from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.security.tokens import Tokens
 from holdfast.config.settings import TlsSettings
 from holdfast.dcs.interface import (
     DcsEntry,
@@ -69,7 +70,13 @@ class Routing(Versioned):
         self.policy = DEFAULT_POLICY
         self.agent_token = AgentToken()
         self.agent_tls: TlsSettings | None = None
+        self.auth_tokens = Tokens()
         self.is_dcs_connected = False
+
+    @property
+    def auth_token(self) -> str | None:
+        """The current token in ``proxy.auth_token_file``, or None if the setting is absent."""
+        return next(iter(self.auth_tokens), None)
 
     def configure_transport(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:
         """Set the Unix socket directories by node and the TLS settings. Return whether they changed."""
@@ -185,6 +192,11 @@ class Routing(Versioned):
             return None
         node, host, port = record.member.node, record.postgres_host, record.postgres_port
         return ServerTarget(node, host, port, self.epoch, True, record.api_url, self._sockets.get(node, ""), self._tls)
+
+    def list_agent_urls(self) -> list[str]:
+        """Return the URLs of the agents of the primary and the standbys, in that order."""
+        targets = filter(None, [self.get_primary(), *self.list_standbys()])
+        return [self._records[target.node].api_url for target in targets]
 
     def is_switchover_pending(self) -> bool:
         return self.cluster_state is not None and self.cluster_state.switchover_target is not None

@@ -1,0 +1,77 @@
+"""Lookup of roles and HBA rules through the agents, which needs neither a database role nor a users file."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+import aiohttp
+from pydantic import ValidationError
+
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.api_version import build_api_url
+from holdfast.model.role_lookup import NAME_BYTES_MAX, ROLE_PATH, RoleLookup
+from holdfast.proxy.routing.router import Routing
+from holdfast.security.http_client import create_session
+
+_SLOW_AGENT_DELAY_S: Final = 5.0
+"""Time for which an agent that did not answer in time is asked last, so that it does not delay every login."""
+_HINT: Final = "set proxy.auth_token_file to a copy of the agents' api.auth_token_file"
+
+
+class RoleLookupError(Exception):
+    """Failure of a lookup. The message names the agents and their errors."""
+
+
+class RoleLookupClient:
+    """Client that asks the primary's agent or, if that fails, the agents of the standbys."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._slow_until_s: dict[str, float] = {}
+        self._http_session: aiohttp.ClientSession | None = None
+        self.last_error = ""
+        """The errors of the most recent round of requests, or empty."""
+
+    async def fetch(self, name: str, token: str, timeout_ms: int, *, retry: bool) -> RoleLookup:
+        """Return the first answer; ``timeout_ms`` applies to each request. Raises `RoleLookupError`.
+
+        With ``retry``, keep asking until cancelled, unless the agents reject the token.
+        """
+        while True:
+            problems, statuses, now_s = [], set[int](), time.monotonic()
+            for url in sorted(self._routing.list_agent_urls(), key=lambda u: self._slow_until_s.get(u, 0) > now_s):
+                try:
+                    status, body = await self._request(url, name, token, timeout_ms)
+                    if status == 200:
+                        self.last_error = ""
+                        return RoleLookup.model_validate_json(body)
+                    statuses.add(status)
+                    problems.append(f"{url}: HTTP {status} {body[:200].decode(errors='replace')}")
+                except ValidationError:  # its text could contain the secret
+                    problems.append(f"{url}: invalid response")
+                except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                    if isinstance(error, TimeoutError):
+                        self._slow_until_s[url] = time.monotonic() + _SLOW_AGENT_DELAY_S
+                    problems.append(f"{url}: {str(error) or 'timeout'}")
+            self.last_error = "; ".join(problems) or "no node is serving"
+            if statuses and statuses <= {401, 403}:
+                raise RoleLookupError(f"the agents reject the token: {_HINT}")
+            if not retry:
+                raise RoleLookupError(self.last_error)
+            await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
+
+    async def _request(self, url: str, name: str, token: str, timeout_ms: int) -> tuple[int, bytes]:
+        if self._http_session is None:
+            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
+        query, headers = {"name": name[: NAME_BYTES_MAX + 1]}, {"Authorization": f"Bearer {token}"}
+        async with (
+            asyncio.timeout(timeout_ms / 1000),
+            self._http_session.get(build_api_url(url, ROLE_PATH), params=query, headers=headers) as response,
+        ):
+            return response.status, await response.read()
+
+    async def close(self) -> None:
+        if self._http_session is not None:
+            await self._http_session.close()

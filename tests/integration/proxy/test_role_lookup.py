@@ -1,0 +1,146 @@
+"""Lookup of roles and HBA rules through the agents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import psycopg
+import pytest
+from aiohttp import web
+
+from holdfast.agent.role_lookup import RoleReader
+from holdfast.model.cluster_state import NodeRecord, NodeState
+from holdfast.model.role_lookup import ROLE_PATH
+from holdfast.postgres.session import SuperuserSession
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.run import Proxy
+from holdfast.system.http_server import HttpRoute, HttpServer
+from holdfast.system.sockets import listen
+from tests.integration.proxy.test_login import login_error
+from tests.integration.proxy.test_preamble import V1, load_balancer, tls_settings
+from tests.support.ports import free_port
+from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until
+from tests.support.proxy.servers import PASSWORD, USER, Server
+
+pytestmark = pytest.mark.live
+
+NEWCOMER: dict[str, Any] = {"user": "newcomer", "password": "first", "dbname": "postgres"}
+REFUSED = "password authentication failed"
+
+
+class AgentRoute:
+    """The agent's reader behind an HTTP server, and a proxy that uses it."""
+
+    def __init__(self, cluster: Cluster, server: Server) -> None:
+        self.cluster, self.server, self.port = cluster, server, free_port()
+        self.session = SuperuserSession(lambda: str(server.home), server.port, lambda: "", 30_000)
+        self.reader = RoleReader(lambda: self.session)
+        self.http = HttpServer({}, [HttpRoute("GET", ROLE_PATH, self._handle, ("auth",))])
+
+    async def _handle(self, request: web.Request) -> web.Response:
+        return web.json_response(text=(await self.reader.read(request.query["name"])).model_dump_json())
+
+    async def publish(self, node: str, state: NodeState, epoch: int = 1) -> None:
+        url = f"http://127.0.0.1:{self.port}"
+        record = NodeRecord(member(node), state, epoch, "127.0.0.1", self.server.port, url)
+        await self.cluster.dcs.put(KEYS.node(node), record.to_json())
+
+    async def start_proxy(self, token: str = "auth", **more: Any) -> Proxy:
+        (path := self.cluster.tmp_path / "auth-token").write_text(token)
+        settings = self.cluster.settings(auth_token_file=path, server_connect_timeout_ms=30_000, **more)
+        self.cluster.proxy = proxy = Proxy(settings, self.cluster.dcs, UserRegistry.from_settings(settings.proxy))
+        await proxy.start()
+        return proxy
+
+    def prepend_rules(self, *rules: str) -> None:
+        path = self.server.data / "pg_hba.conf"
+        path.write_text("\n".join([*rules, path.read_text()]))
+
+
+@pytest.fixture
+async def agent(cluster: Cluster, shared_primary: Server) -> AsyncIterator[AgentRoute]:
+    route, hba = AgentRoute(cluster, shared_primary), (shared_primary.data / "pg_hba.conf").read_text()
+    await route.http.start(await listen("127.0.0.1", route.port, 16))
+    await cluster.serve(shared_primary, 1)
+    await route.publish(shared_primary.name, NodeState.PRIMARY)
+    shared_primary.query("create role staff; create role team in role staff")
+    shared_primary.query("create role newcomer login password 'first' valid until 'infinity' in role team")
+    yield route
+    await route.http.stop()
+    await route.session.close()
+    (shared_primary.data / "pg_hba.conf").write_text(hba)
+    shared_primary.query("drop role if exists newcomer, team, staff")
+
+
+async def log_in(cluster: Cluster, **options: Any) -> None:
+    async with await cluster.connect(**options) as client:
+        assert await fetch(client, "select current_user") == options.get("user", USER)
+
+
+@pytest.mark.parametrize("pool_mode", ["session", "transaction"])
+async def test_role_changes_apply_to_the_next_login(agent: AgentRoute, cluster: Cluster, pool_mode: str) -> None:
+    (users := cluster.tmp_path / "stale-users").write_text("newcomer first\n")
+    await agent.start_proxy(pool_mode=pool_mode, users_file=users)
+    for change in ("nologin", "valid until '2001-01-01'", "valid until '-infinity'", "password null", "password 'x'"):
+        agent.server.query("alter role newcomer login password 'first' valid until 'infinity'")
+        await log_in(cluster, **NEWCOMER)
+        agent.server.query(f"alter role newcomer {change}")
+        assert REFUSED in await login_error(cluster, **NEWCOMER), change
+    await log_in(cluster, **NEWCOMER | {"password": "x"})
+    agent.server.query("drop role newcomer")
+    assert REFUSED in await login_error(cluster, **NEWCOMER | {"password": "x"})
+    assert REFUSED in await login_error(cluster, user="ü&" * 3000)
+
+
+async def test_rules_apply_to_the_forwarded_address(agent: AgentRoute, cluster: Cluster) -> None:
+    await agent.start_proxy(users_file=None, proxy_protocol_networks=("127.0.0.1",), **tls_settings(cluster))
+    async with load_balancer(cluster.write_port, V1) as port:
+        assert 'does not admit host "192.0.2.7"' in await login_error(cluster, port=port)
+        agent.prepend_rules("hostssl all all 192.0.2.0 255.255.255.0 scram-sha-256")
+        await log_in(cluster, port=port, sslmode="require", **NEWCOMER)
+        assert "no encryption" in await login_error(cluster, port=port, sslmode="disable")
+        agent.prepend_rules("host all +staff all reject")
+        assert "does not admit" in await login_error(cluster, port=port, sslmode="require", **NEWCOMER)
+        await log_in(cluster, port=port, sslmode="require")
+        agent.prepend_rules("host all all all scram-sha-256", "misspelled")  # the server would keep its rules
+        assert "does not admit" in await login_error(cluster, port=port, sslmode="require", **NEWCOMER)
+
+
+async def test_samenet_stands_for_the_networks_of_the_server(agent: AgentRoute, cluster: Cluster) -> None:
+    await agent.start_proxy()
+    agent.prepend_rules("host sameuser all samenet reject")
+    assert "does not admit" in await login_error(cluster)
+    await log_in(cluster, **NEWCOMER)
+
+
+async def test_standby_agent_answers_while_the_primary_agent_is_down(agent: AgentRoute, cluster: Cluster) -> None:
+    await cluster.record(agent.server, NodeState.PRIMARY, 1)  # with an agent URL that refuses connections
+    await agent.publish("standby", NodeState.STANDBY)
+    await agent.start_proxy()
+    await log_in(cluster, **NEWCOMER)
+    agent.server.query("alter role newcomer nologin")
+    assert REFUSED in await login_error(cluster, **NEWCOMER)
+
+
+async def test_logins_during_a_failover(agent: AgentRoute, cluster: Cluster) -> None:
+    (users := cluster.tmp_path / "console-users").write_text("operator secret\n")
+    proxy = await agent.start_proxy(users_file=users, admin_users=("operator",))
+    await log_in(cluster)
+    await cluster.open_epoch()
+    await until(lambda: proxy.routing.epoch == 2)
+    first_login = asyncio.create_task(log_in(cluster, **NEWCOMER))
+    async with await cluster.connect(), await cluster.connect(user="operator", password="secret", dbname="pgbouncer"):
+        assert REFUSED in await login_error(cluster, password=PASSWORD + "x")
+    assert not first_login.done()
+    await agent.publish("standby", NodeState.STANDBY)
+    await until(lambda: proxy.users.get_memberships("newcomer") == frozenset({"newcomer", "team", "staff"}))
+    first_login.cancel()
+    await asyncio.gather(first_login, return_exceptions=True)
+
+
+async def test_wrong_token_refuses_logins_and_names_the_setting(agent: AgentRoute, cluster: Cluster) -> None:
+    await agent.start_proxy("reader")
+    with pytest.raises(psycopg.OperationalError, match=r"proxy\.auth_token_file"):
+        await cluster.connect()

@@ -1,0 +1,48 @@
+"""Evaluation of HBA rules for a proxy's clients."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+
+import pytest
+
+from holdfast.model.role_lookup import HbaRule, LoginAttempt, find_hba_refusal
+
+ADMIT = "host all all 0.0.0.0/0 scram-sha-256"
+DATABASE = "d" * 63
+
+
+def parse_rule(text: str) -> HbaRule:
+    kind, databases, users, address, method, *options = text.split()
+    networks = [address] if "/" in address else None
+    names = {"databases": databases.split(","), "users": users.split(",")}
+    return HbaRule.model_validate(
+        {"line": 1, "type": kind, "networks": networks, "method": method, "options": options, **names}
+    )
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_admitted"),
+    [
+        ([], False),
+        ([ADMIT, "host all all 0.0.0.0/0 reject"], True),
+        (["host all all 10.0.0.0/8 reject", ADMIT], False),
+        (["host all all 11.0.0.0/8 reject", "host all all ::/0 reject", ADMIT], True),
+        (["hostssl all all 0.0.0.0/0 md5", "hostgssenc all all 0.0.0.0/0 md5"], False),
+        (["hostnossl all all 0.0.0.0/0 md5"], True),
+        (["host all bob,+staff 0.0.0.0/0 reject", ADMIT], False),
+        (["host all +others 0.0.0.0/0 reject", "host sameuser,samerole,replication all 0.0.0.0/0 reject", ADMIT], True),
+        ([f"host {DATABASE} all 0.0.0.0/0 reject", ADMIT], False),
+        (["host all all 0.0.0.0/0 ldap", ADMIT], False),
+        ([ADMIT + " clientcert=verify-ca", ADMIT], False),
+        (["host all all db.example md5"], False),
+        (["host all all db.example md5", ADMIT], True),
+        (["host all all db.example reject", ADMIT], False),
+        (["host all bob db.example reject", ADMIT], True),
+        (["host all /^b 0.0.0.0/0 reject", ADMIT], False),
+        (["host /^b all 0.0.0.0/0 reject", ADMIT], False),
+    ],
+)
+def test_first_matching_rule_decides_and_doubt_refuses(rules: list[str], is_admitted: bool) -> None:
+    attempt = LoginAttempt(ip_address("10.1.2.3"), "alice", DATABASE + "cut", frozenset({"alice", "staff"}), False)
+    assert (find_hba_refusal(tuple(map(parse_rule, rules)), attempt) is None) == is_admitted
