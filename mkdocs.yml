@@ -29,6 +29,7 @@ nav:
       - tutorial/first-failover.md
       - tutorial/three-hosts.md
   - Administration:
+      - admin/setup.md
       - admin/operations.md
       - admin/configuration.md
       - admin/switchover.md

@@ -184,6 +184,8 @@ class Agent:
 
     async def _run_iteration(self) -> None:
         self._collect_job_results()
+        if self._dcs_cache.cluster_state is not None:
+            self._executor.bootstrapping = False  # a later loss of the DCS must not create a second cluster
         if self._needs_incarnation():
             await self._assign_incarnation()
         server = await self._poll_server()

@@ -11,6 +11,7 @@ from pathlib import Path
 import structlog
 from aiohttp import web
 
+from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
 from holdfast.agent import config_service
 from holdfast.agent.crash_reporter import CrashReporter
@@ -76,7 +77,8 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         create_capture_hooks=lambda agent: CaptureManager(agent, collector),
         access_control=server,
     )
-    agent = Agent(settings, dependencies, bootstrap=bootstrap)
+    request = BootstrapRequest(settings.node.state_dir)
+    agent = Agent(settings, dependencies, bootstrap=bootstrap or request.exists)
     configuration = config_service.ConfigService(agent, instance)
     await agent.prepare()
     log.info("agent.started", node=settings.node.name, postgresql=version)
@@ -112,7 +114,9 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
             read_token=_load_read_token(settings.api),
             progress=server.commit_waits.sample,
         )
-        await _run_until_stopped(agent, api, *(service.run for service in services))
+        await _run_until_stopped(
+            agent, api, partial(request.remove_when, lambda: agent.epoch > 0), *(service.run for service in services)
+        )
     finally:
         await outcomes.close()
 

@@ -27,6 +27,7 @@ _COMMANDS = {
     "events": "holdfast.cli.events:show_events",
     "incident": "holdfast.cli.incident:incident",
     "index": "holdfast.cli.index:index",
+    "init": "holdfast.cli.init:init",
     "lost": "holdfast.cli.lost:lost",
     "node": "holdfast.cli.node:node",
     "outcome": "holdfast.cli.outcome:outcome",

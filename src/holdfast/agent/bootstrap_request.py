@@ -1,0 +1,27 @@
+"""A request to create the cluster that, unlike a flag in a service definition, applies only once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+from holdfast.system.files import remove_durably
+from holdfast.system.threads import run_in_thread
+
+_POLL_INTERVAL_S = 1
+
+
+class BootstrapRequest:
+    """The file ``bootstrap`` in the state directory, so that it is lost together with the promised epoch."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._path = state_dir / "bootstrap"
+        self.exists = self._path.exists()
+
+    async def remove_when(self, cluster_exists: Callable[[], bool]) -> None:
+        while self.exists:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            if cluster_exists():
+                await run_in_thread(remove_durably, self._path)
+                self.exists = False

@@ -1,0 +1,68 @@
+"""``holdfast init``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from holdfast.cli.output import echo, json_option, print_json
+
+_HOST = "NAME=ADDRESS[@ZONE]"
+
+
+@click.command()
+@click.argument("directory", type=click.Path(path_type=Path))
+@click.option("--node", "nodes", multiple=True, metavar=_HOST, help="A PostgreSQL host; repeat for each.")
+@click.option("--witness", "witnesses", multiple=True, metavar=_HOST, help="A host that only votes; repeat for each.")
+@click.option("--name", help="Name of the cluster.  [default: main]")
+@click.option(
+    "--certificates",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Use ca.crt, and NAME.crt and NAME.key of each host and of `operator`, from this directory, not a new CA.",
+)
+@click.option("--add", is_flag=True, help="Add the hosts to a DIRECTORY that was written earlier.")
+@click.option("--dry-run", is_flag=True, help="List the files without writing them.")
+@json_option
+def init(
+    directory: Path,
+    nodes: tuple[str, ...],
+    witnesses: tuple[str, ...],
+    name: str | None,
+    certificates: Path | None,
+    add: bool,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    """Write the configuration, secrets, certificates and systemd units of a cluster's hosts to DIRECTORY.
+
+    No host is contacted, and no host's files are overwritten. Copy DIRECTORY/hosts/NAME to each host and run its
+    install.sh. DIRECTORY/operator configures the other commands.
+    """
+    from holdfast.provision.operations import plan_added_hosts, plan_new_cluster, write_output
+    from holdfast.provision.types import OPERATOR, parse_host
+
+    hosts = [*(parse_host(text, "node") for text in nodes), *(parse_host(text, "witness") for text in witnesses)]
+    if not hosts:
+        raise click.UsageError(f"name the hosts with --node {_HOST}.")
+    if add and name is not None:
+        raise click.UsageError("--add keeps the cluster's name: omit --name.")
+    if add:
+        plan = plan_added_hosts(directory, hosts, certificates)
+    else:
+        plan = plan_new_cluster(directory, name or "main", hosts, certificates)
+    if not dry_run:
+        write_output(plan)
+    first, config = None if add else plan.inventory.bootstrap_node, directory / OPERATOR / "holdfast.toml"
+    if as_json:
+        result = {"directory": str(directory), "dry_run": dry_run, "bootstrap_node": first, "files": plan.list_paths()}
+        print_json(plan.inventory.model_dump(mode="json") | result)
+    elif dry_run:
+        for path in plan.list_paths():
+            echo(f"would write {directory / path}")
+    else:
+        echo(f"Wrote {directory}. It contains the cluster's secrets; keep it to add hosts later.")
+        for host in hosts:
+            script = "install.sh --bootstrap" if host.name == first else "install.sh"
+            echo(f"  Copy {directory / 'hosts' / host.name} to {host.address}, and run {script} there as root.")
+        echo(f"Then: holdfast {'node add NAME' if add else 'status'} --config {config}")

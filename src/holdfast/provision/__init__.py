@@ -1,0 +1,1 @@
+"""Generation of the files with which a cluster is installed on real hosts (``holdfast init``)."""

@@ -1,0 +1,118 @@
+"""Creation and extension of the output directory of ``holdfast init``."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.provision.certificates import SuppliedCertificates
+from holdfast.provision.rendering import SECRETS, render_host, render_operator, render_tls
+from holdfast.provision.types import OPERATOR, Host, Inventory, add_hosts, plan_cluster
+from holdfast.security.pki import CertificateAuthority
+from holdfast.system.files import make_directory, read_secret, sync_directory, write_durably
+
+INVENTORY_FILE = "inventory.json"
+CA_DIRECTORY = "ca"
+
+Issuer = CertificateAuthority | SuppliedCertificates
+
+
+@dataclass(frozen=True, slots=True)
+class OutputPlan:
+    """Validated output that has not been written: texts by path relative to ``directory``."""
+
+    directory: Path
+    inventory: Inventory
+    files: dict[str, str] = field(repr=False)
+    is_new: bool
+    new_authority: CertificateAuthority | None = None
+
+    def list_paths(self) -> list[str]:
+        authority = [f"{CA_DIRECTORY}/ca.crt", f"{CA_DIRECTORY}/ca.key"] if self.new_authority else []
+        return sorted([*self.files, *authority])
+
+
+def plan_new_cluster(directory: Path, name: str, hosts: Sequence[Host], certificates: Path | None) -> OutputPlan:
+    """Generate all files of a cluster in memory. Raises `ConfigurationError`, also if ``directory`` is in use."""
+    if directory.exists() and not (directory.is_dir() and not any(directory.iterdir())):
+        raise ConfigurationError(
+            f"{directory} already exists and is not overwritten: choose another directory, or add a host with --add"
+        )
+    inventory = plan_cluster(name, hosts)
+    issuer: Issuer = CertificateAuthority.create(name) if certificates is None else SuppliedCertificates(certificates)
+    values = {secret: secrets.token_hex(24) for secret in SECRETS}
+    files = _render_hosts(inventory, hosts, values, issuer)
+    tls = render_tls(issuer.certificate_pem, issuer.issue(OPERATOR, []))
+    files |= {f"{OPERATOR}/{path}": text for path, text in render_operator(inventory, values, tls).items()}
+    files |= {f"secrets/{secret}": f"{value}\n" for secret, value in values.items()}
+    return OutputPlan(directory, inventory, files, True, issuer if isinstance(issuer, CertificateAuthority) else None)
+
+
+def plan_added_hosts(directory: Path, hosts: Sequence[Host], certificates: Path | None) -> OutputPlan:
+    """Generate the files of more hosts, with the secrets and the CA in ``directory``. Raises `ConfigurationError`."""
+    try:
+        existing = Inventory.model_validate_json((directory / INVENTORY_FILE).read_bytes())
+    except (OSError, ValidationError) as error:
+        raise ConfigurationError(
+            f"could not read {directory / INVENTORY_FILE}: --add needs a directory that `holdfast init` has written"
+        ) from error
+    inventory = add_hosts(existing, hosts)
+    if certificates is None and not (directory / CA_DIRECTORY).exists():
+        raise ConfigurationError(f"{directory} has no CA: supply the new hosts' certificates with --certificates")
+    issuer: Issuer = (
+        SuppliedCertificates(certificates) if certificates else CertificateAuthority.load(directory / CA_DIRECTORY)
+    )
+    values = {secret: read_secret(directory / "secrets" / secret) for secret in SECRETS}
+    for host in hosts:
+        if (taken := directory / "hosts" / host.name).exists():
+            raise ConfigurationError(f"{taken} already exists, but is not in {INVENTORY_FILE}: remove it")
+    return OutputPlan(directory, inventory, _render_hosts(inventory, hosts, values, issuer), False)
+
+
+def write_output(plan: OutputPlan) -> None:
+    """Write the files, readable only by their owner. Raises `HostEnvironmentError`.
+
+    A new directory appears completely or not at all. For added hosts, the inventory is written last.
+    """
+    try:
+        if not plan.is_new:
+            _write_files(plan.directory, plan.files)
+            return
+        target = plan.directory.resolve()
+        target.parent.mkdir(parents=True, exist_ok=True)
+        staging = Path(tempfile.mkdtemp(prefix=f".{target.name}.", dir=target.parent))
+        try:
+            _write_files(staging, plan.files)
+            if plan.new_authority is not None:
+                plan.new_authority.save(staging / CA_DIRECTORY)
+            staging.rename(target)  # fails unless the target is absent or empty
+            sync_directory(target.parent)
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+    except OSError as error:
+        raise HostEnvironmentError(
+            f"could not write {plan.directory} ({error.strerror}): choose a writable directory"
+        ) from error
+
+
+def _render_hosts(
+    inventory: Inventory, hosts: Sequence[Host], values: Mapping[str, str], issuer: Issuer
+) -> dict[str, str]:
+    files = {}
+    for host in hosts:
+        tls = render_tls(issuer.certificate_pem, issuer.issue(host.name, [str(host.address), host.name]))
+        files |= {f"hosts/{host.name}/{path}": text for path, text in render_host(inventory, host, values, tls).items()}
+    return files | {INVENTORY_FILE: inventory.model_dump_json(indent=2) + "\n"}
+
+
+def _write_files(root: Path, files: Mapping[str, str]) -> None:
+    for name, text in files.items():
+        make_directory((root / name).parent, None)
+        write_durably(root / name, text, None, 0o700 if name.endswith(".sh") else 0o600)

@@ -1,0 +1,58 @@
+"""The contents of the directories of a host and of the operator, as texts by relative path."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import jinja2
+
+from holdfast.provision.types import Host, Inventory
+from holdfast.security.pki import IssuedCertificate
+
+SECRETS = ("api-token", "read-token", "replication", "superuser")
+
+_TEMPLATES = jinja2.Environment(
+    loader=jinja2.PackageLoader("holdfast.provision"),
+    undefined=jinja2.StrictUndefined,
+    trim_blocks=True,
+    keep_trailing_newline=True,
+)
+
+
+def render_host(inventory: Inventory, host: Host, secrets: Mapping[str, str], tls: Mapping[str, str]) -> dict[str, str]:
+    """Return ``install.sh`` and the files that it installs. ``tls`` comes from `render_tls`."""
+    services = ["etcd"] if host.name in inventory.dcs_members else []
+    services += ["agent", "proxy"] if host.kind == "node" else ["witness"]
+    config = {name: f"{secrets[name]}\n" for name in SECRETS if host.kind == "node" or name != "superuser"}
+    config |= {**tls, "holdfast.toml": _render("holdfast.toml", inventory, host)}
+    files = {"install.sh": _render("install.sh", inventory, host, services=services)}
+    for service in services:
+        name = "etcd.yml" if service == "etcd" else f"{service}.toml"
+        config[name] = _render(name, inventory, host)
+        files[f"systemd/holdfast-{service}.service"] = _render("unit", inventory, host, service=service)
+    if host.kind == "node":
+        config["users"] = f"postgres {secrets['superuser']}\n"
+    return files | {f"config/{name}": text for name, text in config.items()}
+
+
+def render_operator(inventory: Inventory, secrets: Mapping[str, str], tls: Mapping[str, str]) -> dict[str, str]:
+    """Return the configuration of the commands, whose paths are relative so that the directory can be moved."""
+    files = {name: f"{secrets[name]}\n" for name in ("api-token", "superuser")}
+    return {**files, **tls, "holdfast.toml": _render("holdfast.toml", inventory, None)}
+
+
+def render_tls(ca_pem: str, issued: IssuedCertificate) -> dict[str, str]:
+    return {"ca.crt": ca_pem, "tls.crt": issued.certificate_pem, "tls.key": issued.key_pem}
+
+
+def _render(template: str, inventory: Inventory, host: Host | None, **values: object) -> str:
+    members = [member for member in inventory.hosts if member.name in inventory.dcs_members]
+    return _TEMPLATES.get_template(f"{template}.j2").render(
+        inventory=inventory,
+        host=host,
+        directory="" if host is None else "/etc/holdfast/",
+        members=members,
+        endpoints=[f"https://{member.address}:2379" for member in sorted(members, key=lambda member: member != host)],
+        urls=[f"https://{voter.address}:8008" for voter in inventory.hosts],
+        **values,
+    )

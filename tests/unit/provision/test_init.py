@@ -1,0 +1,102 @@
+"""The files that ``holdfast init`` writes, and the requests that it refuses."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings, parse_client_settings, parse_settings
+from holdfast.provision.types import parse_host, plan_cluster
+from holdfast.security.pki import CertificateAuthority
+from tests.support.cli.runner import assert_refused, holdfast
+
+HOSTS = ("--node", "pg-1=10.0.1.10@a", "--node", "pg-2=10.0.2.10@b", "--witness", "w=10.0.3.10@c")
+
+
+def read_tree(directory: Path) -> dict[str, str]:
+    return {str(path.relative_to(directory)): path.read_text() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_output_matches_dry_run_and_is_valid_and_private(tmp_path: Path) -> None:
+    output = tmp_path / "out"
+    planned = json.loads(holdfast("init", output, *HOSTS, "--dry-run", "--json").stdout)
+    assert list(tmp_path.iterdir()) == []
+    assert holdfast("init", output, *HOSTS).returncode == 0
+    files = read_tree(output)
+    assert sorted(files) == planned["files"]
+    assert output.stat().st_mode & 0o077 == 0
+    node = parse_settings(files["hosts/pg-2/config/agent.toml"], NodeSettings, "")
+    assert (node.node.zone, node.cluster.nodes, node.cluster.witnesses) == ("b", ("pg-1", "pg-2"), ("w",))
+    assert node.dcs.endpoints[0] == "https://10.0.2.10:2379"
+    assert parse_settings(files["hosts/pg-2/config/proxy.toml"], ProxySettings, "").tls == node.tls is not None
+    assert parse_settings(files["hosts/w/config/witness.toml"], WitnessSettings, "").witness.name == "w"
+    client = parse_client_settings(files["operator/holdfast.toml"], output / "operator/holdfast.toml")
+    assert client.api.token_file.read_text() == files["hosts/w/config/api-token"]
+    assert [name for name, text in files.items() if files["ca/ca.key"] in text] == ["ca/ca.key"]
+    assert not any(files["secrets/superuser"] in text for name, text in files.items() if name.startswith("hosts/w/"))
+    assert "\nKillMode=process\n" in files["hosts/pg-1/systemd/holdfast-agent.service"]
+    assert [name for name, text in files.items() if "state/bootstrap" in text] == ["hosts/pg-1/install.sh"]
+    script = ["sh", str(output / "hosts/pg-2/install.sh"), "--bootstrap"]
+    assert_refused(subprocess.run(script, capture_output=True, text=True), "only pg-1 creates the cluster")
+
+
+def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None:
+    assert holdfast("init", tmp_path, *HOSTS).returncode == 0
+    before = read_tree(tmp_path)
+    assert_refused(holdfast("init", tmp_path, *HOSTS), "already exists", "--add")
+    assert_refused(holdfast("init", tmp_path, "--add", "--node", "pg-2=10.0.4.10@a"), "two hosts use pg-2")
+    assert read_tree(tmp_path) == before
+    assert holdfast("init", tmp_path, "--add", "--node", "pg-3=10.0.4.10@a").returncode == 0
+    after = read_tree(tmp_path)
+    assert [name for name in before if after[name] != before[name]] == ["inventory.json"]
+    for name in ("ca.crt", "api-token", "replication"):
+        assert after[f"hosts/pg-3/config/{name}"] == before[f"hosts/pg-1/config/{name}"]
+    assert "hosts/pg-3/config/etcd.yml" not in after
+
+
+@pytest.mark.parametrize(
+    ("arguments", "fragment"),
+    [
+        (HOSTS[:4], "at least three hosts"),
+        ((*HOSTS, "--node", "../x=10.0.4.10@a"), "invalid name"),
+        ((*HOSTS, "--node", "x"), "NAME=IPV4_ADDRESS"),
+        ((*HOSTS, "--node", "x=10.0.1.10@a"), "two hosts use 10.0.1.10"),
+        ((*HOSTS, "--node", "x=10.0.4.10"), "no zone is given for x"),
+        ((*HOSTS, "--name", 'a"b'), "--name"),
+        ((*HOSTS, "--add"), "inventory.json"),
+    ],
+)
+def test_invalid_request_writes_nothing(tmp_path: Path, arguments: tuple[str, ...], fragment: str) -> None:
+    assert_refused(holdfast("init", tmp_path / "out", *arguments), fragment)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_etcd_members_are_spread_over_zones() -> None:
+    hosts = [parse_host(f"n{i}=10.0.0.{i}@{zone}", "node") for i, zone in enumerate("aabc", 1)]
+    assert plan_cluster("main", hosts).dcs_members == ("n1", "n3", "n4")
+
+
+def test_supplied_certificates_are_verified_and_used(tmp_path: Path) -> None:
+    authority = CertificateAuthority.create("own")
+    (tmp_path / "ca.crt").write_text(authority.certificate_pem)
+
+    def supply(issuer: CertificateAuthority, name: str, *addresses: str) -> None:
+        issued = issuer.issue(name, addresses)
+        (tmp_path / f"{name}.crt").write_text(issued.certificate_pem)
+        (tmp_path / f"{name}.key").write_text(issued.key_pem)
+
+    for number, name in enumerate(("pg-1", "pg-2", "operator"), 1):
+        supply(authority, name, f"10.0.{number}.10")
+    command = ("init", tmp_path / "out", *HOSTS, "--certificates", tmp_path)
+    assert_refused(holdfast(*command), "w.crt", "No such file")
+    supply(CertificateAuthority.create("other"), "w", "10.0.3.10")
+    assert_refused(holdfast(*command), "ca.crt has not signed it")
+    supply(authority, "w", "10.0.3.11")
+    assert_refused(holdfast(*command), "lack the IP address 10.0.3.10")
+    supply(authority, "w", "10.0.3.10")
+    assert holdfast(*command).returncode == 0
+    assert (tmp_path / "out/hosts/w/config/tls.crt").read_text() == (tmp_path / "w.crt").read_text()
+    assert not (tmp_path / "out/ca").exists()
