@@ -243,6 +243,11 @@ class ConfigWriter:
     def find_conflicts(self, options: Mapping[str, str]) -> list[str]:
         """Return the names of the command-line settings that keep the agent from managing the server."""
         desired = self._merge_settings(RuntimeConfig())
+        # Patroni passes these two. Other values are harmless while the server also listens on postgres.host.
+        desired["cluster_name"] = options.get("cluster_name", "")
+        addresses = {address.strip() for address in options.get("listen_addresses", "").split(",")}
+        if addresses & {"*", "::" if ":" in self._settings.host else "0.0.0.0", self._settings.host}:
+            desired["listen_addresses"] = options["listen_addresses"]
         return sorted(
             name
             for name, value in options.items()
@@ -438,11 +443,15 @@ def strip_managed_settings(auto_conf: Path, layout: InstanceLayout) -> list[str]
 def read_settings(path: Path) -> list[tuple[str, str]]:
     """Parse a file that `ConfigWriter` wrote. Return an empty list if it is unreadable."""
     try:
-        lines = path.read_text().splitlines()
+        return parse_settings_file(path.read_text())
     except OSError:
         return []
+
+
+def parse_settings_file(text: str) -> list[tuple[str, str]]:
+    """Return the names and values in text that `ConfigWriter` rendered."""
     settings = []
-    for line in lines:
+    for line in text.splitlines():
         match = _SETTING_LINE.match(line)
         if match and not line.startswith("#"):
             value = match[2]

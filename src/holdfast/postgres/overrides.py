@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.postgres.config import quote_setting
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS, read_required_parameters
 
@@ -29,7 +34,10 @@ async def find_restart_reason(instance: Instance, *, replay_paused: bool, deadli
     if instance.startup_settings is None:
         names = [*RECOVERY_PARAMETERS, *_CONFIG_FILES, "data_directory"]
         rows = await instance.get_session("poll").fetch(_STARTUP_SETTINGS_QUERY, (names,), deadline_ms=deadline_ms)
-        instance.startup_settings = {name: value for name, value, _ in rows}
+        values = {name: value for name, value, _ in rows}
+        if instance.is_adopted:
+            values |= await instance.run_disk_io("redirections", partial(_follow_redirections, values))
+        instance.startup_settings = values
         instance.command_line = {name: value for name, value, is_option in rows if is_option}
     settings = instance.startup_settings
     conflicts = instance.configuration.find_conflicts(instance.command_line)
@@ -45,6 +53,22 @@ async def find_restart_reason(instance: Instance, *, replay_paused: bool, deadli
             if int(settings[name]) < minimum:
                 return f"WAL replay requires {name} = {minimum}, as on the primary, but it is {settings[name]}"
     return None
+
+
+def format_redirection(data_dir: Path) -> str:
+    """Return the last line of a configuration file elsewhere that defers to the one in ``data_dir``."""
+    return f"include {quote_setting(str(data_dir / 'postgresql.conf'))}"
+
+
+def _follow_redirections(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the data directory's own path for each file that leads there, as `holdfast adopt` arranges."""
+    data_dir, paths = Path(settings["data_directory"]), {}
+    for name, file in _CONFIG_FILES.items():
+        path, redirection = Path(settings[name]), format_redirection(data_dir.resolve())
+        with contextlib.suppress(OSError):
+            if path.samefile(data_dir / file) or path.read_text(errors="replace").rstrip().endswith(redirection):
+                paths[name] = f"{data_dir}/{file}"
+    return paths
 
 
 async def find_masked_parameters(instance: Instance) -> list[HealthFinding]:

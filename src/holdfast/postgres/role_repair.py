@@ -79,7 +79,7 @@ class RoleManager:
         session = self._instance.get_session("roles", settings=_NO_LOGGING_SETTINGS)
         for role, stored, may_log_in in await session.fetch(_ROLES_QUERY, (list(passwords),)):
             pair = stored, passwords[role]
-            if may_log_in and (self._verified.get(role) == pair or await asyncio.to_thread(_password_matches, *pair)):
+            if may_log_in and (self._verified.get(role) == pair or await asyncio.to_thread(password_matches, *pair)):
                 self._verified[role] = pair
             else:
                 locked_out.append(role)
@@ -96,7 +96,8 @@ class RoleManager:
         )
 
 
-def _password_matches(stored: str, password: str) -> bool:
+def password_matches(stored: str, password: str) -> bool:
+    """Return whether ``stored`` is a SCRAM secret of ``password``."""
     try:
         secret = ScramSecret.parse(stored)
     except ValueError:
