@@ -16,6 +16,9 @@ from holdfast.model.errors import ConfigurationError
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_durably
 
+STATE_FILE = "promise.json"
+RELEASED_FILE = "released"
+"""Marker that `holdfast release` leaves in the state directory. An agent would stop the released server."""
 PERSISTENT_STATE_FORMAT = 2
 """Version of everything that an agent stores. Format 1 had different field names in reports and in the DCS."""
 
@@ -88,11 +91,15 @@ class PersistentStateFile(PersistentStateStore):
     """The persistent state in a file of ``node.state_dir``."""
 
     def __init__(self, state_dir: Path, disk: DiskExecutor, deadline_ms: int) -> None:
-        self._path = state_dir / "promise.json"
+        self._path = state_dir / STATE_FILE
         self._disk = disk
         self._deadline_ms = deadline_ms
 
     def load(self, cluster: str) -> None:
+        if (marker := self._path.with_name(RELEASED_FILE)).exists():
+            raise ConfigurationError(
+                f"this node was released ({marker} exists): disable the agent's service, or run `holdfast adopt`"
+            )
         try:
             raw = self._path.read_bytes()
         except FileNotFoundError:

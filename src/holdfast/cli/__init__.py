@@ -14,6 +14,7 @@ from holdfast import __version__
 from holdfast.cli.exit_status import report_errors
 
 _COMMANDS = {
+    "adopt": "holdfast.cli.adoption:adopt",
     "agent": "holdfast.cli.daemons:agent",
     "approve": "holdfast.cli.policy:approve",
     "capture": "holdfast.cli.capture:capture",
@@ -36,6 +37,7 @@ _COMMANDS = {
     "proxy": "holdfast.cli.daemons:proxy",
     "quarantine": "holdfast.cli.quarantine:quarantine",
     "ramp": "holdfast.cli.ramp:ramp",
+    "release": "holdfast.cli.adoption:release",
     "restart": "holdfast.cli.restart:restart",
     "resume": "holdfast.cli.policy:resume",
     "rules": "holdfast.cli.rules:rules",

@@ -9,6 +9,9 @@ class DcsKeys:
     def __init__(self, cluster: str) -> None:
         self.prefix = f"/holdfast/{cluster}/"
         self.cluster_state = f"{self.prefix}register"
+        self.adoption = f"{self.prefix}adoption"
+        self.adoption_slots = f"{self.adoption}/slots/"
+        """Each standby's former replication slot. Both keys exist only until the adoption is complete."""
         self.nodes = f"{self.prefix}nodes/"
         self.addresses = f"{self.prefix}addresses/"
         self.all_participants = f"{self.prefix}elections/"

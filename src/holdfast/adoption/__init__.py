@@ -1,0 +1,1 @@
+"""Adoption of running PostgreSQL servers, and their release (docs/admin/adoption.md)."""

@@ -1,0 +1,156 @@
+"""Decisions of an adoption: the reasons to refuse it, and the settings, rules and slots that it keeps."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from holdfast.adoption.types import AdoptionRecord, ServerFacts
+from holdfast.model.lsn import is_on_history
+
+RECOVERY_TARGETS: Final = tuple(f"recovery_target{suffix}" for suffix in ("", "_lsn", "_name", "_time", "_xid"))
+REPLICATION_SETTINGS: Final = frozenset({"primary_conninfo", "primary_slot_name", "synchronous_standby_names"})
+_STANDBY_NAMES: Final = re.compile(r"\A\s*((?:(?:ANY|FIRST)\s+)?\d+)\s*\((.*)\)\s*\Z", re.IGNORECASE | re.DOTALL)
+_RELATIVE_HBA_FILE: Final = re.compile(r'\Ainclude\w*\s+"?[^/"]|[\s,]@"?[^/"\s]')
+_BOOLEANS: Final = {"true": "on", "yes": "on", "false": "off", "no": "off"}
+
+
+def check_server(facts: ServerFacts) -> list[str]:
+    """Return the reasons why a server cannot be adopted in any role, each with a hint."""
+    reasons = [f"a configuration file is invalid ({error}): correct it and reload" for error in facts.file_errors]
+    if facts.patroni is not None and not facts.patroni.get("pause"):
+        reasons.append(
+            "Patroni manages this server and is not paused: run `patronictl pause --wait`, and only then stop "
+            "Patroni on every host"
+        )
+    elif any(name.startswith("Patroni") for name in facts.applications):
+        reasons.append(
+            "Patroni is still running, and rewrites the configuration even while paused: stop and disable it on "
+            "every host; a paused Patroni leaves PostgreSQL running"
+        )
+    if facts.newest_timeline > facts.position.timeline:
+        reasons.append(
+            f"pg_wal has the history file of timeline {facts.newest_timeline}, but the server is on timeline "
+            f"{facts.position.timeline}: make sure that no other server was promoted, then move that file away"
+        )
+    if facts.is_standby and facts.get_value("recovery_min_apply_delay") != "0":
+        reasons.append(
+            "this is a delayed standby, and Holdfast would remove the delay: omit it from cluster.nodes, or reset "
+            "recovery_min_apply_delay"
+        )
+    reasons += [
+        f"{name} is set, so the standby will stop following the primary: remove the setting and restart it"
+        for name in RECOVERY_TARGETS
+        if facts.is_standby and facts.get_value(name)
+    ]
+    return reasons
+
+
+def check_primary(facts: ServerFacts, nodes: Sequence[str], missing_slots: int) -> list[str]:
+    """Return the reasons why a primary cannot be adopted. ``missing_slots`` is the number of slots to create."""
+    reasons = []
+    if len(nodes) < 2:
+        reasons.append("adoption requires a standby: create one with pg_basebackup, and list it in cluster.nodes")
+    if (needed := len(facts.slots) + missing_slots) > int(facts.get_value("max_replication_slots")):
+        reasons.append(f"max_replication_slots is too low: set it to at least {needed} and restart the server")
+    if len(facts.senders) >= int(facts.get_value("max_wal_senders")):
+        reasons.append("all of max_wal_senders are in use: raise it, on the standbys first, and restart the servers")
+    if facts.all_tables_publication is not None and facts.schema_comment is None:
+        reasons.append(
+            f'publication "{facts.all_tables_publication}" (FOR ALL TABLES) in database postgres would include '
+            "Holdfast's tables, which stops its subscribers: publish a list of tables instead"
+        )
+    return reasons
+
+
+def check_against_record(facts: ServerFacts, node: str, nodes: Sequence[str], record: AdoptionRecord) -> list[str]:
+    """Return the reasons why a server does not belong to the adoption that ``record`` describes."""
+    primary, position = record.primary.node, facts.position
+    rebuild = f"correct postgres.data_dir and cluster.name, or replace the directory with a base backup of {primary}"
+    if facts.system_identifier != record.system_identifier:
+        return [
+            f"the data directory is unrelated to that of {primary} (system identifier {facts.system_identifier}, "
+            f"not {record.system_identifier}): {rebuild}"
+        ]
+    if facts.is_standby == (node == primary):
+        return [
+            f"{primary} was adopted as the primary, but {node} is {'a standby' if facts.is_standby else 'a primary'}: "
+            "make this server a standby, or start over as described in docs/admin/adoption.md"
+        ]
+    shares_history = facts.history == record.history[: len(facts.history)]
+    if not shares_history or not is_on_history(position, record.timeline, record.history):
+        return [
+            f"the WAL (timeline {position.timeline}, {position.lsn}) has diverged from that of {primary} "
+            f"(timeline {record.timeline}): {rebuild}"
+        ]
+    if sorted(nodes) != sorted(record.nodes):
+        return [f"cluster.nodes differs from the list with which the adoption began: use {', '.join(record.nodes)}"]
+    if facts.is_standby and not facts.is_streaming and facts.schema_comment != record.marker:
+        return [f"the standby is not streaming: see its log, and make it stream from {primary}"]
+    return []
+
+
+def select_parameters(facts: ServerFacts, defaults: Collection[str]) -> dict[str, str]:
+    """Return the values that ``postgres.parameters`` needs, because Holdfast's ``defaults`` would replace them.
+
+    PostgreSQL's own default is kept too where a change would alter capacity or invalidate a replication slot.
+    """
+    configured = facts.configured
+    kept = {
+        name: configured.get(name, facts.get_value(name))
+        for name in defaults
+        if name in configured or facts.parameters[name].needs_restart or name == "max_slot_wal_keep_size"
+    }
+    for name, value in (("wal_level", "logical"), ("synchronous_commit", "remote_apply")):
+        if configured.get(name, "").lower() == value:
+            kept[name] = value
+    return kept
+
+
+def list_overrides(facts: ServerFacts, desired: Mapping[str, str]) -> list[str]:
+    """Describe each setting whose value changes to that in ``desired``, except those of replication."""
+    overrides, configured = [], facts.configured
+    for name, value in sorted(desired.items()):
+        parameter = facts.parameters.get(name)
+        current = configured.get(name, "" if parameter is None else parameter.value)
+        if name not in REPLICATION_SETTINGS and _normalize(current) != _normalize(value):
+            when = " at the next restart" if parameter is not None and parameter.needs_restart else ""
+            overrides.append(f"{name}: {current!r} becomes {value!r}{when}")
+    return overrides
+
+
+def _normalize(value: str) -> str:
+    return _BOOLEANS.get(value.lower(), value)
+
+
+def parse_hba(text: str) -> list[str]:
+    """Return the records of a ``pg_hba.conf``, with continuation lines joined and without comment lines."""
+    lines = re.sub(r"\\\r?\n", "", text).splitlines()
+    return [rule for line in lines if (rule := line.strip().replace("\t", " ")) and not rule.startswith("#")]
+
+
+def find_relative_references(rules: Sequence[str]) -> list[str]:
+    """Return the HBA records that name another file by a relative path."""
+    return [rule for rule in rules if _RELATIVE_HBA_FILE.search(rule)]
+
+
+def extend_standby_names(current: str, names: Sequence[str]) -> str:
+    """Add ``names`` to a value of ``synchronous_standby_names``, so that a standby still counts under its new name."""
+    missing = [f'"{name}"' for name in names if name not in current]
+    if not current.strip() or not missing:
+        return current
+    match = _STANDBY_NAMES.match(current)
+    method, listed = (match[1], match[2]) if match else ("FIRST 1", current)
+    return f"{method} ({', '.join([listed, *missing])})"
+
+
+def find_patroni_member_slots(facts: ServerFacts) -> list[str]:
+    """Return the unused slots that Patroni kept on a standby for other members. Nothing would advance them."""
+    if facts.patroni is None or not facts.patroni.get("postgresql", {}).get("use_slots", True):
+        return []
+    # Patroni drops every slot that is not a member's, permanent or ignored. A matcher without a name can match any.
+    ignored = [m.get("name") for m in facts.patroni.get("ignore_slots") or () if m.get("type") != "logical"]
+    kept = {*(facts.patroni.get("slots") or ()), *ignored}
+    unused = [slot.name for slot in facts.slots if slot.is_physical and not slot.is_active]
+    return [] if None in kept else [name for name in unused if name not in kept]

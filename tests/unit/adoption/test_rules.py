@@ -1,0 +1,111 @@
+"""The decisions of an adoption."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from holdfast.adoption import rules
+from holdfast.adoption.types import AdoptionRecord, Parameter, ServerFacts, Slot
+from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
+from holdfast.model.server_view import Upstream
+
+NODES = ("a", "b")
+HISTORY = (TimelineSwitch(1, Lsn(100)), TimelineSwitch(2, Lsn(200)))
+RECORD = AdoptionRecord("id", "42", 3, HISTORY, Upstream("a", "10.0.0.1", 5432), NODES, ())
+PARAMETERS = {
+    **dict.fromkeys(rules.RECOVERY_TARGETS, Parameter("", True)),
+    "recovery_min_apply_delay": Parameter("0", False),
+    "max_replication_slots": Parameter("2", True),
+    "max_wal_senders": Parameter("10", True),
+    "max_slot_wal_keep_size": Parameter("-1", False),
+    "wal_keep_size": Parameter("0", False),
+    "max_wal_size": Parameter("8GB", False),
+    "wal_log_hints": Parameter("off", True),
+}
+STANDBY = ServerFacts(
+    is_standby=True, is_streaming=True, system_identifier="42", position=WalPosition(3, Lsn(300)), history=HISTORY,
+    newest_timeline=3, parameters=PARAMETERS, file_settings={}, auto_settings={}, command_line={}, file_errors=(),
+    slots=(), senders=(), applications=frozenset(), superuser_secret=None, all_tables_publication=None,
+    schema_comment=None, patroni=None,
+)  # fmt: skip
+
+
+def check(**changes: Any) -> list[str]:
+    facts = replace(STANDBY, **changes)
+    return [*rules.check_server(facts), *rules.check_against_record(facts, "b", NODES, RECORD)]
+
+
+def test_standby_on_the_primarys_history_is_accepted() -> None:
+    assert check() == []
+    assert check(patroni={"pause": True}) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"system_identifier": "43"}, "unrelated"),
+        ({"is_standby": False}, "b is a primary"),
+        ({"position": WalPosition(2, Lsn(201)), "history": HISTORY[:1], "newest_timeline": 2}, "diverged"),
+        ({"history": (HISTORY[0], TimelineSwitch(2, Lsn(190)))}, "diverged"),
+        ({"is_streaming": False}, "not streaming"),
+        ({"newest_timeline": 4}, "history file of timeline 4"),
+        ({"patroni": {}}, "not paused"),
+        ({"patroni": {"pause": True}, "applications": frozenset({"Patroni heartbeat"})}, "still running"),
+        ({"parameters": {**PARAMETERS, "recovery_min_apply_delay": Parameter("1h", False)}}, "delayed standby"),
+        ({"parameters": {**PARAMETERS, "recovery_target_name": Parameter("x", True)}}, "recovery_target_name"),
+    ],
+)
+def test_unsafe_standby_is_refused_with_the_reason(changes: dict[str, Any], reason: str) -> None:
+    (refusal,) = check(**changes)
+    assert reason in refusal
+
+
+def test_primary_needs_a_standby_and_free_slots() -> None:
+    assert rules.check_primary(STANDBY, NODES, 2) == []
+    assert "at least 3" in rules.check_primary(STANDBY, NODES, 3)[0]
+    assert "requires a standby" in rules.check_primary(STANDBY, ("a",), 1)[0]
+    assert "FOR ALL TABLES" in rules.check_primary(replace(STANDBY, all_tables_publication="p"), NODES, 2)[0]
+
+
+@pytest.mark.parametrize(
+    ("current", "extended"),
+    [
+        ("", ""),
+        ("s1, s2", 'FIRST 1 (s1, s2, "b-1_0")'),
+        ("2 (s1,s2)", '2 (s1,s2, "b-1_0")'),
+        ("any 1 (*)", 'any 1 (*, "b-1_0")'),
+    ],
+)
+def test_standby_names_keep_their_method_and_are_extended_once(current: str, extended: str) -> None:
+    assert rules.extend_standby_names(current, ["b-1_0"]) == extended
+    assert rules.extend_standby_names(extended, ["b-1_0"]) == extended
+
+
+def test_explicit_settings_and_capacity_survive_holdfasts_defaults() -> None:
+    facts = replace(STANDBY, file_settings={"max_wal_size": "2GB"}, auto_settings={"max_wal_size": "8GB"})
+    facts = replace(facts, command_line={"wal_level": "logical"})
+    defaults = ("max_wal_size", "wal_keep_size", "max_wal_senders", "max_slot_wal_keep_size")
+    kept = {"max_wal_size": "8GB", "max_wal_senders": "10", "max_slot_wal_keep_size": "-1", "wal_level": "logical"}
+    assert rules.select_parameters(facts, defaults) == kept
+
+
+def test_overrides_list_only_changed_values() -> None:
+    overrides = rules.list_overrides(STANDBY, {"wal_log_hints": "on", "max_wal_size": "8GB"})
+    assert overrides == ["wal_log_hints: 'off' becomes 'on' at the next restart"]
+
+
+def test_hba_records_are_joined_and_relative_files_found() -> None:
+    records = rules.parse_hba("# comment\nhost\tall \\\n@admins all md5\n\nlocal all @/etc/users peer\ninclude_dir d\n")
+    assert records == ["host all @admins all md5", "local all @/etc/users peer", "include_dir d"]
+    assert rules.find_relative_references(records) == [records[0], records[2]]
+
+
+def test_only_patronis_unused_member_slots_are_obsolete() -> None:
+    slots = (Slot("a", True, False), Slot("barman", True, False), Slot("c", True, True), Slot("cdc", False, False))
+    facts = replace(STANDBY, slots=slots)
+    assert rules.find_patroni_member_slots(facts) == []
+    assert rules.find_patroni_member_slots(replace(facts, patroni={"slots": {"barman": {}}})) == ["a"]
+    assert rules.find_patroni_member_slots(replace(facts, patroni={"ignore_slots": [{"type": "physical"}]})) == []
