@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 ALL = "all"
 LOOPBACK_DRILL = "primary-crash"
-"""The only drill that runs without network namespaces."""
+"""The only drill of the catalogue that runs without network namespaces."""
 HISTORY_FILE = "history.jsonl"
 
 
@@ -42,7 +43,9 @@ def _load_catalogue() -> dict[str, Drill]:
 
 
 def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
-    names = [*_load_catalogue(), ALL]
+    from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
+
+    names = [*_load_catalogue(), *ADOPTION_DRILLS, ALL]
     if value not in names:
         raise click.BadParameter(f"unknown drill {value!r}; choose from {', '.join(names)}.")
     return value
@@ -52,7 +55,9 @@ def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: 
 @json_option
 def list_drills(as_json: bool) -> None:
     """List the available drills."""
-    drills = _load_catalogue().values()
+    from holdfast.drill.adoption.scenario import ADOPTION_DRILLS, AdoptionDrill
+
+    drills: list[Drill | AdoptionDrill] = [*_load_catalogue().values(), *ADOPTION_DRILLS.values()]
     if as_json:
         print_json(
             [
@@ -100,6 +105,10 @@ def run_drill(
     nodes: int | None,
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes."""
+    if name != ALL and name not in _load_catalogue():
+        if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
+            raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
+        ctx.exit(_run_adoption(name, drill_args))
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
@@ -118,6 +127,22 @@ def run_drill(
     else:
         passed = run_async(run_on_existing_cluster(drill_args, directory))
     ctx.exit(0 if passed else EXIT_FAILED)
+
+
+def _run_adoption(name: str, drill_args: DrillArguments) -> int:
+    """Run a drill that starts without a Holdfast cluster, and return the exit status."""
+    from holdfast.drill.adoption.scenario import ADOPTION_DRILLS, run_adoption_drill
+    from holdfast.system.logging_setup import configure_quiet_logs
+
+    configure_quiet_logs()
+    steps = StepPrinter(err=drill_args.as_json)
+    result = run_async(run_adoption_drill(ADOPTION_DRILLS[name], steps))
+    for problem in result.problems:
+        steps(f"PROBLEM: {problem}")
+    steps(f"{'FAILED' if result.problems else 'passed'}: {result.acknowledged} writes acknowledged, {result.lost} lost")
+    text = json.dumps({"drill": name, "passed": not result.problems, **asdict(result)}, indent=2) + "\n"
+    emit_result(text, as_json=drill_args.as_json, output=drill_args.output)
+    return EXIT_FAILED if result.problems else 0
 
 
 def _run_on_hosts(name: str, drill_args: DrillArguments, runs: int | None, no_resume: bool) -> int:

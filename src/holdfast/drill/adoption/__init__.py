@@ -1,0 +1,1 @@
+"""Drills that adopt a cluster which Holdfast did not create, fail it over, and release it."""
