@@ -36,6 +36,7 @@ nav:
       - admin/switchover.md
       - admin/membership.md
       - admin/security.md
+      - admin/doctor.md
       - admin/monitoring.md
       - admin/http-api.md
       - admin/pooling.md

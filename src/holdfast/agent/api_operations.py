@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from holdfast.api.openapi import Operation
 from holdfast.config.policy import Policy
+from holdfast.doctor.types import HostFacts
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.lost_transactions import LostTransactionReport
@@ -49,6 +50,7 @@ OPERATIONS: Final = {
         {"name": "Name of the role."},
         response=RoleLookup,
     ),
+    "GET /host": Operation("Return the facts about the host that `holdfast doctor` checks.", response=HostFacts),
     "GET /hot": Operation("Return the list of blocks that standbys prewarm.", media_type="text/plain"),
     "GET /lost": Operation("List the node's reports of lost transactions.", response=list[LostTransactionReport]),
     "GET /lost/file": _describe_download("Download a file of lost rows."),

@@ -33,6 +33,7 @@ from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
+from holdfast.doctor import service as doctor
 from holdfast.forensics.capture import service as capture
 from holdfast.forensics.capture.manager import CaptureCollector
 from holdfast.forensics.capture.scheduler import CaptureManager
@@ -152,6 +153,7 @@ def build_service_routes(
         WorkerService(None if instance is None else get_environment).route,
         WorkerService(None if instance is None else get_environment, read_only=True).route,
         build_role_route(instance),
+        doctor.build_route(settings),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),

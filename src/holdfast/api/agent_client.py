@@ -182,6 +182,10 @@ class AgentClient:
             return AgentReply(status, False, str(payload))
         return AgentReply(status, bool(payload.get("ok")), str(payload.get("message")))
 
+    async def get(self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
+        """Return the parsed response of a route whose type is defined in a higher layer."""
+        return await self._get(path, parse, timeout_ms)
+
     async def _get(self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
         status, body = await self._request("GET", path, timeout_ms)
         self._check_status(path, status)

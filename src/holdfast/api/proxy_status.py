@@ -26,18 +26,19 @@ class ProxyResponse:
 
 async def query_proxies(cluster: ClusterClient) -> list[ProxyResponse]:
     """Query all proxies concurrently, and return the responses in the order of their names."""
-    return await asyncio.gather(*(_query(cluster, proxy) for proxy in cluster.topology.proxies))
+    return await asyncio.gather(*(query_proxy(cluster, proxy) for proxy in cluster.topology.proxies))
 
 
 async def read_proxy_status(cluster: ClusterClient) -> dict[str, Any]:
     """Return the status of the first proxy, for drills and benchmarks. Raises `HoldfastError`."""
-    response = await _query(cluster, cluster.topology.proxies[0])
+    response = await query_proxy(cluster, cluster.topology.proxies[0])
     if response.status is None:
         raise HoldfastError(f"proxy {response.proxy.name} {response.problem}: check `holdfast status`")
     return response.status
 
 
-async def _query(cluster: ClusterClient, proxy: ProxyRecord) -> ProxyResponse:
+async def query_proxy(cluster: ClusterClient, proxy: ProxyRecord) -> ProxyResponse:
+    """Query one proxy. Raises `IncompatibleVersionError` if it serves another API version."""
     if proxy.api_url is None:
         return ProxyResponse(proxy, problem="has no proxy.api_port", was_queried=False)
     if proxy.loopback_host not in (None, socket.gethostname()):

@@ -23,6 +23,7 @@ _COMMANDS = {
     "config": "holdfast.cli.config:config",
     "dcs": "holdfast.cli.dcs:dcs",
     "demo": "holdfast.cli.demo:demo",
+    "doctor": "holdfast.cli.doctor:doctor",
     "down": "holdfast.cli.up:down",
     "drill": "holdfast.cli.drill:drill",
     "events": "holdfast.cli.events:show_events",

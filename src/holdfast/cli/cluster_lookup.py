@@ -13,11 +13,12 @@ from holdfast.model.errors import ConfigurationError, DcsUnavailableError, Holdf
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
+    from holdfast.config.settings import NodeSettings, WitnessSettings
 
 T = TypeVar("T")
 
 
-def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
+def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]], *, discover: bool = True) -> T:
     """Discover the cluster that the command's `cluster_options` select, and run ``operation`` with a client for it.
 
     Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if it is stopped and the DCS is needed.
@@ -30,7 +31,8 @@ def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
 
     async def run() -> T:
         try:
-            await cluster.discover()
+            if discover:
+                await cluster.discover()
             return await operation(cluster)
         except DcsUnavailableError as error:
             if cluster.is_running():
@@ -40,6 +42,14 @@ def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
             await cluster.close()
 
     return run_async(run())
+
+
+def read_voter_settings() -> NodeSettings | WitnessSettings | None:
+    """Return the selected file's settings if it is that of an agent or a witness. Raises `ConfigurationError`."""
+    from holdfast.config.settings import parse_voter_settings
+
+    source, path = _select_source()
+    return None if source == "--dir" else parse_voter_settings(read_config(path, source), path)
 
 
 def read_config(path: Path, source: str = "--config") -> str:

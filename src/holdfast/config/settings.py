@@ -557,19 +557,21 @@ def parse_settings(text: str, model: type[SettingsT], origin: str) -> SettingsT:
         raise ConfigurationError(f"{origin}: {problems}") from error
 
 
-def parse_client_settings(text: str, path: Path) -> ClientSettings:
-    """Parse the file at ``path``, which may also be that of an agent or a witness. Raises `ConfigurationError`."""
+def parse_voter_settings(text: str, path: Path) -> NodeSettings | WitnessSettings | None:
+    """Parse the file of an agent or a witness; return None for a client's file. Raises `ConfigurationError`."""
     sections: set[str] = set()
-    with contextlib.suppress(tomllib.TOMLDecodeError):  # reported below
+    with contextlib.suppress(tomllib.TOMLDecodeError):  # reported when it is parsed as a client's file
         sections = set(tomllib.loads(text))
     if "proxy" in sections:
         raise ConfigurationError(f"{path} configures a proxy, which lacks the cluster's token: use an agent's file")
-    voter: NodeSettings | WitnessSettings
     if "node" in sections:
-        voter = parse_settings(text, NodeSettings, str(path))
-    elif "witness" in sections:
-        voter = parse_settings(text, WitnessSettings, str(path))
-    else:
+        return parse_settings(text, NodeSettings, str(path))
+    return parse_settings(text, WitnessSettings, str(path)) if "witness" in sections else None
+
+
+def parse_client_settings(text: str, path: Path) -> ClientSettings:
+    """Parse the file at ``path``, which may also be that of an agent or a witness. Raises `ConfigurationError`."""
+    if (voter := parse_voter_settings(text, path)) is None:
         client = parse_settings(text, ClientSettings, str(path))
         api = ClientApiSettings(token_file=path.parent / client.api.token_file, urls=client.api.urls)
         tls = client.tls and TlsSettings(**{name: path.parent / file for name, file in client.tls})

@@ -24,6 +24,8 @@ WORKER_KEEPALIVE_S = 5.0
 """Interval at which an agent signals a command whose worker has no output."""
 WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
+DOCTOR_TIMEOUT_S = 10
+"""Time for one connection attempt or query of `holdfast doctor`."""
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
 ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0

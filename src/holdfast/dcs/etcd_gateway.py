@@ -172,6 +172,15 @@ class EtcdGateway:
         idle_s = self._timeouts.dcs_hedge_delay_ms / 1000
         return last_response_at is None or asyncio.get_running_loop().time() - last_response_at > idle_s
 
+    async def fetch_metrics(self, endpoint: str) -> str:
+        """Return a member's metrics in the Prometheus text format; raise `DcsUnavailableError`."""
+        try:
+            async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
+                async with self._get_session().get(f"{endpoint}/metrics") as response:
+                    return await response.text(errors="replace")
+        except (TimeoutError, aiohttp.ClientError, OSError) as error:
+            raise DcsUnavailableError(str(self._classify(endpoint, error))) from error
+
     def get_version(self, endpoint: str) -> str:
         return self._versions[endpoint]
 

@@ -7,10 +7,17 @@ from typing import Final
 
 import structlog
 
+from holdfast.config.settings import ListenerSettings
+
 log = structlog.get_logger(__name__)
 
 RESERVED_FILES: Final = 100
 """File descriptors needed in addition to client and server connections."""
+
+
+def count_connections(proxy: ListenerSettings) -> int:
+    """Return the number of client and server connections with ``max_client_conn`` clients of one pool."""
+    return proxy.max_client_conn + (proxy.max_client_conn if proxy.pool_mode == "session" else proxy.default_pool_size)
 
 
 def raise_file_limit(connections: int) -> None:

@@ -16,6 +16,7 @@ from functools import partial
 import structlog
 from pydantic import JsonValue
 
+from holdfast import __version__
 from holdfast.config.settings import ProxySettings
 from holdfast.config.timeouts import PROXY_RECORD_LEASE_S, ProxyTimeouts
 from holdfast.dcs.event_log import EventLog
@@ -40,7 +41,7 @@ from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.impact import ImpactCounters, ImpactMonitor
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
-from holdfast.proxy.file_limit import RESERVED_FILES, raise_file_limit
+from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_file_limit
 from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
 from holdfast.proxy.net.limits import (
     EVICTIONS_PER_S,
@@ -203,8 +204,7 @@ class Proxy:
         The takeover from a ``predecessor`` begins once the DCS has been read.
         """
         proxy = self.settings.proxy
-        servers = proxy.max_client_conn if proxy.pool_mode == "session" else proxy.default_pool_size
-        raise_file_limit(proxy.max_client_conn + servers)
+        raise_file_limit(count_connections(proxy))
         self._reactor.open()
         try:
             await self.ports.open(proxy, predecessor.ports if predecessor is not None else {})
@@ -565,6 +565,11 @@ class Proxy:
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
         findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
         return {
+            "version": __version__,
+            "open_files": {
+                "limit": read_file_limit(),
+                "needed": count_connections(self.settings.proxy) + RESERVED_FILES,
+            },
             "serving": self.is_serving(),
             "dcs_connected": self.routing.is_dcs_connected,
             "phase": cluster_state.phase.value if cluster_state is not None else None,

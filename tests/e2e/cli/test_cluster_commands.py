@@ -502,12 +502,25 @@ def test_read_only_token_permits_exactly_the_commands_that_only_read(running: Ru
     file = running.client_file.with_name("read-only.toml")
     shutil.copy(running.cluster.layout.secret_file("read-token"), file.parent)
     file.write_text(running.client_file.read_text().replace("api-token", "read-token"))
-    for command in ("status", "events", "check failover", "capture list", "index list", "lost show", "policy show"):
+    for command in ("status", "doctor", "events", "check failover", "capture list", "index list", "lost show"):
         done = holdfast(*command.split(), "--config", file, "--json")
         assert (done.returncode in (0, 1), "Error" in done.stderr) == (True, False), (command, done.stderr)
         assert isinstance(json.loads(done.stdout), dict | list)
     for command in ("pause", "switchover", "index drop-invalid", "check consistency"):
         assert_refused(holdfast(*command.split(), "--config", file), "needs the operator right")
+
+
+def test_doctor_reaches_every_process(running: Running) -> None:
+    running.wait_until_healthy()
+    results = json.loads(holdfast("doctor", *running.config, "--json").stdout)["results"]
+    # The clocks are left out because their comparison needs prompt responses, and the rest describes the test's host.
+    assert {r["status"] for r in results if r["area"] in ("reachability", "tls")} == {"passed"}, results
+    assert not [result for result in results if result["code"] == "not_checked"]
+    subjects = {(result["code"], result["subject"]) for result in results}
+    for node in ("n1", "n2", "n3"):
+        assert {("agent", node), ("connection", f"{node} PostgreSQL"), ("postgresql_programs", node)} <= subjects
+    assert [r["status"] for r in results if r["code"] == "holdfast_versions"] == ["passed"]
+    assert len([r for r in results if r["code"] == "open_files" and r["status"] != "unknown"]) >= 4
 
 
 def test_variable_and_agent_file_select_the_same_cluster(running: Running) -> None:

@@ -1,0 +1,1 @@
+"""Checks of the installation: versions, reachability, TLS, clocks, limits, disks and etcd."""

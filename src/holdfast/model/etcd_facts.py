@@ -1,0 +1,32 @@
+"""Observations of the etcd cluster, for ``holdfast doctor``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdMember:
+    """An entry of etcd's member list."""
+
+    id: str
+    name: str
+    client_urls: tuple[str, ...] = ()
+    is_learner: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdFacts:
+    """The state of one endpoint. A value is None if it could not be read."""
+
+    endpoint: str
+    problem: str | None = None
+    """The reason why a linearizable read of the cluster's keys failed."""
+    member_id: str | None = None
+    version: str | None = None
+    members: tuple[EtcdMember, ...] | None = None
+    alarms: tuple[str, ...] | None = None
+    size_bytes: int | None = None
+    quota_bytes: int | None = None
+    allows_anonymous: bool | None = None
+    """Whether a client without a password and a certificate can read the cluster's keys."""
