@@ -63,6 +63,7 @@ nav:
       - concepts/durability.md
       - concepts/failure-detection.md
       - concepts/fencing.md
+      - concepts/threat-model.md
       - concepts/glossary.md
   - Reference:
       - reference/commands.md
