@@ -57,7 +57,7 @@ class DiskFacts:
     total_inodes: int | None = None
     """0 if the file system allocates inodes on demand."""
     is_encrypted: bool | None = None
-    """Whether it is on dm-crypt; None if it has no visible block device."""
+    """True if it is on dm-crypt; None if it has no visible block device."""
 
 
 @dataclass(frozen=True, slots=True)
