@@ -11,9 +11,9 @@ from pathlib import Path
 import structlog
 from aiohttp import web
 
+from holdfast.agent import config_service
 from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
-from holdfast.agent import config_service
 from holdfast.agent.crash_reporter import CrashReporter
 from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.durability_monitor import DurabilityMonitor

@@ -484,6 +484,7 @@ class ListenerSettings(SecuredSection):
         certificate = {} if has_certificate else {"tls_cert_file": tls.cert_file, "tls_key_file": tls.key_file}
         verification = {"tls_ca_file": tls.ca_file, "server_tls_ca_file": tls.ca_file}
         return {"tls_mode": "require", "server_tls_mode": "verify-full", **certificate, **verification}
+
     @model_validator(mode="after")
     def _validate_authentication(self) -> ListenerSettings:
         if self.auth_token_file is None and self.users_file is None:

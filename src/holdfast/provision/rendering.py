@@ -9,7 +9,8 @@ import jinja2
 from holdfast.provision.types import Host, Inventory
 from holdfast.security.pki import IssuedCertificate
 
-SECRETS = ("api-token", "read-token", "replication", "superuser")
+SECRETS = ("api-token", "auth-token", "read-token", "replication", "superuser")
+_NODE_SECRETS = ("auth-token", "superuser")
 
 _TEMPLATES = jinja2.Environment(
     loader=jinja2.PackageLoader("holdfast.provision"),
@@ -23,15 +24,13 @@ def render_host(inventory: Inventory, host: Host, secrets: Mapping[str, str], tl
     """Return ``install.sh`` and the files that it installs. ``tls`` comes from `render_tls`."""
     services = ["etcd"] if host.name in inventory.dcs_members else []
     services += ["agent", "proxy"] if host.kind == "node" else ["witness"]
-    config = {name: f"{secrets[name]}\n" for name in SECRETS if host.kind == "node" or name != "superuser"}
+    config = {name: f"{secrets[name]}\n" for name in SECRETS if host.kind == "node" or name not in _NODE_SECRETS}
     config |= {**tls, "holdfast.toml": _render("holdfast.toml", inventory, host)}
     files = {"install.sh": _render("install.sh", inventory, host, services=services)}
     for service in services:
         name = "etcd.yml" if service == "etcd" else f"{service}.toml"
         config[name] = _render(name, inventory, host)
         files[f"systemd/holdfast-{service}.service"] = _render("unit", inventory, host, service=service)
-    if host.kind == "node":
-        config["users"] = f"postgres {secrets['superuser']}\n"
     return files | {f"config/{name}": text for name, text in config.items()}
 
 

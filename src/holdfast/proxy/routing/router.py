@@ -10,7 +10,6 @@ from pathlib import Path
 import structlog
 
 from holdfast.config.policy import DEFAULT_POLICY, Policy
-from holdfast.security.tokens import Tokens
 from holdfast.config.settings import TlsSettings
 from holdfast.dcs.interface import (
     DcsEntry,
@@ -27,6 +26,7 @@ from holdfast.model.errors import StoredStateError
 from holdfast.proxy.net.tls import ServerTls
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.proxy.routing.route_cache import Versioned
+from holdfast.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 
