@@ -65,19 +65,7 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
     server, version = _create_server(settings)
     instance = server.instance
     collector = CaptureCollector(instance, settings.capture)
-    dependencies = AgentDependencies(
-        server=server,
-        dcs=dcs,
-        peer_client=HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls),
-        sql_probe=SqlProbe(settings.postgres.replication_password_file, instance.configuration.tls.ca_file),
-        state_store=PersistentStateFile(
-            settings.node.state_dir, instance.disk, settings.timeouts.agent_statement_timeout_ms
-        ),
-        event_log=EventLog(dcs, settings.node.name, settings.timeouts),
-        id_generator=IdGenerator(),
-        create_capture_hooks=lambda agent: CaptureManager(agent, collector),
-        access_control=server,
-    )
+    dependencies = _create_node_dependencies(settings, dcs, token, server, collector)
     request = BootstrapRequest(settings.node.state_dir)
     agent = Agent(settings, dependencies, bootstrap=bootstrap or request.exists)
     configuration = config_service.ConfigService(agent, instance)
@@ -120,6 +108,25 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         )
     finally:
         await outcomes.close()
+
+
+def _create_node_dependencies(
+    settings: NodeSettings, dcs: Dcs, token: Tokens, server: Server, collector: CaptureCollector
+) -> AgentDependencies:
+    instance = server.instance
+    return AgentDependencies(
+        server=server,
+        dcs=dcs,
+        peer_client=HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls),
+        sql_probe=SqlProbe(settings.postgres.replication_password_file, instance.configuration.tls.ca_file),
+        state_store=PersistentStateFile(
+            settings.node.state_dir, instance.disk, settings.timeouts.agent_statement_timeout_ms
+        ),
+        event_log=EventLog(dcs, settings.node.name, settings.timeouts),
+        id_generator=IdGenerator(),
+        create_capture_hooks=lambda agent: CaptureManager(agent, collector),
+        access_control=server,
+    )
 
 
 def build_service_routes(

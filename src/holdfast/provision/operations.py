@@ -105,7 +105,7 @@ def write_output(plan: OutputPlan) -> None:
 def _render_hosts(
     inventory: Inventory, hosts: Sequence[Host], values: Mapping[str, str], issuer: Issuer
 ) -> dict[str, str]:
-    files = {}
+    files: dict[str, str] = {}
     for host in hosts:
         tls = render_tls(issuer.certificate_pem, issuer.issue(host.name, [str(host.address), host.name]))
         files |= {f"hosts/{host.name}/{path}": text for path, text in render_host(inventory, host, values, tls).items()}

@@ -180,6 +180,7 @@ async def test_reload_rereads_settings_and_users_file(cluster: Cluster, shared_p
     notices: list[str | None] = []
     console.add_notice_handler(lambda diagnostic: notices.append(diagnostic.message_primary))
     users = settings.proxy.users_file
+    assert users is not None
     users.write_text(users.read_text() + 'other "other password"\n')
     wanted.append(cluster.settings(admin_users=(USER,), max_client_conn=77, api_port=1))
     await console.execute("reload")
