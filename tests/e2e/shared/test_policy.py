@@ -146,8 +146,9 @@ async def test_failover_waits_for_approval_if_policy_requires_it(policy_cluster:
 
 
 def waited_for_approval(events: tuple[Event, ...]) -> bool:
-    """Return True if the last incident has an approval phase."""
-    return any(part.name == "approve" and part.ms > 0 for part in build_incidents(events)[-1].phases)
+    """Return True if the last incident has an approval phase. Events reach the DCS after the failover itself."""
+    phases = [phase for incident in build_incidents(events)[-1:] for phase in incident.phases]
+    return any(phase.name == "approve" and phase.ms > 0 for phase in phases)
 
 
 async def assert_clients_unaffected_by_pause(cluster: LocalCluster) -> None:
