@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from holdfast.config.timeouts import Timeouts
+from holdfast.ha.restart_order import select_own_node
+from holdfast.ha.switchover import select_switchover_target
 from holdfast.sim.dcs import DCS_HOST
 from holdfast.sim.loop import SimulatedProcess
 from holdfast.sim.world import World
@@ -241,11 +243,13 @@ def _fail_at(world: World, args: tuple[str, ...]) -> Undo:
 
 
 def _switchover(world: World, args: tuple[str, ...]) -> None:
+    """Request a switchover to a node or to any. With the target ``itself``, the primary restarts in place."""
     cluster_state = world.dcs.read_cluster_state()
     leader = cluster_state.leader if cluster_state is not None else None
     host = world.hosts[leader.node] if leader is not None else None
     if host is not None and host.agent is not None and host.process is not None:
-        world.loop.spawn(host.process, host.agent.control.switchover(args[0] if args else None))
+        select = select_own_node if args == ("itself",) else select_switchover_target
+        world.loop.spawn(host.process, host.agent.control.switchover(args[0] if args else None, select))
 
 
 def _change_node(world: World, args: tuple[str, ...]) -> None:

@@ -121,7 +121,7 @@ def _make_faults(rng: random.Random, kind: str, node: str, names: list[str], at_
         case "slow":
             return [Fault(at_ms, kind, (node, rng.choice(("5", "30", "80"))), _random_duration_ms(rng))]
         case "switchover":
-            return [Fault(at_ms, kind, (other,) if rng.random() < 0.5 else ())]
+            return [Fault(at_ms, kind, rng.choices(((other,), (), ("itself",)), (2, 1, 1))[0])]
         case "restore-dcs":
             return [Fault(max(1, at_ms - rng.randrange(4000)), "back-up-dcs"), Fault(at_ms, kind)]
         case _:
