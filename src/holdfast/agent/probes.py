@@ -156,17 +156,16 @@ class SqlProbe:
         if self._login_blocked and await self._find_lock_wait(record):
             return True
         login = asyncio.create_task(self._try_login(record))
-        checks = [login]
         try:
-            await asyncio.wait(checks, timeout=_SLOW_LOGIN_S)
+            await asyncio.wait([login], timeout=_SLOW_LOGIN_S)
             if not login.done():
-                checks.append(asyncio.create_task(self._find_lock_wait(record)))
-                await asyncio.wait(checks, return_when=asyncio.FIRST_COMPLETED)
+                # The query is never cancelled, because that would close the persistent connection.
+                lock_wait = asyncio.create_task(self._find_lock_wait(record))
+                await asyncio.wait([login, lock_wait], return_when=asyncio.FIRST_COMPLETED)
             if self._login_blocked or await login:
                 return True
         finally:
-            for check in checks:
-                check.cancel()
+            login.cancel()
         _, writer = await asyncio.open_connection(record.postgres_host, record.postgres_port)
         writer.close()
         return False
@@ -182,7 +181,7 @@ class SqlProbe:
             await self.close()
             return False
         except asyncio.CancelledError:
-            await asyncio.shield(self.close())  # the connection is in the middle of a statement
+            await self.close()
             raise
         return True
 
@@ -211,6 +210,7 @@ class SqlProbe:
                 password=self._password_file.read_text().strip(),
                 dbname="postgres",
                 application_name="holdfast_probe",
+                close_on_cancel=True,
             )
             await connection.execute("SELECT 1")
             if self._kept_connection is None:

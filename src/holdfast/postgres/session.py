@@ -8,15 +8,18 @@ import os
 import re
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import psycopg
-from psycopg.abc import Buffer
+from psycopg import waiting
+from psycopg.abc import Buffer, PQGen
 from psycopg.adapt import Loader
 from psycopg.conninfo import make_conninfo
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_options
+
+T = TypeVar("T")
 
 APPLICATION_NAME = "holdfast_agent"
 DATABASE = "postgres"
@@ -61,18 +64,50 @@ class _LenientTextLoader(Loader):
         return bytes(data).decode(errors="replace")
 
 
+class _AbortingConnection(psycopg.AsyncConnection[tuple[Any, ...]]):
+    """A connection that is closed when the task that waits for it is cancelled.
+
+    psycopg would send a cancel request and wait for the statement to end, which takes 10 s or more if the server is
+    frozen or its host is down.
+    """
+
+    async def wait(self, gen: PQGen[T], interval: float = 1.0, *arguments: Any, **options: Any) -> T:
+        try:
+            return await waiting.wait_async(gen, self.pgconn.socket, interval, *arguments, **options)
+        except asyncio.CancelledError:
+            self.pgconn.finish()
+            raise
+
+    async def close(self) -> None:
+        """Close the connection. A statement that another task is running fails first."""
+        try:
+            if self.lock.locked():
+                _shutdown_socket(self)  # that task would keep waiting on a closed descriptor
+                async with self.lock:
+                    pass
+        finally:
+            await super().close()
+
+
 async def connect(
-    conninfo: str = "", settings: Mapping[str, str] | None = None, *, major: int | None = None, **keywords: Any
+    conninfo: str = "",
+    settings: Mapping[str, str] | None = None,
+    *,
+    major: int | None = None,
+    close_on_cancel: bool = False,
+    **keywords: Any,
 ) -> psycopg.AsyncConnection[tuple[Any, ...]]:
     """Open an autocommit connection that does not depend on server, database or role defaults.
 
     ``settings`` override those of `holdfast.model.session_options`. Passing the server's ``major`` version saves a
-    round trip. ``keywords`` go to psycopg. Raises psycopg.Error.
+    round trip. With ``close_on_cancel``, cancelling a statement closes the connection at once, without contacting the
+    server. ``keywords`` go to psycopg. Raises psycopg.Error.
     """
     # PGCLIENTENCODING would take precedence over the options.
     keywords.setdefault("client_encoding", (settings or {}).get("client_encoding", "UTF8"))
     options = build_options(settings, major=major)
-    connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True, options=options, **keywords)
+    connection_class = _AbortingConnection if close_on_cancel else psycopg.AsyncConnection
+    connection = await connection_class.connect(conninfo, autocommit=True, options=options, **keywords)
     for text_type in ("text", "name", "varchar"):
         connection.adapters.register_loader(text_type, _LenientTextLoader)
     if major is None and connection.info.server_version // 10000 >= TRANSACTION_TIMEOUT_MAJOR:

@@ -7,6 +7,7 @@ import shutil
 from types import SimpleNamespace
 from typing import cast
 
+import psutil
 import pytest
 
 from holdfast.agent.probes import SqlProbe
@@ -239,3 +240,26 @@ async def test_promoted_clone_keeps_archiving_and_overwrites_no_history_file(lab
             await asyncio.sleep(0.05)
     assert (archive / format_history_name(7)).read_text() == build_placeholder(7)
     assert (archive / format_history_name(8)).exists()
+
+
+async def test_cancelled_probe_of_frozen_server_ends_without_contacting_it(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    settings = lab.settings_of("a")
+    record = cast(NodeRecord, SimpleNamespace(member=None, postgres_host=settings.host, postgres_port=settings.port))
+    probe = SqlProbe(settings.replication_password_file)
+    assert await probe.check_new_connection(record)
+    rows = await lab.execute("a", "SELECT pid FROM pg_stat_activity WHERE application_name = 'holdfast_probe'")
+    frozen = [psutil.Process(pid) for pid in (primary.pid, *(pid for (pid,) in rows))]
+    try:
+        for process in frozen:
+            process.suspend()
+        check = asyncio.create_task(probe.check_existing_connection(record))
+        await asyncio.sleep(0)
+        check.cancel()
+        for _ in range(20):  # iterations of the event loop, so that the test does not depend on time
+            await asyncio.sleep(0)
+        assert check.cancelled()
+    finally:
+        for process in frozen:
+            process.resume()
+        await probe.close()
