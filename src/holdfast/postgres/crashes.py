@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import mmap
 import re
+import threading
 import time
 from collections import Counter
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from pathlib import Path
+from functools import partial
 from typing import Final
 
 import structlog
@@ -22,6 +24,7 @@ from holdfast.postgres.process import Postmaster, read_child_titles
 from holdfast.postgres.startup_errors import ServerLogCursor
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.system.disk import DiskTimeoutError
+from holdfast.system.procfs import read_counters, read_kernel_file
 
 _log = structlog.get_logger(__name__)
 
@@ -64,47 +67,58 @@ class CrashMonitor:
         return ""
 
     async def _sample_until_exit(self, postmaster: Postmaster) -> BackendEvidence | None:
-        history = MemoryHistory()
-        scanned_s, scanned_kib, credit_s = 0.0, 0, 0.0
-        (oom_kills,) = _read_counters("vmstat", "oom_kill")
-        shortage_s = -MAX_SCAN_INTERVAL_S
-        while self._instance.running and self._instance.postmaster is postmaster:
-            used_kib, free_kib, total_kib = _read_counters("meminfo", "AnonPages", "MemAvailable", "MemTotal")
-            now_s = time.monotonic()
-            if 100 * free_kib < LOW_MEMORY_PERCENT * total_kib:
-                shortage_s = now_s
-            earned_s = min(SCAN_CPU_BURST_S, credit_s + MAX_SCAN_CPU_SHARE * (now_s - scanned_s))
-            is_due = 1024 * abs(used_kib - scanned_kib) >= GROWTH_BYTES or now_s - scanned_s >= MAX_SCAN_INTERVAL_S
-            if is_due and earned_s > 0:
-                sizes_bytes, cpu_s = await asyncio.to_thread(_scan_backends, postmaster.pid)
-                history.record(sizes_bytes, 1000 * now_s)
-                scanned_s, scanned_kib, credit_s = now_s, used_kib, earned_s - cpu_s
-                if (counted := _read_counters("vmstat", "oom_kill")[0]) != oom_kills:
-                    oom_kills, shortage_s = counted, now_s
-            await asyncio.sleep(POLL_S)
+        """Sample on a thread, whose wake-up costs a fraction of an iteration of the event loop."""
+        instance, cancelled = self._instance, threading.Event()
+
+        def is_running() -> bool:
+            return instance.postmaster is postmaster and not postmaster.exited.is_set() and not cancelled.is_set()
+
+        try:
+            return await instance.disk.call("memory", partial(_sample_memory, postmaster.pid, is_running), None)
+        finally:
+            cancelled.set()
+
+
+def _sample_memory(postmaster_pid: int, is_running: Callable[[], bool]) -> BackendEvidence | None:
+    """Track the memory of the backends while ``is_running``, then return the one that explains a crash, if any."""
+    history = MemoryHistory()
+    titles: dict[int, str] = {}
+    scanned_s, scanned_kib, credit_s = 0.0, 0, 0.0
+    oom_kills = _count_oom_kills()
+    shortage_s = -MAX_SCAN_INTERVAL_S
+    while is_running():
+        used_kib, free_kib, total_kib = read_counters("/proc/meminfo", b"AnonPages:", b"MemAvailable:", b"MemTotal:")
         now_s = time.monotonic()
-        is_memory_low = now_s - shortage_s < MAX_SCAN_INTERVAL_S or _read_counters("vmstat", "oom_kill") != [oom_kills]
-        return history.find_responsible(1000 * now_s, out_of_memory=is_memory_low)
+        if 100 * free_kib < LOW_MEMORY_PERCENT * total_kib:
+            shortage_s = now_s
+        earned_s = min(SCAN_CPU_BURST_S, credit_s + MAX_SCAN_CPU_SHARE * (now_s - scanned_s))
+        is_due = 1024 * abs(used_kib - scanned_kib) >= GROWTH_BYTES or now_s - scanned_s >= MAX_SCAN_INTERVAL_S
+        if is_due and earned_s > 0:
+            started_s = time.thread_time()
+            titles = read_child_titles(postmaster_pid, known=titles)
+            history.record(_read_private_bytes(titles), 1000 * now_s)
+            scanned_s, scanned_kib, credit_s = now_s, used_kib, earned_s - (time.thread_time() - started_s)
+            if (counted := _count_oom_kills()) != oom_kills:
+                oom_kills, shortage_s = counted, now_s
+        time.sleep(POLL_S)
+    now_s = time.monotonic()
+    is_memory_low = now_s - shortage_s < MAX_SCAN_INTERVAL_S or _count_oom_kills() != oom_kills
+    return history.find_responsible(1000 * now_s, out_of_memory=is_memory_low)
 
 
-def _scan_backends(postmaster_pid: int) -> tuple[dict[int, int], float]:
-    """Return private resident bytes by backend, including its parallel workers, and the CPU seconds of the scan."""
-    started_s = time.thread_time()
+def _read_private_bytes(titles: Mapping[int, str]) -> dict[int, int]:
+    """Return private resident bytes by backend, including its parallel workers."""
     sizes_bytes: Counter[int] = Counter()
-    for pid, title in read_child_titles(postmaster_pid).items():
+    for pid, title in titles.items():
         with suppress(OSError, ValueError):  # the process has exited
-            _, resident, shared = map(int, Path(f"/proc/{pid}/statm").read_bytes().split()[:3])
+            _, resident, shared = map(int, read_kernel_file(f"/proc/{pid}/statm").split()[:3])
             leader = _PARALLEL_WORKER.search(title)
             sizes_bytes[int(leader[1]) if leader else pid] += (resident - shared) * mmap.PAGESIZE
-    return sizes_bytes, time.thread_time() - started_s
+    return sizes_bytes
 
 
-def _read_counters(file: str, *names: str) -> list[int]:
-    """Return values from a file in /proc (see proc(5)); 0 for each that the kernel does not provide."""
-    fields: list[str] = []
-    with suppress(OSError):
-        fields = Path("/proc", file).read_text().replace(":", " ").split()
-    return [int(fields[fields.index(name) + 1]) if name in fields else 0 for name in names]
+def _count_oom_kills() -> int:
+    return read_counters("/proc/vmstat", b"oom_kill ")[0]
 
 
 async def is_crashed_primary(instance: Instance) -> bool:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import psutil
-
 from holdfast.model.findings import ArchiverState, RecoveryState, ServerSample
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
+from holdfast.system.procfs import read_process_state
 
 # A setting that merely awaits a restart is listed in pg_file_settings as an error too, but does not block a reload.
 _SAMPLE_QUERY = f"""
@@ -51,7 +50,5 @@ async def sample_health(instance: Instance) -> ServerSample:
 
 
 def _is_stopped(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
-    except psutil.Error:
-        return False
+    state = read_process_state(pid)
+    return state is not None and state[0] in "Tt"  # by a signal, or by a debugger

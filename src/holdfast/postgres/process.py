@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,7 @@ from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.programs import build_environment, build_user_arguments
 from holdfast.system.account import OsUser
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
+from holdfast.system.procfs import read_kernel_file, read_process_state
 
 _log = structlog.get_logger(__name__)
 
@@ -245,25 +246,40 @@ def find_server_processes(data_dir: Path) -> list[psutil.Process]:
     return processes
 
 
-def read_child_titles(pid: int) -> dict[int, str]:
+def read_child_titles(pid: int, known: Collection[int] = ()) -> dict[int, str]:
     """Return the title of each child process by PID. It is empty if the child has not set one yet.
 
-    This delays an election, so other users' processes are skipped without reading `/proc/PID/stat`. The kernel's
-    `children` file is not used because it can omit children while others exit (proc(5)).
+    All of `/proc` is searched, because the kernel's `children` file can omit a child while another exits (proc(5)). A
+    caller that repeats the call passes the previous result as ``known``, and only that file is read. A new child may
+    then appear one call late, but a known one is never omitted.
     """
     parent_title = _read_command_line(pid)
-    titles: dict[int, str] = {}
-    try:
+    children = _update_children(pid, known) if known else _find_children(pid)
+    return {child: "" if (title := _read_command_line(child)) == parent_title else title for child in children}
+
+
+def _find_children(pid: int) -> list[int]:
+    """Search `/proc`. This delays an election, so other users' processes are skipped without opening a file."""
+    children = []
+    with contextlib.suppress(OSError), os.scandir("/proc") as entries:
         owner = os.stat(f"/proc/{pid}").st_uid
-    except OSError:
-        return titles
-    with os.scandir("/proc") as entries:
         for entry in entries:
-            if not entry.name.isdigit() or not _is_child(entry, owner, pid):
-                continue
-            title = _read_command_line(int(entry.name))
-            titles[int(entry.name)] = "" if title == parent_title else title
-    return titles
+            with contextlib.suppress(OSError):  # the process has exited
+                if entry.name.isdigit() and entry.stat().st_uid == owner and _is_child(int(entry.name), pid):
+                    children.append(int(entry.name))
+    return children
+
+
+def _update_children(pid: int, known: Collection[int]) -> list[int]:
+    try:
+        listed = _list_children(pid)
+    except OSError:  # a kernel without CONFIG_PROC_CHILDREN
+        return _find_children(pid)
+    return listed + [child for child in set(known).difference(listed) if _is_child(child, pid)]
+
+
+def _list_children(pid: int) -> list[int]:
+    return [int(child) for child in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split()]
 
 
 def read_timeslice_counts(pid: int) -> dict[int, int] | None:
@@ -273,11 +289,8 @@ def read_timeslice_counts(pid: int) -> dict[int, int] | None:
     `children` file is exact while they are all blocked (proc(5)). The oldest include the background processes.
     """
     try:
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[:_MAX_WATCHED_CHILDREN]
-        watched = (pid, *map(int, children))
-        counts = {
-            process_id: int(Path(f"/proc/{process_id}/schedstat").read_text().split()[2]) for process_id in watched
-        }
+        watched = (pid, *_list_children(pid)[:_MAX_WATCHED_CHILDREN])
+        counts = {each: int(read_kernel_file(f"/proc/{each}/schedstat").split()[2]) for each in watched}
     except (OSError, ValueError, IndexError):
         return None
     return counts if any(counts.values()) else None  # all zero if scheduler statistics are disabled
@@ -286,27 +299,20 @@ def read_timeslice_counts(pid: int) -> dict[int, int] | None:
 def read_runnable_ms(pid: int) -> float | None:
     """Return the total time that a process has run or waited for a CPU, or None if unavailable."""
     try:
-        ran_ns, waited_ns = Path(f"/proc/{pid}/schedstat").read_text().split()[:2]
+        ran_ns, waited_ns = read_kernel_file(f"/proc/{pid}/schedstat").split()[:2]
         return (int(ran_ns) + int(waited_ns)) / 1e6 or None
     except (OSError, ValueError):
         return None
 
 
-def _is_child(entry: os.DirEntry[str], owner: int, parent: int) -> bool:
-    try:
-        if entry.stat().st_uid != owner:
-            return False
-        with open(f"{entry.path}/stat", "rb", buffering=0) as file:
-            stat = file.read(1024)
-    except OSError:
-        return False
-    state, ppid = stat[stat.rindex(b")") + 2 :].split(maxsplit=2)[:2]
-    return int(ppid) == parent and state != b"Z"
+def _is_child(pid: int, parent: int) -> bool:
+    state = read_process_state(pid)
+    return state is not None and state[0] != "Z" and state[1] == parent
 
 
 def _read_command_line(pid: int) -> str:
     try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
+        return read_kernel_file(f"/proc/{pid}/cmdline").replace(b"\0", b" ").decode(errors="replace").strip()
     except OSError:
         return ""
 

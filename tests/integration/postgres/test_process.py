@@ -20,7 +20,7 @@ from holdfast.model.errors import ConfigurationError, HostEnvironmentError, Post
 from holdfast.model.server_view import ServerStatus
 from holdfast.outcome.queries import read_next_xid
 from holdfast.postgres.config import BARRIER
-from holdfast.postgres.process import PidFile, Postmaster, find_server_processes
+from holdfast.postgres.process import PidFile, Postmaster, find_server_processes, read_child_titles
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab
@@ -318,3 +318,15 @@ def block_reads(file: Path) -> Iterator[None]:
         os.write(writer, text.encode())  # unblocks the waiting reader
         os.close(writer)
         file.with_suffix(".hung").unlink()
+
+
+async def test_repeated_child_titles_add_new_children_and_drop_other_processes() -> None:
+    child = await asyncio.create_subprocess_exec("sleep", "600")
+    try:
+        titles = read_child_titles(os.getpid(), known=[os.getppid()])
+        assert child.pid in titles
+        assert os.getppid() not in titles
+    finally:
+        child.kill()
+        await child.wait()
+    assert child.pid not in read_child_titles(os.getpid(), known=titles)
