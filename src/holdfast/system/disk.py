@@ -8,26 +8,56 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import queue
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import ClassVar, TypeVar
 
 import psutil
 
 from holdfast.model.errors import HoldfastError, PostgresError
 from holdfast.model.node_health import DiskSpace, ResourcePressure
+from holdfast.system.procfs import read_kernel_file
 
 T = TypeVar("T")
 _PROBE_FILE = "storage-probe"
 _PROBE_BYTES = 4096
 _COMPLETED_WRITE_FIELDS = (4, 15)
 """Fields of a device's ``stat``: writes completed, and flushes (since Linux 5.5)."""
+_RESOURCES = ("cpu", "io", "memory")
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class DiskTimeoutError(PostgresError):
     """A file system call that timed out and may still complete."""
+
+
+class _DiskThread:
+    """A daemon thread that is reused, because starting one costs more than a typical call.
+
+    Unlike `ThreadPoolExecutor`, it does not keep the process from exiting while a call is blocked.
+    """
+
+    _idle: ClassVar[list[_DiskThread]] = []
+
+    def __init__(self) -> None:
+        self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        threading.Thread(target=self._run, name="disk", daemon=True).start()
+
+    @classmethod
+    def submit(cls, function: Callable[[], None]) -> None:
+        """Start ``function`` at once, on a new thread if none is idle."""
+        try:
+            thread = cls._idle.pop()
+        except IndexError:
+            thread = cls()
+        thread._calls.put(function)
+
+    def _run(self) -> None:
+        while True:
+            self._calls.get()()
+            self._idle.append(self)
 
 
 class DiskExecutor:
@@ -64,7 +94,7 @@ class DiskExecutor:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     loop.call_soon_threadsafe(deliver, result, error)
 
-        threading.Thread(target=run, name=f"disk-{purpose}", daemon=True).start()
+        _DiskThread.submit(run)
         try:
             finished, _ = await asyncio.wait({future}, timeout=None if deadline_ms is None else deadline_ms / 1000)
         except asyncio.CancelledError:
@@ -108,7 +138,7 @@ def read_completed_writes(device: int) -> int | None:
     The counters can be read while the device is stalled (Documentation/admin-guide/iostats.rst).
     """
     try:
-        counts = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()
+        counts = read_kernel_file(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").split()
         return sum(int(counts[field]) for field in _COMPLETED_WRITE_FIELDS if field < len(counts))
     except (OSError, ValueError):
         return None
@@ -117,7 +147,7 @@ def read_completed_writes(device: int) -> int | None:
 def read_pressure() -> ResourcePressure | None:
     """Return pressure stall information, or None if the kernel has none."""
     try:
-        averages = [_parse_some_avg10(Path("/proc/pressure", name).read_text()) for name in ("cpu", "io", "memory")]
+        averages = [_parse_some_avg10(read_kernel_file(f"/proc/pressure/{name}").decode()) for name in _RESOURCES]
     except (OSError, ValueError, IndexError):
         return None
     return ResourcePressure(*averages)
