@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -32,16 +33,26 @@ def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
     return parse_settings(read_config(path), settings_type, str(path))
 
 
+def _configure_logs(**context: str) -> None:
+    # structlog imports rich and Pygments if it can, which take 5 MB and would only add color to tracebacks.
+    sys.modules.setdefault("rich", None)  # type: ignore[arg-type]
+    try:
+        from holdfast.system.logging_setup import configure_process_logs
+    finally:
+        if sys.modules["rich"] is None:
+            del sys.modules["rich"]
+    configure_process_logs(**context)
+
+
 @click.command()
 @_config_option
 @click.option("--bootstrap", is_flag=True, help="Create the cluster if it does not exist in the DCS.")
 def agent(config: Path, bootstrap: bool) -> None:
     """Run the agent that manages one PostgreSQL server."""
     from holdfast.config.settings import NodeSettings
-    from holdfast.system.logging_setup import configure_process_logs
 
     settings = _load_settings(config, NodeSettings)
-    configure_process_logs(node=settings.node.name)
+    _configure_logs(node=settings.node.name)
     with contextlib.suppress(TerminatedError):
         run_async(_run_agent(settings, bootstrap=bootstrap), BootTimeLoop)
 
@@ -62,10 +73,9 @@ async def _run_agent(settings: NodeSettings, *, bootstrap: bool) -> None:
 def witness(config: Path) -> None:
     """Run a witness: a voter without PostgreSQL, such as the third voter of a two-node cluster."""
     from holdfast.config.settings import WitnessSettings
-    from holdfast.system.logging_setup import configure_process_logs
 
     settings = _load_settings(config, WitnessSettings)
-    configure_process_logs(witness=settings.witness.name)
+    _configure_logs(witness=settings.witness.name)
     with contextlib.suppress(TerminatedError):
         run_async(_run_witness(settings), BootTimeLoop)
 
@@ -92,10 +102,9 @@ def proxy(config: Path, take_over: bool) -> None:
     """
     from holdfast.config.settings import ProxySettings
     from holdfast.proxy.net.loop import new_event_loop
-    from holdfast.system.logging_setup import configure_process_logs
 
     settings = _load_settings(config, ProxySettings)
-    configure_process_logs(proxy=f"{settings.proxy.host}:{settings.proxy.write_port}")
+    _configure_logs(proxy=f"{settings.proxy.host}:{settings.proxy.write_port}")
     with contextlib.suppress(TerminatedError):
         run_async(
             _run_proxy(settings, lambda: _load_settings(config, ProxySettings), takes_over=take_over), new_event_loop
