@@ -27,13 +27,14 @@ from holdfast.sandbox.startup import temporary_cluster
 
 TARGET_CPU_PERCENT = 2.0
 TARGET_RSS_MB = 80.0
+MB = 1 << 20
 SETTLE_S = 5.0
 """Time for the work that follows the start of a cluster to end."""
 
 
 @dataclass(frozen=True, slots=True)
 class IdleCost:
-    """Resource use of one agent. A megabyte is 10^6 bytes."""
+    """Resource use of one agent. A megabyte is 2^20 bytes, as in PostgreSQL."""
 
     tls: bool
     node: str
@@ -70,7 +71,7 @@ async def measure(cluster: LocalCluster, seconds: float) -> list[IdleCost]:
         percent = 100 * (read_cpu_s(agent) - before_s[node]) / (time.monotonic() - started_s)
         memory, role = agent.memory_info(), "primary" if node == primary else "standby"
         costs.append(
-            IdleCost(cluster.file.tls, node, role, percent, memory.rss / 1e6, (memory.rss - memory.shared) / 1e6)
+            IdleCost(cluster.file.tls, node, role, percent, memory.rss / MB, (memory.rss - memory.shared) / MB)
         )
     return costs
 
