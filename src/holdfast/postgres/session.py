@@ -25,7 +25,6 @@ APPLICATION_NAME = "holdfast_agent"
 DATABASE = "postgres"
 DEFAULT_DEADLINE = -1.0
 """Sentinel for the session's default timeout."""
-_SHUTDOWN_WAIT_S = 1.0
 SUPERUSER_SETTINGS = {
     "session_replication_role": "replica",  # no triggers or event triggers
     "session_preload_libraries": "",
@@ -149,9 +148,6 @@ class SuperuserSession:
         self._deadline_ms = deadline_ms
         self._connection: psycopg.AsyncConnection[tuple[Any, ...]] | None = None
         self._lock = asyncio.Lock()
-        self._running_task: asyncio.Task[Any] | None = None
-        self._abandoned_task: asyncio.Task[Any] | None = None
-        """A task whose statement timed out and must not be retried."""
         self._closed = False
 
     async def fetch(
@@ -163,16 +159,18 @@ class SuperuserSession:
         """
         if deadline_ms == DEFAULT_DEADLINE:
             deadline_ms = self._deadline_ms
-        task = asyncio.create_task(self._fetch(query, parameters))
+        scope, timer = asyncio.timeout(None), None
         try:
-            done, _ = await asyncio.wait({task}, timeout=None if deadline_ms is None else deadline_ms / 1000)
-        except asyncio.CancelledError:
-            await self._abandon(task)
-            raise
-        if not done:
-            await self._abandon(task)
-            raise NoResponseError(f"PostgreSQL did not answer within {deadline_ms} ms")
-        return task.result()
+            async with scope:
+                if deadline_ms is not None:
+                    # Expire one iteration late, so that a response that arrived while the agent was suspended counts.
+                    timer = asyncio.get_running_loop().call_later(deadline_ms / 1000, scope.reschedule, 0)
+                return await self._fetch(query, parameters)
+        except TimeoutError:
+            raise NoResponseError(f"PostgreSQL did not answer within {deadline_ms} ms") from None
+        finally:
+            if timer is not None:
+                timer.cancel()
 
     async def close(self) -> None:
         """Close the session permanently. A running statement fails."""
@@ -181,17 +179,13 @@ class SuperuserSession:
 
     async def _close(self) -> None:
         connection, self._connection = self._connection, None
-        if connection is None:
-            return
-        task = self._running_task
-        if task is not None and not task.done() and task is not asyncio.current_task():
-            _shutdown_socket(connection)  # merely closing it would leave the statement waiting forever
-            await asyncio.wait({task}, timeout=_SHUTDOWN_WAIT_S)
-        await connection.close()
+        if connection is not None:
+            await connection.close()
 
     async def _fetch(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
         async with self._lock:
-            self._running_task = asyncio.current_task()
+            if self._connection is not None and self._connection.closed:  # by a timeout or a cancellation
+                self._connection = None
             was_connected = self._connection is not None
             try:
                 return await self._execute(query, parameters)
@@ -199,7 +193,7 @@ class SuperuserSession:
                 if self._connection is not None and not self._connection.broken:
                     raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
                 await self._close()
-                if not was_connected or self._closed or self._abandoned_task is asyncio.current_task():
+                if not was_connected or self._closed:
                     raise _classify_connection_error(error) from error
             except psycopg.Error as error:
                 raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
@@ -230,19 +224,14 @@ class SuperuserSession:
     async def _connect(self, database: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
         host, password = self._host(), self._password()
         return await connect(
-            self._conninfo, self._settings, major=self._major, host=host, password=password, dbname=database
+            self._conninfo,
+            self._settings,
+            major=self._major,
+            host=host,
+            password=password,
+            dbname=database,
+            close_on_cancel=True,
         )
-
-    async def _abandon(self, task: asyncio.Task[list[tuple[Any, ...]]]) -> None:
-        """Abort a running statement without contacting the server, which may be frozen."""
-        connection = self._connection
-        if self._running_task is not task or connection is None or connection.closed:
-            task.cancel()
-        else:
-            self._abandoned_task = task
-            _shutdown_socket(connection)
-        with contextlib.suppress(asyncio.CancelledError, PostgresError, psycopg.Error):
-            await task
 
 
 def _shutdown_socket(connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import select
+import time
 from collections.abc import AsyncIterator
 
 import pytest
@@ -69,6 +71,32 @@ async def test_cancelled_statement_returns_immediately(lab: Lab) -> None:
         fetch_task.cancel()
         await assert_finishes(fetch_task)
         assert fetch_task.cancelled()
+
+
+async def test_close_fails_running_statement(lab: Lab) -> None:
+    await lab.primary("a")
+    blocker = await lab.connect("a")
+    await blocker.execute("SELECT pg_advisory_lock(%s)", (LOCK_KEY,))
+    async with connected_session(lab) as session:
+        fetch_task = asyncio.ensure_future(session.fetch(BLOCKED_QUERY, deadline_ms=None))
+        await wait_for_lock_waiter(lab)
+        await session.close()
+        await assert_finishes(fetch_task)
+        assert isinstance(fetch_task.exception(), NoResponseError)
+
+
+async def test_response_that_arrives_while_the_event_loop_is_blocked_beats_the_timeout(lab: Lab) -> None:
+    await lab.primary("a")
+    async with connected_session(lab) as session:
+        assert session._connection is not None
+        descriptor = session._connection.fileno()
+
+        def block_past_deadline() -> None:
+            select.select([descriptor], [], [], DEADLINE_S)
+            time.sleep(0.02)
+
+        asyncio.get_running_loop().call_soon(block_past_deadline)
+        assert await session.fetch("SELECT 1 FROM pg_sleep(0.1)", deadline_ms=10) == [(1,)]
 
 
 async def wait_for_lock_waiter(lab: Lab) -> None:
