@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import asyncio.sslproto
 import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -54,6 +55,8 @@ from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
 from holdfast.tuning.workload.service import ClassLimitEnforcer
 
 log = structlog.get_logger(__name__)
+
+_TLS_BUFFER_BYTES = 32 * 1024
 
 
 async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None:
@@ -207,6 +210,8 @@ async def _run_until_stopped(
     voter: Agent | Witness, api: AgentApi, *services: Callable[[], Coroutine[object, object, None]]
 ) -> None:
     """Run the voter until it stops, together with optional ``services``, which are restarted if they fail."""
+    # asyncio keeps a buffer of this size, by default 256 kB, for each TLS connection and allocates one for each read.
+    asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
     await api.start()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
