@@ -187,11 +187,11 @@ async def open_server(settings: NodeSettings) -> AsyncIterator[RunningServer]:
 async def _connect(instance: Instance) -> psycopg.AsyncConnection[tuple[Any, ...]]:
     settings = instance.settings
     password = read_secret(settings.superuser_password_file, "postgres.superuser_password_file")
-    address = {"host": str(instance.layout.socket_dir), "port": settings.port, "connect_timeout": 10}
-    login = {"user": "postgres", "password": password, "dbname": DATABASE, "application_name": "holdfast_adoption"}
+    options: dict[str, Any] = {"host": str(instance.layout.socket_dir), "port": settings.port, "connect_timeout": 10}
+    options |= {"user": "postgres", "password": password, "dbname": DATABASE, "application_name": "holdfast_adoption"}
     try:
         with _effective_user(None if instance.user is None else instance.user.uid):
-            return await connect("", _SESSION_SETTINGS, major=instance.installation.major, **address, **login)
+            return await connect("", _SESSION_SETTINGS, major=instance.installation.major, **options)
     except psycopg.Error as error:
         raise ConfigurationError(
             f"could not connect to the server as postgres ({format_error(error)}): it must be running, and match "
