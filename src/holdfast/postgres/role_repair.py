@@ -32,7 +32,7 @@ class RoleManager:
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self._verified: dict[str, tuple[str, str]] = {}
-        """The last matching pair of stored secret and password, by role."""
+        """For each role, the stored secret and the password that were last verified to match."""
 
     def _read_passwords(self) -> dict[str, str]:
         settings = self._instance.settings

@@ -121,7 +121,7 @@ class LeaseKeeper:
         self._desired_holder, self._is_needed = None, False
 
     def on_server_started(self) -> None:
-        """Forget the lease: the watchdog is not armed for a new postmaster."""
+        """Discard the lease record, because the watchdog is not yet armed for the new postmaster."""
         self._current_holder = self._expires_at_ms = self._inherited_lease = None
         self._wake.set()
 

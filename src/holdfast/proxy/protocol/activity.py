@@ -47,7 +47,7 @@ class CatalogCheckSchedule:
         self._halved_s = -math.inf
 
     def charge(self, now_s: float) -> None:
-        """Account for a check that begins now."""
+        """Deduct the cost of one check from the rate limit, and schedule the next check."""
         self.due_s = now_s + self._interval_s * self.cost
         spent_s = max(self.budget_available_s, now_s - CHECKS_BURST / CHECKS_PER_S)
         self.budget_available_s = min(spent_s, now_s) + self.cost / CHECKS_PER_S
