@@ -9,7 +9,7 @@ from enum import StrEnum
 from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.ha.durability import WalLossLimit
 from holdfast.ha.quorum import has_enough_standbys
-from holdfast.model.cluster_state import ElectionParticipant, LeaderConfiguration, Member
+from holdfast.model.cluster_state import ElectionParticipant, LeaderConfiguration, Member, NodeChange
 from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition, is_on_history
 
 
@@ -46,6 +46,8 @@ class SelectionCriteria:
     loss_limit: WalLossLimit | None = None
     failed_candidates: tuple[Member, ...] = ()
     """Earlier candidates of this failover, the most recent last."""
+    node_change: NodeChange | None = None
+    """The pending change. A member that it retires loses every tie."""
 
 
 def choose_candidate(
@@ -143,7 +145,8 @@ def _has_follower(candidate: ElectionParticipant, participants: Sequence[Electio
 
 def _rank(
     r: ElectionParticipant, committed: LeaderConfiguration, criteria: SelectionCriteria
-) -> tuple[WalPosition, bool, int, bool, Lsn, Member]:
+) -> tuple[WalPosition, bool, bool, int, bool, Lsn, Member]:
     tags = criteria.policy.get_tags(r.member.node)
     same_zone = bool(tags.zone) and tags.zone == criteria.policy.get_tags(committed.leader.node).zone
-    return r.position, r.member.node == criteria.preferred, tags.priority, same_zone, r.replayed_lsn, r.member
+    stays = criteria.node_change is None or not criteria.node_change.retires(r.member)
+    return r.position, stays, r.member.node == criteria.preferred, tags.priority, same_zone, r.replayed_lsn, r.member

@@ -201,6 +201,7 @@ def find_best_candidate(o: Observation, state: ClusterState) -> CandidateChoice 
         policy=o.policy,
         loss_limit=get_loss_limit(o, state),
         failed_candidates=state.failed_candidates,
+        node_change=state.node_change,
     )
     return choose_candidate(state.committed, participants, criteria)
 

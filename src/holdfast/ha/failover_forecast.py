@@ -146,7 +146,8 @@ def forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str])
         if end and not committed.quorum.num_sync
         else None
     )
-    choice = choose_candidate(committed, participants, SelectionCriteria(policy=snapshot.policy, loss_limit=loss_limit))
+    criteria = SelectionCriteria(policy=snapshot.policy, loss_limit=loss_limit, node_change=state.node_change)
+    choice = choose_candidate(committed, participants, criteria)
     if choice is None or not prevote_passes(_build_external_observation(snapshot, survivors), state, available):
         causes = (f"{name}: {finding.message}" for name, finding in impaired.items())
         return FailoverForecast(

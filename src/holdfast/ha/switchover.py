@@ -67,6 +67,8 @@ def find_ineligibility_reason(o: Observation, node: str) -> str | None:
     report = peer.report if peer is not None else None
     if report is None:
         return None
+    if o.cluster_state is not None and o.cluster_state.is_retiring(report.member):
+        return f"is being removed or reinitialized: cancel that with `holdfast node add {node}` first"
     if report.alarm is not None:
         return f"raises an alarm: {report.alarm}"
     unresponsive_ms = o.now_ms - peer.responded_ms if peer is not None and peer.responded_ms is not None else 0

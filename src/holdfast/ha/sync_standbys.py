@@ -93,11 +93,14 @@ def decide_lease_action(o: Observation, *, is_leader: bool, in_doubt: bool) -> L
 def _compute_target_quorum(o: Observation, state: ClusterState) -> Quorum:
     caught_up = find_caught_up_members(o, state)
     known = state.committed.quorum.members | caught_up
-    available = (m for m in known if not _is_leaving(o, m))
-    leaving = known - ZoneRule(o.policy, state.data_nodes).select(state.committed.leader.node, available)
-    may_degrade = o.policy.durability is Durability.DEGRADING
+    available = {m for m in known if not _is_leaving(o, m)}
+    select = partial(ZoneRule(o.policy, state.data_nodes).select, state.committed.leader.node)
     count = partial(compute_num_sync, o.policy)
-    return compute_target_quorum(state.committed.quorum, caught_up, leaving, count, may_degrade)
+    staying = select(m for m in available if not state.is_retiring(m))
+    if count(len(staying)) is None:  # other standbys have failed since the request, so the retiring member must wait
+        staying |= select(available & state.committed.quorum.members)
+    may_degrade = o.policy.durability is Durability.DEGRADING
+    return compute_target_quorum(state.committed.quorum, caught_up, known - staying, count, may_degrade)
 
 
 def _is_leaving(o: Observation, member: Member) -> bool:
@@ -105,7 +108,6 @@ def _is_leaving(o: Observation, member: Member) -> bool:
     return (
         idle_ms >= o.timeouts.standby_removal_timeout_ms
         or _is_superseded(o, member)
-        or (o.cluster_state is not None and o.cluster_state.is_retiring(member))
         or not o.policy.is_promotable(member.node)
     )
 
