@@ -34,6 +34,26 @@ def test_interrupted_reinit_is_repeated_until_the_clone_is_complete() -> None:
     assert trace.index("n2 clone.done") < trace.index("n1 membership.changed n2")
 
 
+def test_records_of_a_removed_node_are_deleted_after_a_failover() -> None:
+    """The primary fails as it removes n4. The liveness check requires that no policy entry, address or slot is left."""
+    script = "at 1000 node add n4", "at 3000 zones n1=a n2=b n3=c n4=d", "at 5000 crash-host n4 for 9000"
+    trace = run_script(*script, "at 5100 node remove n4", "at 5103 crash-host n1 for 4000", spares=("n4",))
+    assert sum(line.endswith("membership.changed n4") for line in trace) == 2
+
+
+def test_standby_in_another_zone_replaces_the_only_synchronous_one() -> None:
+    script = "at 700 zones n1=a n2=a n3=b", "at 1500 node add n4", "at 1600 node remove n3"
+    trace = run_script(*script, "at 4000 zones n1=a n2=a n3=b n4=b", "at 7000 node remove n3", spares=("n4",))
+    changes = [line for line in trace if "membership.requested" in line]
+    assert changes == ["n1 membership.requested n4", "n1 membership.requested n3"]
+    assert "n1 membership.changed n3" in trace
+
+
+@pytest.mark.parametrize("seed", [199])
+def test_seed_that_once_violated_a_property_passes(seed: int) -> None:
+    assert run_seeds(FIRST_MEMBERSHIP_SEED + seed, 1).violations == []
+
+
 @pytest.mark.extended
 def test_no_property_is_violated_by_membership_changes() -> None:
     assert run_seeds(FIRST_MEMBERSHIP_SEED, 100).violations == []

@@ -88,6 +88,12 @@ class ActionExecutor(Coordinator):
         """True if the DCS may hold a different quorum than the cached cluster state."""
         return self._in_doubt_swap is not None
 
+    def observe(self, o: Observation) -> None:
+        """End the doubt about a quorum update once the cluster state shows it, or has changed without it."""
+        state = o.cluster_state if o.state_problem is None else None
+        if self._in_doubt_swap is not None and state is not None and state.version >= self._in_doubt_swap[0].version:
+            self._in_doubt_swap = None
+
     @property
     def busy(self) -> bool:
         return self._job is not None and not self._job.done()
@@ -433,11 +439,11 @@ class ActionExecutor(Coordinator):
             return False
         new_state = o.cluster_state.complete_node_change()
         detail = {"operation": change.operation.value, "node": change.node}
-        if not await self._swap_cluster_state(o, new_state, "membership.changed", rule, **detail):
-            return False
-        if change.node not in new_state.voters:
-            await delete_node_records(self._dcs, self._keys, change.node)
-        return True
+        return await self._swap_cluster_state(o, new_state, "membership.changed", rule, **detail)
+
+    async def _delete_node_records(self, action: a.DeleteNodeRecords, rule: str, o: Observation) -> bool:
+        await delete_node_records(self._dcs, self._keys, action.node, o.cluster_state_revision)
+        return False  # the watch wakes the HA loop once the cache shows the result
 
     async def _raise_alarm(self, action: a.RaiseAlarm, rule: str, o: Observation) -> bool:
         if self.alarm != action.reason:
@@ -467,6 +473,7 @@ class ActionExecutor(Coordinator):
         a.ApplyPostgresQuorum: _update_postgres_quorum,
         a.ApplyDcsQuorum: _update_dcs_quorum,
         a.CompleteNodeChange: _complete_node_change,
+        a.DeleteNodeRecords: _delete_node_records,
         a.ReadEndOfWal: _read_end_of_wal,
         a.Rewind: _rewind,
         a.Clone: _clone,

@@ -19,7 +19,7 @@ from holdfast.dcs.interface import (
     WatchDisconnected,
     WatchResync,
 )
-from holdfast.model.cluster_state import ClusterState, ElectionParticipant, NodeRecord
+from holdfast.model.cluster_state import ClusterState, ClusterStateVersion, ElectionParticipant, NodeRecord
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import StoredStateError
 from holdfast.model.lease import LeaseRecord
@@ -56,8 +56,10 @@ class DcsCache:
         self.parse_error: str | None = None
         self.nodes: dict[str, NodeRecord] = {}
         """Node records. They are kept after their DCS lease expires, so that an unresponsive node is still polled."""
-        self._node_keys: set[str] = set()
-        """The existing keys of node records and addresses."""
+        self.addressed_nodes: frozenset[str] = frozenset()
+        """The nodes that have a permanent address."""
+        self._live_nodes: set[str] = set()
+        self._newest_version: ClusterStateVersion = (0, 0)
         self.proxies: dict[str, ProxyHealthReport] = {}
         self.proxy_addresses: dict[str, ProxyRecord] = {}
         self.proxy_epochs: dict[str, int] = {}
@@ -106,6 +108,7 @@ class DcsCache:
                 case WatchDisconnected(reason):
                     self.connected = False
                     log.warning("dcs.unresponsive", reason=reason)
+            self._forget_removed_nodes()
             self._on_change()
 
     def update_cluster_state(self, cluster_state: ClusterState, revision: int) -> None:
@@ -153,7 +156,8 @@ class DcsCache:
         # After a resync, revisions cannot be compared with earlier ones.
         self.clear_lease()
         self._participants.clear()
-        self._node_keys.clear()
+        self._live_nodes.clear()
+        self.addressed_nodes = frozenset()
         self.proxies.clear()
         self.proxy_addresses.clear()
         self.scheduled_switchover = None
@@ -168,8 +172,6 @@ class DcsCache:
         Needless iterations delay a failover. An agent that waits for proxies to apply an epoch already polls quickly.
         """
         key, keys = entry.key, self._keys
-        if key.startswith((keys.nodes, keys.addresses)):
-            self._node_keys.add(key)
         try:
             if key == keys.cluster_state:
                 if entry.revision > self.cluster_state_revision:
@@ -180,11 +182,13 @@ class DcsCache:
                 record = NodeRecord.from_json(entry.value)
                 known = self.nodes.get(record.member.node)
                 self.nodes[record.member.node] = record
+                self._live_nodes.add(record.member.node)
                 return known is None or known.to_address_record() != record.to_address_record()
             elif key.startswith(keys.addresses):
                 address = NodeRecord.from_json(entry.value)
                 known = self.nodes.get(address.member.node)
                 self.nodes[address.member.node] = known.with_address(address) if known is not None else address
+                self.addressed_nodes |= {address.member.node}
             elif key.startswith(keys.proxies):
                 report = replace(ProxyHealthReport.from_json(entry.value), received_ms=monotonic_ms())
                 self.proxies[key] = report
@@ -216,10 +220,13 @@ class DcsCache:
                 self.cluster_state, self.parse_error = None, str(error)
         return not key.startswith((keys.event_log_prefix, keys.clocks))
 
-    def _forget_if_removed(self, node: str) -> None:
-        is_outside = self.cluster_state is not None and node not in self.cluster_state.lease_grantors
-        if is_outside and self._node_keys.isdisjoint((self._keys.node(node), self._keys.address(node))):
-            self.nodes.pop(node, None)
+    def _forget_removed_nodes(self) -> None:
+        """Drop the nodes of which the DCS has no trace, unless it was emptied or restored from a backup."""
+        state = self.cluster_state
+        if state is not None and state.version >= self._newest_version:
+            self._newest_version = state.version
+            for node in self.nodes.keys() - self._live_nodes - self.addressed_nodes - set(state.lease_grantors):
+                del self.nodes[node]
 
     def _apply_delete(self, key: str) -> None:
         if key == self._keys.cluster_state:
@@ -234,9 +241,10 @@ class DcsCache:
             self.scheduled_switchover = None
         elif key == self._keys.lease:
             self.clear_lease()
-        elif key in self._node_keys:
-            self._node_keys.remove(key)
-            self._forget_if_removed(key.rpartition("/")[2])
+        elif key.startswith(self._keys.nodes):
+            self._live_nodes.discard(key.removeprefix(self._keys.nodes))
+        elif key.startswith(self._keys.addresses):
+            self.addressed_nodes -= {key.removeprefix(self._keys.addresses)}
         else:
             self._participants.pop(key, None)
             self.proxies.pop(key, None)

@@ -210,6 +210,7 @@ class Agent:
         systemd.set_status(f"PostgreSQL: {o.server.status.value}; epoch {self.epoch}; {decision.rule.id}")
         if o.state_problem is None:
             self._executor.alarm = None
+        self._executor.observe(o)
         self._executor.begin_iteration()
         acted = await self._execute_actions(decision.actions, decision.rule.id, o)
         if coordination is not None:
@@ -225,7 +226,7 @@ class Agent:
             if change is not None:
                 acted |= await self._execute_actions(change.actions, change.rule.value, o)
         self._manage_lease(decision, o)  # before a node is admitted, so that it is asked for lease grants
-        if is_leader and o.cluster_state is not None and not acted and not self._executor.in_doubt:
+        if is_leader and o.cluster_state is not None and not acted:
             acted = await self._execute_actions(plan_completion(o, o.cluster_state), COMPLETION_RULE, o)
         if acted:
             self._wake.set()
@@ -381,6 +382,7 @@ class Agent:
             lease_renewed_ms=self._dcs_cache.lease_renewed_ms,
             leased_until_ms=self._leased_until_ms(),
             lease_granted_until_ms=self._lease_grant.expires_at_ms(),
+            addressed_nodes=self._dcs_cache.addressed_nodes,
         )
 
     def _manage_lease(self, decision: NodeDecision, o: Observation) -> None:
@@ -419,7 +421,9 @@ class Agent:
 
     def _find_probe_target(self) -> NodeRecord | None:
         leader = find_leader_or_candidate(self._dcs_cache.cluster_state)
-        if leader is None or leader.node == self.settings.node.name:
+        o = self._last_observation
+        # The primary's pg_hba.conf admits only members.
+        if leader is None or leader.node == self.settings.node.name or (o is not None and o.is_outside_cluster):
             return None
         return self._dcs_cache.nodes.get(leader.node)
 

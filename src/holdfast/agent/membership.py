@@ -2,24 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.config.policy import Policy
 from holdfast.dcs.interface import Dcs
-from holdfast.ha.membership import RETRY_MESSAGE, ChangeRefusedError, plan_node_change, remove_from_policy
+from holdfast.ha.membership import (
+    RETRY_MESSAGE,
+    ChangeRefusedError,
+    check_replication_capacity,
+    plan_node_change,
+    remove_from_policy,
+)
 from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import NODE_NAME, NodeOperation
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, StoredStateError
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, PostgresError, StoredStateError
 
 
-async def delete_node_records(dcs: Dcs, keys: DcsKeys, node: str) -> None:
-    """Delete the policy entry and the address of a removed node. Raises DcsUnavailableError and StoredStateError."""
-    while (entry := await dcs.get(keys.policy)) is not None and node in (policy := Policy.from_json(entry.value)).nodes:
-        await dcs.compare_and_swap(keys.policy, remove_from_policy(policy, node).to_json(), entry.revision)
+async def delete_node_records(dcs: Dcs, keys: DcsKeys, node: str, state_revision: int) -> bool:
+    """Delete the policy entry and the address of a node that the cluster state of ``state_revision`` does not list.
+
+    Return False if that state or the policy has changed. Raises DcsUnavailableError and StoredStateError.
+    """
+    entry = await dcs.get(keys.policy)  # first, so that the entry of a node that is added again fails the swap
+    if not await _is_current(dcs, keys, state_revision):
+        return False
     await dcs.delete(keys.address(node))
+    if entry is None or node not in (policy := Policy.from_json(entry.value)).nodes:
+        return True
+    value = remove_from_policy(policy, node).to_json()
+    return await dcs.compare_and_swap(keys.policy, value, entry.revision) is not None
+
+
+async def _is_current(dcs: Dcs, keys: DcsKeys, state_revision: int) -> bool:
+    entry = await dcs.get(keys.cluster_state)
+    return entry is not None and entry.revision == state_revision
 
 
 async def request_node_change(
@@ -29,6 +48,7 @@ async def request_node_change(
     dcs_cache: DcsCache,
     keys: DcsKeys,
     record_event: Callable[..., None],
+    count_free_replication: Callable[[], Awaitable[Mapping[str, int]]],
 ) -> tuple[bool, str]:
     """Check a request and record it in the cluster state; the HA loops carry it out.
 
@@ -41,20 +61,22 @@ async def request_node_change(
     record = dcs_cache.nodes.get(node)
     try:
         plan = plan_node_change(o, state, operation, node, is_witness=record is not None and not record.postgres_port)
-        if not dry_run and plan.change != state.node_change:
-            new_state = state.with_node_change(plan.change)
+        change, is_new = plan.change, plan.change != state.node_change
+        if is_new and change is not None and change.operation is NodeOperation.ADD and not change.is_witness:
+            check_replication_capacity(o.node, await count_free_replication())
+        if is_new and not dry_run:
+            new_state = state.with_node_change(change)
             revision = await dcs.compare_and_swap(keys.cluster_state, new_state.to_json(), o.cluster_state_revision)
             if revision is None:
                 return False, RETRY_MESSAGE
             record_event(operation=operation.value, node=node)
             dcs_cache.update_cluster_state(new_state, revision)
-        elif not dry_run:
-            entry = await dcs.get(keys.cluster_state)  # "nothing to do" must not rest on an outdated cache
-            if entry is None or entry.revision != o.cluster_state_revision:
+        elif not dry_run and operation is NodeOperation.REMOVE and node not in state.voters:
+            if not await delete_node_records(dcs, keys, node, o.cluster_state_revision):
                 return False, RETRY_MESSAGE
-            if operation is NodeOperation.REMOVE and node not in state.voters:
-                await delete_node_records(dcs, keys, node)  # the primary may have failed just after the removal
-    except (ChangeRefusedError, DcsUnavailableError, StoredStateError) as error:
+        elif not dry_run and not await _is_current(dcs, keys, o.cluster_state_revision):
+            return False, RETRY_MESSAGE  # "nothing to do" must not rest on an outdated cache
+    except (ChangeRefusedError, DcsUnavailableError, PostgresError, StoredStateError) as error:
         return False, str(error)
     return True, "\n".join((plan.summary, *plan.steps))
 

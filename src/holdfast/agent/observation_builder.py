@@ -58,6 +58,7 @@ class PollResult:
     lease_renewed_ms: int | None = None
     leased_until_ms: int | None = None
     lease_granted_until_ms: int | None = None
+    addressed_nodes: frozenset[str] = frozenset()
 
 
 @dataclass(slots=True)
@@ -175,6 +176,7 @@ class Observer:
             leased_until_ms=poll.leased_until_ms,
             lease_granted_until_ms=poll.lease_granted_until_ms,
             membership=self._membership or (saved.membership if saved else None),
+            addressed_nodes=poll.addressed_nodes,
             retiring_since_ms=self._retiring_since_ms,
         )
         return self._add_onset_times(o)

@@ -20,8 +20,8 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry
 from holdfast.ha.durability import is_async
+from holdfast.ha.membership import validate_policy_change
 from holdfast.ha.observation import Observation
-from holdfast.ha.policy_validation import validate_policy
 from holdfast.ha.switchover import describe_switchover_steps, select_switchover_target
 from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord
 from holdfast.model.dcs_keys import DcsKeys
@@ -44,10 +44,12 @@ CURRENT_REQUESTER: ContextVar[Requester | None] = ContextVar("requester", defaul
 """The sender of the HTTP request that is being executed."""
 
 
-class SupportsCheckpoint(Protocol):
-    """A server that can run CHECKPOINT to shorten its next shutdown."""
+class ControlledServer(Protocol):
+    """The statements that requests run on the primary."""
 
     async def checkpoint(self) -> None: ...
+
+    async def count_free_replication(self) -> dict[str, int]: ...
 
 
 class ClusterControl:
@@ -55,7 +57,7 @@ class ClusterControl:
 
     def __init__(
         self,
-        server: SupportsCheckpoint,
+        server: ControlledServer,
         dcs: Dcs,
         dcs_cache: DcsCache,
         keys: DcsKeys,
@@ -84,6 +86,11 @@ class ClusterControl:
         if o is None or o.cluster_state is None or o.server.status is not ServerStatus.PRIMARY or self.policy().paused:
             return False
         return o.member == find_leader_or_candidate(o.cluster_state)
+
+    def is_awaiting_clone(self) -> bool:
+        """Return whether this is a data node without a complete data directory."""
+        o, state = self._last_observation(), self.cluster_state
+        return o is not None and o.member is None and state is not None and o.node in state.data_nodes
 
     @property
     def epoch(self) -> int:
@@ -182,7 +189,8 @@ class ClusterControl:
     async def change_node(self, body: dict[str, Any]) -> tuple[bool, str]:
         """Start to add, remove or reinitialize a node. Only the primary's agent accepts the request."""
         record = partial(self._record, "membership.requested", self.epoch, self._event_log.take_timestamp())
-        return await request_node_change(body, self._last_observation(), self._dcs, self._dcs_cache, self._keys, record)
+        o, count_free = self._last_observation(), self._server.count_free_replication
+        return await request_node_change(body, o, self._dcs, self._dcs_cache, self._keys, record, count_free)
 
     def policy(self) -> Policy:
         return self._dcs_cache.policy
@@ -198,7 +206,7 @@ class ClusterControl:
                 entry = await self._dcs.get(self._keys.policy)
                 before = Policy.from_json(entry.value) if entry is not None else DEFAULT_POLICY
                 after = before.with_changes(changes)
-                if problems := validate_policy(after, cluster_state.data_nodes, cluster_state.witnesses):
+                if problems := validate_policy_change(before, after, cluster_state):
                     return False, "; ".join(problems)
                 if after == before:
                     return True, _format_pause_message("already", changes) or "the policy already has these values"

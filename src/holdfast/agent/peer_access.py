@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
@@ -15,6 +15,7 @@ import structlog
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.config.timeouts import Timeouts
+from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import NodeRecord
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
@@ -26,38 +27,51 @@ RESOLVE_INTERVAL_S: Final = 10.0
 
 
 class PeerAccessService:
-    """Keeps the replication role's rules in pg_hba.conf in step with the addresses that agents publish in the DCS.
+    """Keeps the replication role's rules in pg_hba.conf in step with the addresses that members publish in the DCS.
 
     Host names are resolved here: in pg_hba.conf they would need a reverse lookup at every login of every client.
     """
 
-    def __init__(self, dcs_cache: DcsCache, instance: Instance, timeouts: Timeouts) -> None:
+    def __init__(
+        self,
+        dcs_cache: DcsCache,
+        instance: Instance,
+        timeouts: Timeouts,
+        last_observation: Callable[[], Observation | None],
+    ) -> None:
         self._dcs_cache = dcs_cache
+        self._last_observation = last_observation
         self._instance = instance
         self._timeouts = timeouts
         self._log_limit = LogRateLimiter(lines=1)
 
     async def run(self) -> None:
         """Update the rules until cancelled."""
-        hosts: set[str] = set()
+        peers: tuple[set[str], bool] = set(), False
         resolve_at_s = 0.0
         await self._dcs_cache.synced.wait()
         while True:
-            previous, hosts = hosts, _list_hosts(self._dcs_cache.nodes.values())
-            if hosts != previous or time.monotonic() >= resolve_at_s:
+            previous, peers = peers, self._list_peers()
+            if peers != previous or time.monotonic() >= resolve_at_s:
                 try:
-                    await self._admit(hosts)
+                    await self._admit(*peers)
                     resolve_at_s = time.monotonic() + RESOLVE_INTERVAL_S
                 except (PostgresError, OSError) as error:
                     self._log_limit.write(log.info, "peers.admission_delayed", reason=str(error))
                     resolve_at_s = 0.0
             await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
 
-    async def _admit(self, hosts: set[str]) -> None:
+    def _list_peers(self) -> tuple[set[str], bool]:
+        """Return the hosts to admit, and whether they are certain to include those of all members."""
+        o, records = self._last_observation(), self._dcs_cache.nodes
+        if o is None or o.cluster_state is None or o.state_problem is not None:
+            return _list_hosts(records.values()), False
+        members = o.cluster_state.lease_grantors
+        return _list_hosts(records[name] for name in members if name in records), set(members) <= records.keys()
+
+    async def _admit(self, hosts: set[str], is_complete: bool) -> None:
         resolved = await asyncio.gather(*map(self._resolve, hosts))
         addresses = {address for found in resolved for address in found if not ip_address(address).is_loopback}
-        state = self._dcs_cache.cluster_state
-        is_complete = state is not None and {*state.data_nodes, *state.witnesses} <= self._dcs_cache.nodes.keys()
         if not (is_complete and all(resolved)):  # a failure of DNS or an empty DCS must not lock a peer out
             addresses.update(self._instance.configuration.peer_addresses)
         await self._instance.allow_peers(sorted(addresses))

@@ -84,7 +84,7 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         advisor,
         DeadlockMonitor(agent, instance),
         RoleRepairService(agent, server),
-        PeerAccessService(agent.dcs_cache, instance, settings.timeouts),
+        PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
         CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
         warmer,

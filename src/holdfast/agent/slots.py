@@ -56,9 +56,10 @@ class SlotManager:
 
     async def ensure(self, o: Observation) -> None:
         """Create and drop slots to match the cluster's nodes. A failure is retried in the next iteration."""
-        if o.cluster_state is None or o.server.status not in _RUNNING or self._slot_nodes == o.cluster_state.data_nodes:
-            return
-        await self._create_slots(o.cluster_state.data_nodes)
+        # A cluster state that was restored from a backup may lack a node that has since been added.
+        state = o.cluster_state if o.state_problem is None else None
+        if state is not None and o.server.status in _RUNNING and self._slot_nodes != state.data_nodes:
+            await self._create_slots(state.data_nodes)
 
     async def _create_slots(self, nodes: tuple[str, ...]) -> None:
         try:
@@ -87,7 +88,10 @@ class SlotManager:
                 log.warning("slots.stuck", error=str(error))
 
     async def _terminate_stale_walsenders(self, o: Observation) -> None:
-        """Terminate each WAL sender that receives no replies from a standby that reports it is not streaming."""
+        """Terminate each WAL sender that receives no replies from a standby that reports it is not streaming.
+
+        The WAL sender of a removed node is also terminated, because its slot cannot be dropped while it is active.
+        """
         senders = await self._server.list_walsenders()
         now_ms = monotonic_ms()
         previous = self._walsenders
@@ -99,6 +103,10 @@ class SlotManager:
             self._walsenders[node] = sender, since_ms if sender == previous_sender else now_ms
         for node, (sender, since_ms) in self._walsenders.items():
             silent_ms = now_ms - since_ms
+            if self._slot_nodes is not None and node not in self._slot_nodes:
+                await self._server.terminate_walsender(node, sender)
+                self._last_check_ms = now_ms - self._timeouts.slot_check_interval_ms
+                continue
             if silent_ms < self._timeouts.walsender_idle_timeout_ms or not self._reports_not_streaming(node, since_ms):
                 continue
             if self._should_kill_walsender(sender, o, now_ms):

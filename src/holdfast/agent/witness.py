@@ -163,7 +163,11 @@ class Witness:
 
     def _find_leader_record(self) -> NodeRecord | None:
         leader = find_leader_or_candidate(self._dcs_cache.cluster_state)
-        return self._dcs_cache.nodes.get(leader.node) if leader is not None else None
+        o = self._last_observation
+        # The primary's pg_hba.conf admits only members.
+        if leader is None or (o is not None and o.is_outside_cluster):
+            return None
+        return self._dcs_cache.nodes.get(leader.node)
 
     def build_report(self) -> NodeReport:
         o, findings = self._last_observation, self.findings.current
@@ -194,6 +198,9 @@ class Witness:
     def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
         """Grant a lease without recording it, because a witness never joins an election."""
         return self._last_observation is not None and may_grant_lease(self._last_observation, leader, epoch)
+
+    async def count_free_replication(self) -> dict[str, int]:
+        return {}
 
     async def checkpoint(self) -> None:
         raise PostgresError("a witness has no PostgreSQL")

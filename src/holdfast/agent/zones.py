@@ -44,6 +44,8 @@ class ZoneService:
         if in_policy:
             detail = f"The policy's zone {in_policy} overrides it."
             hint = f"Correct the file, or run `holdfast policy set {self.name}.zone={self.zone}`."
+        elif self.control.is_awaiting_clone():
+            return None  # a second zone would make every failover wait for this node's clone
         else:
             succeeded, hint = await self.control.set_policy({"nodes": {self.name: {"zone": self.zone}}})
             if succeeded:

@@ -112,6 +112,13 @@ class CompleteNodeChange:
 
 
 @dataclass(frozen=True, slots=True)
+class DeleteNodeRecords:
+    """Delete the policy entry and the address of a node that is not a member."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True)
 class ReadEndOfWal:
     """Read the end of WAL of the stopped server."""
 
@@ -211,6 +218,7 @@ Action = (
     | ApplyPostgresQuorum
     | ApplyDcsQuorum
     | CompleteNodeChange
+    | DeleteNodeRecords
     | ReadEndOfWal
     | Rewind
     | Clone

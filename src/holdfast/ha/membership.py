@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from holdfast.config.policy import Durability, Policy
-from holdfast.ha.actions import CompleteNodeChange
+from holdfast.ha.actions import Action, CompleteNodeChange, DeleteNodeRecords
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.observation import Observation
 from holdfast.ha.policy_validation import validate_policy
 from holdfast.ha.sync_standbys import find_caught_up_members, parse_effective_quorum
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.node_report import NodeReport
@@ -22,6 +23,8 @@ RETRY_MESSAGE = "the primary or the cluster state is changing: try again"
 NO_AGENT_MESSAGE = "no agent or witness named {node} responds to the primary"
 MIN_VOTERS = 3
 """Fewest voters of which a majority remains when the primary has failed."""
+_CLONE_CONNECTIONS = 2
+"""WAL senders that pg_basebackup uses, and slots that a new node needs while it runs."""
 
 
 class ChangeRefusedError(Exception):
@@ -108,6 +111,16 @@ def _plan_addition(o: Observation, node: str, *, is_witness: bool) -> NodeChange
     return NodeChangePlan(change, f"add the {'witness' if is_witness else 'node'} {node}", tuple(steps))
 
 
+def check_replication_capacity(primary: str, free: Mapping[str, int]) -> None:
+    """Refuse a new data node unless enough is ``free`` of each parameter's limit. Raises `ChangeRefusedError`."""
+    for parameter, count in free.items():
+        if count < _CLONE_CONNECTIONS:
+            raise ChangeRefusedError(
+                f"{parameter} on {primary} leaves {count} unused, and a new node needs {_CLONE_CONNECTIONS}: raise it "
+                "with `holdfast config set`, and run `holdfast restart --rolling`"
+            )
+
+
 def _plan_removal(o: Observation, state: ClusterState, node: str) -> NodeChangePlan:
     voters = [name for name in state.voters if name != node]
     if len(voters) < MIN_VOTERS:
@@ -143,12 +156,29 @@ def _check_policy(policy: Policy, state: ClusterState, node: str) -> None:
             f"without {node}, only {' and '.join(promotable)} would be promotable, and one failure would stop writes: "
             "first add a node with `holdfast node add`" + (", or set durability=degrading" if is_strict else "")
         )
-    if problems := validate_policy(remove_from_policy(policy, node), remaining, state.witnesses):
-        raise ChangeRefusedError(f"the policy would not be valid without {node}: {'; '.join(problems)}")
+    if problems := validate_policy_change(
+        policy, policy, state.with_node_change(NodeChange(NodeOperation.REMOVE, node))
+    ):
+        raise ChangeRefusedError("; ".join(problems))
 
 
-def remove_from_policy(policy: Policy, node: str) -> Policy:
-    return policy.model_copy(update={"nodes": {name: tags for name, tags in policy.nodes.items() if name != node}})
+def validate_policy_change(before: Policy, after: Policy, state: ClusterState) -> list[str]:
+    """Return the problems of a new policy with the current members, and with those that a pending removal leaves.
+
+    Unchanged entries of former members are ignored, because the primary may not have deleted them yet.
+    """
+    former = (name for name, tags in before.nodes.items() if name not in state.voters and after.nodes.get(name) == tags)
+    after, change = remove_from_policy(after, *former), state.node_change
+    problems = validate_policy(after, state.data_nodes, state.witnesses)
+    if problems or change is None or change.operation is not NodeOperation.REMOVE:
+        return problems
+    later = state.complete_node_change()
+    problems = validate_policy(remove_from_policy(after, change.node), later.data_nodes, later.witnesses)
+    return [f"after the removal of {change.node}, {problem}" for problem in problems]
+
+
+def remove_from_policy(policy: Policy, *nodes: str) -> Policy:
+    return policy.model_copy(update={"nodes": {name: tags for name, tags in policy.nodes.items() if name not in nodes}})
 
 
 def _check_quorum(o: Observation, state: ClusterState, node: str, *, may_degrade: bool) -> None:
@@ -162,12 +192,14 @@ def _check_quorum(o: Observation, state: ClusterState, node: str, *, may_degrade
     if may_degrade or (streaming and needed is not None and len(streaming) >= needed):
         return
     if not streaming:
-        detail = f"it has the last copy of acknowledged commits besides the primary {o.node}"
+        detail = "it is the standby with the last copy of acknowledged commits"
     else:
         detail = f"only {', '.join(sorted(m.node for m in streaming))} would be left to confirm commits"
+    if zone := ZoneRule(o.policy, state.data_nodes).get_zone_to_avoid(o.node):
+        detail += f" outside zone {zone}"
     raise ChangeRefusedError(
-        f"the quorum needs {node}: {detail}. Restore or add another standby, and wait until `holdfast status` shows "
-        "it in the quorum"
+        f"the quorum needs {node}: {detail}. Restore or add another standby{' in another zone' if zone else ''}, and "
+        "wait until `holdfast status` shows it in the quorum"
     )
 
 
@@ -187,11 +219,14 @@ def _plan_reinit(o: Observation, state: ClusterState, node: str) -> NodeChangePl
     return NodeChangePlan(NodeChange(NodeOperation.REINIT, node, member.incarnation), f"reinitialize {node}", steps)
 
 
-def plan_completion(o: Observation, state: ClusterState) -> tuple[CompleteNodeChange, ...]:
-    """Return the primary's action if the pending change can be completed now."""
+def plan_completion(o: Observation, state: ClusterState) -> tuple[Action, ...]:
+    """Return the primary's actions that complete the pending change or, without one, delete records of former members.
+
+    Such records outlive a failover just after the removal, and return with a backup of the DCS or a partitioned node.
+    """
     change = state.node_change
     if change is None:
-        return ()
+        return tuple(map(DeleteNodeRecords, sorted(o.addressed_nodes.union(o.policy.nodes).difference(state.voters))))
     if change.operation is NodeOperation.REMOVE and is_in_quorum(o, state, change.node):
         return ()
     if change.operation is NodeOperation.REINIT:

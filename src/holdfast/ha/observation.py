@@ -133,6 +133,8 @@ class Observation:
     """End of this voter's promise to a primary without DCS access not to join an election."""
     membership: Membership | None = None
     """The voters in the newest valid cluster state that this agent has seen or stored."""
+    addressed_nodes: frozenset[str] = frozenset()
+    """The nodes and witnesses that have a permanent address in the DCS."""
     retiring_since_ms: int | None = None
     """Time since which this node has been outside the cluster, or its removal or reinitialization pending."""
 

@@ -50,7 +50,7 @@ async def change_node(
     if (node in state.voters) is (operation is NodeOperation.REMOVE):
         raise _build_cancelled_error(operation, node)
     if operation is NodeOperation.REMOVE:
-        await _submit(cluster, operation, node)  # deletes the records that a failover may have left
+        await _submit(cluster, operation, node)  # returns once its address and policy entry are deleted
         await cluster.release_node(node)
         result = f"{node} is removed and its data is kept" if was_voter else f"{node} is not a member"
     elif node in state.witnesses:
@@ -136,6 +136,12 @@ class _NodeWatcher:
                 return state
             self.show("waiting for a primary")
 
+    async def is_paused(self) -> bool:
+        try:
+            return (await self._cluster.read_policy()).paused
+        except DcsUnavailableError:
+            return False
+
     async def follow_node(self) -> NodeReport | None:
         """Show what the node is doing. Raises `HoldfastError` if it cannot proceed without the operator."""
         try:
@@ -163,7 +169,9 @@ async def _wait_for_completion(
         if change is None or (change.operation, change.node) != (operation, node):
             return state, seen
         seen, quorum = change, state.committed.quorum
-        if quorum.num_sync and any(map(change.retires, quorum.members)):
+        if await watcher.is_paused():
+            watcher.show("waiting for `holdfast resume`: the cluster is paused")
+        elif quorum.num_sync and any(map(change.retires, quorum.members)):
             watcher.show(f"waiting until the quorum {quorum} can do without {node}")
         elif operation is NodeOperation.REINIT:
             await watcher.follow_node()

@@ -54,6 +54,11 @@ _SLOTS_QUERY = """
 SELECT slot_name, coalesce(wal_status, 'lost') = 'lost', active FROM pg_replication_slots
  WHERE slot_type = 'physical' AND slot_name LIKE 'holdfast\\_%'
 """
+_FREE_REPLICATION_QUERY = """
+SELECT name, current_setting(name)::int - used
+  FROM (VALUES ('max_replication_slots', (SELECT count(*) FROM pg_replication_slots)),
+               ('max_wal_senders', (SELECT count(*) FROM pg_stat_replication))) AS limits (name, used)
+"""
 _WALSENDERS_QUERY = """
 SELECT s.slot_name, s.active_pid, r.reply_time::text
   FROM pg_replication_slots s JOIN pg_stat_replication r ON r.pid = s.active_pid
@@ -282,6 +287,10 @@ async def ensure_slots(instance: Instance, nodes: Collection[str]) -> None:
         start = instance.checkpoints.update_retention_lsn(Lsn.parse(checkpoint), Lsn.parse(redo), min_restart_lsn)
         if start is not None:
             await session.fetch(_ADVANCE_SLOTS_QUERY, ([REWIND_SLOT], [str(start)]))
+
+
+async def count_free_replication(instance: Instance) -> dict[str, int]:
+    return {name: int(free) for name, free in await instance.get_session("slots").fetch(_FREE_REPLICATION_QUERY)}
 
 
 async def advance_slots(instance: Instance, flushed: Mapping[str, Lsn]) -> None:

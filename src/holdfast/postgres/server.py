@@ -338,6 +338,10 @@ class Server:
         self.repairs.slot_nodes = tuple(nodes)
         await replication.ensure_slots(self.instance, nodes)
 
+    async def count_free_replication(self) -> dict[str, int]:
+        """Return how much of ``max_replication_slots`` and of ``max_wal_senders`` is unused, by parameter."""
+        return await replication.count_free_replication(self.instance)
+
     async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None:
         """Advance each node's slot to its flushed LSN, skipping slots that cannot be advanced.
 

@@ -109,6 +109,9 @@ class SimulatedDcsServer:
         entry = run_sync(self.inner.get(self.keys.policy))
         return DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
 
+    def has_address(self, node: str) -> bool:
+        return run_sync(self.inner.get(self.keys.address(node))) is not None
+
     def read_lease(self) -> LeaseRecord | None:
         entry = run_sync(self.inner.get(self.keys.lease))
         return None if entry is None else LeaseRecord.from_json(entry.value)

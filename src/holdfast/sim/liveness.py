@@ -54,6 +54,19 @@ class RecoveryChecker:
             return "a synchronous standby is in the primary's zone"
         if leader.status is not ServerStatus.PRIMARY:
             return "the leader is not running as a primary"
+        return self._find_former_member(cluster_state) if change is None else None
+
+    def _find_former_member(self, state: ClusterState) -> str | None:
+        world = self._world
+        for name in world.machines:
+            if name in state.voters:
+                continue
+            if name in world.dcs.read_policy().nodes or world.dcs.has_address(name):
+                return f"{name} is not a member, but has a policy entry or an address"
+            for host in world.hosts.values():
+                directory = host.postgres.directory
+                if host.agent is not None and host.postgres.running and directory and name in directory.slots:
+                    return f"{name} is not a member, but has a slot on {host.name}"
         return None
 
     def is_recoverable(self, returning: Collection[str] = ()) -> bool:

@@ -288,6 +288,9 @@ class SimulatedServer:
         directory = await self._simulate_statement()
         directory.slots = {node for node in nodes if node != self.postgres.host}
 
+    async def count_free_replication(self) -> dict[str, int]:
+        return {}  # the simulated server has no limits
+
     async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None: ...
 
     async def list_walsenders(self) -> dict[str, WalSender]:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from dataclasses import replace
 from typing import cast
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.interface import Dcs
+from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import Member, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.postgres.config import HbaState
 from holdfast.system.tasks import cancel_and_wait
+from tests.support.ha.builders import make_state, observation
 from tests.support.postgres.lab import DEADLINE_S, Lab
 
 _ADDRESSES = "SELECT address FROM pg_hba_file_rules WHERE address LIKE '10.%' AND database = '{postgres}'"
@@ -29,12 +32,19 @@ async def test_published_addresses_are_admitted_and_survive_a_restart(lab: Lab) 
 
     cache = DcsCache(cast(Dcs, None), DcsKeys("main"), lambda: None)
     cache.synced.set()
-    service = asyncio.create_task(PeerAccessService(cache, instance, Timeouts()).run())
+    observed: Observation | None = None
+    service = asyncio.create_task(PeerAccessService(cache, instance, Timeouts(), lambda: observed).run())
     try:
-        cache.nodes["w"] = NodeRecord(Member("w", "00000000"), NodeState.WITNESS, 0, "", 0, "https://10.3.0.1:8008")
+        witness = NodeRecord(Member("w", "00000000"), NodeState.WITNESS, 0, "", 0, "https://10.3.0.1:8008")
+        cache.nodes["w"] = witness
         await wait_for_rules(["10.3.0.1"])
         late = NodeRecord(Member("b", "00000000"), NodeState.STOPPED, 0, "10.2.0.1", 5432, "https://localhost:8008")
         cache.nodes = {"b": late}  # an incomplete list removes no peer
+        await wait_for_rules(["10.2.0.1", "10.3.0.1"])
+        cache.nodes = {"b": late, "w": witness}  # the agent of a removed node may keep running
+        observed = observation(cluster_state=replace(make_state(), voters=("w",)))
+        await wait_for_rules(["10.3.0.1"])
+        observed = observation(cluster_state=replace(make_state(), voters=("w", "b")))
         await wait_for_rules(["10.2.0.1", "10.3.0.1"])
     finally:
         await cancel_and_wait(service)

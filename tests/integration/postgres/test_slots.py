@@ -22,6 +22,7 @@ from holdfast.model.node_report import HealthState, HealthStatus
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY
 from holdfast.postgres.server import Server
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.tasks import cancel_and_wait
 from tests.support.ha.builders import make_state, observation, peer
 from tests.support.postgres.lab import Lab, new_incarnation
 from tests.support.postgres.tcp_relay import Relay
@@ -54,6 +55,28 @@ async def test_slots_are_created_advanced_and_dropped(lab: Lab) -> None:
         assert await lab.execute(node, restart) == []
     of_replica = restart.replace("holdfast_c", "holdfast_b")
     await lab.until_rows("a", f"SELECT 1 FROM ({of_replica}) s (lsn) WHERE lsn::pg_lsn >= '{flushed}'")
+
+
+async def test_slot_of_a_removed_node_is_dropped_although_its_standby_keeps_running(lab: Lab) -> None:
+    primary = await lab.primary()
+    standby, _ = await lab.standby("b")
+    await lab.until(standby, lambda v: v.streaming)
+    before = await primary.count_free_replication()
+    timeouts, dcs = Timeouts(heartbeat_interval_ms=400), MemoryDcs("main")
+    peers = PeerMonitor("a", timeouts, HttpPeerClient(timeouts, "token"), dict, lambda: None)
+    o = observation(server=await primary.poll(), cluster_state=replace(make_state(), voters=("a",)))
+    manager = SlotManager(primary, timeouts, peers, EventLog(dcs, "a", timeouts), lambda: o)
+    await manager.ensure(o)
+    task = asyncio.create_task(manager.run())
+    try:
+        await lab.until_rows("a", "SELECT 1 WHERE 'holdfast_b' NOT IN (SELECT slot_name FROM pg_replication_slots)")
+    finally:
+        await cancel_and_wait(task)
+        await peers.close()
+        await dcs.close()
+    after = await primary.count_free_replication()
+    assert set(after) == {"max_replication_slots", "max_wal_senders"}
+    assert after["max_replication_slots"] > before["max_replication_slots"]
 
 
 async def test_standbys_with_host_names_confirm_commits_through_their_own_slots(lab: Lab) -> None:

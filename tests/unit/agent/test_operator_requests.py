@@ -9,13 +9,15 @@ import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.findings import HealthFindings
-from holdfast.agent.operator_requests import ClusterControl, SupportsCheckpoint
+from holdfast.agent.membership import delete_node_records
+from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.zones import ZoneService
 from holdfast.config.policy import Durability, Policy
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryBackend, MemoryDcs
+from holdfast.ha.observation import Observation
 from holdfast.model.dcs_keys import DcsKeys
-from tests.support.ha.builders import TIMEOUTS, make_state
+from tests.support.ha.builders import TIMEOUTS, make_state, observation
 
 KEYS = DcsKeys("main")
 
@@ -25,12 +27,12 @@ def dcs() -> MemoryDcs:
     return MemoryDcs("main", MemoryBackend())
 
 
-def stale_control(dcs: MemoryDcs, name: str) -> ClusterControl:
+def stale_control(dcs: MemoryDcs, name: str, o: Observation | None = None) -> ClusterControl:
     """Return the control of an agent whose cache has the cluster state but receives no later updates."""
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(make_state(), 1)
     event_log = EventLog(dcs, name, TIMEOUTS)
-    return ClusterControl(cast(SupportsCheckpoint, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: None)
+    return ClusterControl(cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: o)
 
 
 async def stored(dcs: MemoryDcs) -> Policy:
@@ -81,6 +83,25 @@ async def test_configured_zone_is_only_the_default_of_the_policy(dcs: MemoryDcs)
     await service.check()
     assert (await stored(dcs)).get_zone("n2") == "west"
     assert [finding.code for finding in findings.current] == ["zone_not_applied"]
+
+
+async def test_zone_is_not_published_before_the_node_has_been_cloned(dcs: MemoryDcs) -> None:
+    findings = HealthFindings(EventLog(dcs, "n2", TIMEOUTS), lambda: 1)
+    await ZoneService("n2", "east", stale_control(dcs, "n2", observation(None)), findings, TIMEOUTS).check()
+    assert await dcs.get(KEYS.policy) is None
+    await ZoneService("n2", "east", stale_control(dcs, "n2", observation()), findings, TIMEOUTS).check()
+    assert (await stored(dcs)).get_zone("n2") == "east"
+
+
+async def test_records_of_a_node_are_not_deleted_for_an_outdated_cluster_state(dcs: MemoryDcs) -> None:
+    await dcs.put(KEYS.policy, Policy().with_changes({"nodes": {"n4": {"zone": "b"}}}).to_json())
+    await dcs.put(KEYS.address("n4"), b"{}")
+    revision = await dcs.compare_and_swap(KEYS.cluster_state, make_state().to_json(), 0)
+    assert revision is not None
+    assert not await delete_node_records(dcs, KEYS, "n4", revision - 1)
+    assert ((await stored(dcs)).get_zone("n4"), await dcs.get(KEYS.address("n4")) is None) == ("b", False)
+    assert await delete_node_records(dcs, KEYS, "n4", revision)
+    assert ((await stored(dcs)).nodes, await dcs.get(KEYS.address("n4"))) == ({}, None)
 
 
 async def test_primary_reports_a_synchronous_standby_in_its_own_zone(dcs: MemoryDcs) -> None:

@@ -7,7 +7,7 @@ import contextlib
 from typing import cast
 
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.operator_requests import ClusterControl, SupportsCheckpoint
+from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
@@ -24,7 +24,7 @@ async def test_lost_dcs_response_records_missed_switchover() -> None:
     dcs = MemoryDcs("main", backend, TIMEOUTS)
     await dcs.put(KEYS.planned_switchover, PlannedSwitchover("n2", 1).to_json())
     cache, event_log = DcsCache(dcs, KEYS, lambda: None), EventLog(dcs, "n1", TIMEOUTS)
-    control = ClusterControl(cast(SupportsCheckpoint, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: None)
+    control = ClusterControl(cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: None)
     scheduler = SwitchoverScheduler(dcs, cache, KEYS, TIMEOUTS, control, event_log, lambda: True, lambda: 2)
     cache_task = asyncio.create_task(cache.run())
     await cache.synced.wait()

@@ -9,13 +9,34 @@ import pytest
 from holdfast.config.policy import Policy
 from holdfast.ha import actions as a
 from holdfast.ha.dcs_rebuild import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
-from holdfast.ha.election import coordinate, find_available_members
-from holdfast.ha.membership import ChangeRefusedError, find_missing_membership, plan_completion, plan_node_change
+from holdfast.ha.election import coordinate, find_available_members, find_best_candidate
+from holdfast.ha.membership import (
+    ChangeRefusedError,
+    check_replication_capacity,
+    find_missing_membership,
+    plan_completion,
+    plan_node_change,
+    validate_policy_change,
+)
 from holdfast.ha.observation import Observation
 from holdfast.ha.state_table import decide
+from holdfast.ha.switchover import select_switchover_target
+from holdfast.ha.sync_standbys import plan_membership_change
 from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, Membership, NodeChange, NodeOperation, Quorum
 from holdfast.model.server_view import ServerStatus
-from tests.support.ha.builders import BOTH, N1, N2, N3, make_state, observation, peer, primary, report, streaming
+from tests.support.ha.builders import (
+    BOTH,
+    N1,
+    N2,
+    N3,
+    make_state,
+    observation,
+    participant,
+    peer,
+    primary,
+    report,
+    streaming,
+)
 
 ADD, REMOVE, REINIT = NodeOperation
 N4 = Member("n4", "00000004")
@@ -68,6 +89,53 @@ def test_removal_completes_only_after_the_node_has_left_both_quorums() -> None:
     assert plan_completion(on_primary(state, N2, N3), shrunk) == ()
     assert plan_completion(on_primary(shrunk, N2, N3), shrunk) == (a.CompleteNodeChange(),)
     assert shrunk.complete_node_change().voters == ("n1", "n2", "n3")
+
+
+def test_records_of_former_members_are_deleted_and_do_not_block_policy_changes() -> None:
+    policy = Policy().with_changes({"nodes": {"n2": {"priority": 1}, "n4": {"zone": "b"}}})
+    o = on_primary(THREE, N2, N3, policy=policy, addressed_nodes=frozenset({"n1", "w1"}))
+    assert plan_completion(o, THREE) == (a.DeleteNodeRecords("n4"), a.DeleteNodeRecords("w1"))
+    assert validate_policy_change(policy, policy.with_changes({"paused": True}), THREE) == []
+    assert "no such node" in validate_policy_change(Policy(), policy, THREE)[0]
+
+
+def test_policy_that_a_pending_removal_would_make_invalid_is_refused() -> None:
+    after = Policy().with_changes({"nodes": {"n2": {"promotable": False}}})
+    assert validate_policy_change(Policy(), after, FOUR) == []
+    (problem,) = validate_policy_change(Policy(), after, FOUR.with_node_change(NodeChange(REMOVE, "n4")))
+    assert problem.startswith("after the removal of n4, policy promotable")
+
+
+def test_last_standby_outside_the_zone_of_the_primary_is_not_removed() -> None:
+    policy = Policy().with_changes({"nodes": {n: {"zone": "b" if n == "n4" else "a"} for n in FOUR.voters}})
+    o = on_primary(FOUR.with_quorum(Quorum(frozenset({N4}), 1)), N2, N3, N4, policy=policy)
+    with pytest.raises(ChangeRefusedError, match=r"outside zone a\. Restore or add another standby in another zone"):
+        request(o, REMOVE, "n4")
+
+
+def test_retiring_standby_keeps_confirming_commits_if_the_others_have_failed() -> None:
+    state = FOUR.with_node_change(NodeChange(REMOVE, "n4"))
+    change = plan_membership_change(on_primary(state, N4, last_streamed_ms={N2: -(10**6), N3: -(10**6)}), state)
+    assert change is not None
+    assert change.actions == (a.ApplyDcsQuorum(Quorum(frozenset({N2, N3, N4}), 1)),)
+
+
+@pytest.mark.parametrize("retiring", [N2, N3, N4])
+def test_retiring_standby_is_not_preferred_as_the_next_primary(retiring: Member) -> None:
+    state = FOUR.with_node_change(NodeChange(REINIT, retiring.node, retiring.incarnation))
+    o = on_primary(state, N2, N3, N4)
+    assert select_switchover_target(o, None)[0] not in (None, retiring.node)
+    assert "is being removed or reinitialized" in select_switchover_target(o, retiring.node)[1]
+    joined = tuple(participant(member, 2, 1, 100) for member in (N2, N3, N4))
+    choice = find_best_candidate(observation(participants=joined), state.open_epoch())
+    assert choice is not None
+    assert choice.candidate != retiring
+
+
+def test_node_is_not_added_without_free_slots_and_wal_senders() -> None:
+    check_replication_capacity("n1", {"max_replication_slots": 2, "max_wal_senders": 2})
+    with pytest.raises(ChangeRefusedError, match="max_wal_senders on n1 leaves 1 unused"):
+        check_replication_capacity("n1", {"max_replication_slots": 2, "max_wal_senders": 1})
 
 
 def test_joining_node_is_asked_for_lease_grants_before_it_votes() -> None:
