@@ -6,9 +6,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
+from holdfast.config.policy import Policy
 from holdfast.ha.observation import Observation
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_config import NEW_BINARIES, NodeConfigStatus
-from holdfast.model.cluster_state import EpochPhase, Member, Quorum
+from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, Quorum
 from holdfast.model.server_view import ServerStatus
 
 
@@ -62,6 +64,12 @@ def is_needed_by_quorum(node: str, quorum: Quorum, streaming: Collection[Member]
     present = quorum.members & frozenset(streaming)
     others = [member for member in present if member.node != node]
     return len(others) < min(len(present), quorum.num_sync)
+
+
+def has_regained_quorum_place(policy: Policy, state: ClusterState, node: str, member: Member | None) -> bool:
+    """Return whether a standby is in the quorum, or is kept out of it by its tags or by the primary's zone."""
+    is_excluded = ZoneRule(policy, state.data_nodes).excludes(state.committed.leader.node, node)
+    return member in state.committed.quorum.members or is_excluded or not policy.is_promotable(node)
 
 
 def find_restart_blocker(o: Observation) -> str | None:

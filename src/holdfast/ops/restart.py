@@ -13,7 +13,13 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.requests import record_audit_event
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.health_checks import is_receiving
-from holdfast.ha.restart_order import RestartMethod, RestartStep, is_needed_by_quorum, plan_rolling_restart
+from holdfast.ha.restart_order import (
+    RestartMethod,
+    RestartStep,
+    has_regained_quorum_place,
+    is_needed_by_quorum,
+    plan_rolling_restart,
+)
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES
 from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.cluster_state import ClusterState
@@ -194,11 +200,10 @@ async def _wait_until_serving(
         if sender is None or source.position is None or not is_receiving(own):
             return False
         target_lsn = target_lsn or source.position.lsn
-        is_member = own.member in state.committed.quorum.members
         return (
             (own.replay_lsn or 0) >= target_lsn
             and source.position.lsn - (sender.flush_lsn or 0) <= CATCH_UP_BYTES
-            and (is_member or not (await cluster.read_policy()).is_promotable(node))
+            and has_regained_quorum_place(await cluster.read_policy(), state, node, own.member)
         )
 
     timeout_ms, first_ms = cluster.timeouts.local_start_timeout_ms, 2000

@@ -19,6 +19,7 @@ from holdfast.ha.membership import (
     validate_policy_change,
 )
 from holdfast.ha.observation import Observation
+from holdfast.ha.restart_order import has_regained_quorum_place
 from holdfast.ha.state_table import decide
 from holdfast.ha.switchover import select_switchover_target
 from holdfast.ha.sync_standbys import plan_membership_change
@@ -111,6 +112,13 @@ def test_last_standby_outside_the_zone_of_the_primary_is_not_removed() -> None:
     o = on_primary(FOUR.with_quorum(Quorum(frozenset({N4}), 1)), N2, N3, N4, policy=policy)
     with pytest.raises(ChangeRefusedError, match=r"outside zone a\. Restore or add another standby in another zone"):
         request(o, REMOVE, "n4")
+
+
+def test_restart_does_not_wait_for_a_standby_in_the_zone_of_the_primary_to_enter_the_quorum() -> None:
+    policy = Policy().with_changes({"nodes": {"n1": {"zone": "a"}, "n2": {"zone": "a"}, "n3": {"zone": "b"}}})
+    state = THREE.with_quorum(Quorum(frozenset({N3}), 1))
+    assert has_regained_quorum_place(policy, state, "n2", N2)
+    assert not has_regained_quorum_place(Policy(), state, "n2", N2)
 
 
 def test_retiring_standby_keeps_confirming_commits_if_the_others_have_failed() -> None:
