@@ -144,6 +144,10 @@ def _read_options(pid: int) -> dict[str, str]:
 
 
 def _describe_setting(name: str, value: str, source: str) -> HealthFinding:
+    if name == "wal_log_hints":  # the state of an adopted server until its first restart
+        detail = "Without data checksums, a former primary is cloned instead of rewound."
+        hint = "Restart PostgreSQL with `holdfast restart --rolling`."
+        return HealthFinding("restart_needed", Severity.WARNING, f"{name} is set to '{value}'", detail, hint)
     detail, hint = f"{_RISK_DETAIL} Source: {source}.", "Remove the setting, then reload or restart PostgreSQL."
     return HealthFinding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
 

@@ -158,6 +158,8 @@ async def _finish_recovery(instance: Instance, local_end: WalPosition, progress:
     """
     layout = instance.layout
     control = await read_control(instance.installation, layout.data_dir, instance.user)
+    if not control.logs_hint_bits:  # recovery would record today's setting, and pg_rewind would then trust the WAL
+        raise PostgresError("the server ran without data checksums and wal_log_hints: a clone is needed")
     if control.is_shut_down and control.timeline >= local_end.timeline:
         return
     progress("finishing recovery", None)

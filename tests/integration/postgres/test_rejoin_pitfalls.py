@@ -100,7 +100,7 @@ async def test_preserved_wal_is_copied_because_recovery_modifies_hard_links(lab:
 
 
 async def test_directory_without_checksums_or_hint_logging_needs_clone(lab: Lab) -> None:
-    """Holdfast enables both, but a data directory created elsewhere may have neither."""
+    """An adopted server may have neither. Crash recovery with Holdfast's settings must not hide this from pg_rewind."""
     old, new = await diverged_pair(lab)
     await old.start(standby=False)
     await lab.until(old, lambda v: v.status is ServerStatus.PRIMARY)
@@ -111,6 +111,10 @@ async def test_directory_without_checksums_or_hint_logging_needs_clone(lab: Lab)
     assert (await single_user(lab, "a", "-c", "wal_log_hints=off")).status == 0
     outcome = await pg_rewind(lab, "a", "b", "--dry-run")
     assert "needs to use either data checksums or" in outcome.combined_output, outcome.combined_output
+    run_dir = lab.root / "a" / "run"
+    for action in (["start", "-l", str(run_dir / "log"), "-o", "-c wal_log_hints=off"], ["stop", "-m", "immediate"]):
+        command = ["pg_ctl", "-D", str(lab.data_dir("a")), *action]
+        assert (await run_program(lab.installation, command, resolve_os_user(None), working_dir=run_dir)).status == 0
     with pytest.raises(PostgresError, match="clone is needed"):
         await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
     assert (await old.poll()).status is ServerStatus.ABSENT

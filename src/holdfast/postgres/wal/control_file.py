@@ -44,6 +44,8 @@ class ControlFile:
     min_recovery_timeline: int
     min_recovery_lsn: Lsn
     segment_bytes: int
+    logs_hint_bits: bool
+    """True if the server last ran with data checksums or ``wal_log_hints``."""
 
     @property
     def is_shut_down(self) -> bool:
@@ -68,6 +70,8 @@ async def read_control(installation: Installation, data_dir: Path, user: OsUser 
             min_recovery_timeline=int(fields["Min recovery ending loc's timeline"]),
             min_recovery_lsn=Lsn.parse(fields["Minimum recovery ending location"].strip()),
             segment_bytes=int(fields["Bytes per WAL segment"]),
+            logs_hint_bits=fields["wal_log_hints setting"].strip() == "on"
+            or int(fields["Data page checksum version"]) > 0,
         )
     except (KeyError, ValueError) as error:
         raise PostgresError(f"the control file in {data_dir} cannot be read: {result.last_error}") from error
