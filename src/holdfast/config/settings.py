@@ -155,6 +155,8 @@ class PostgresSettings(SecuredSection):
         "host all all ::1/128 scram-sha-256",
     )
     """pg_hba.conf lines for applications. Lines for Holdfast's roles are added."""
+    require_tls: bool = True
+    """With `[tls]`, reject every unencrypted TCP connection. If false, the HBA rules decide for applications."""
     wal_segment_mib: int = Field(4, ge=1, le=1024)
     """WAL segment size of a new cluster; a power of two. A promotion has to write one segment."""
     salvage: bool = True

@@ -269,7 +269,7 @@ class ConfigWriter:
         }
         delays = dict.fromkeys(_STANDBY_DELAY_SETTINGS, "0") if runtime.cancel_conflicts else {}
         restricted = {"wal_level": "replica", "synchronous_commit": "on"}
-        return {**DEFAULTS, **restricted, **self._parameters, **_FIXED, **computed, **delays}
+        return {**DEFAULTS, **self.tls.defaults, **restricted, **self._parameters, **_FIXED, **computed, **delays}
 
     def build_pinned_options(self) -> list[str]:
         """Return postmaster options for the durability settings; they take precedence over ALTER SYSTEM."""
@@ -292,7 +292,8 @@ class ConfigWriter:
         managed = [f"local all postgres {method}", f"local replication {REPLICATION_ROLE} scram-sha-256"]
         kind = "host" if self._settings.tls is None else "hostssl"
         if self._settings.tls is not None:
-            managed += ["hostnossl all all all reject", "hostnossl replication all all reject"]
+            roles = "all" if self._settings.require_tls else REPLICATION_ROLE
+            managed += [f"hostnossl all {roles} all reject", f"hostnossl replication {roles} all reject"]
         for peer in peers:
             managed.append(f"{kind} replication {REPLICATION_ROLE} {peer} scram-sha-256")
             managed.append(f"{kind} postgres {REPLICATION_ROLE} {peer} scram-sha-256")

@@ -32,12 +32,17 @@ class ServerTlsFiles:
         self.ca_file = None if settings is None else self._identity_file.with_name("ca.crt")
 
     @property
+    def defaults(self) -> dict[str, str]:
+        """The settings that the operator may override. Holdfast's own logins use no client certificates."""
+        return {} if self.ca_file is None else {"ssl_ca_file": str(self.ca_file)}
+
+    @property
     def parameters(self) -> dict[str, str]:
-        """The server's settings."""
+        """The settings that the operator cannot override."""
         if self.ca_file is None:
             return {}
         identity = str(self._identity_file)
-        return {"ssl": "on", "ssl_ca_file": str(self.ca_file), "ssl_cert_file": identity, "ssl_key_file": identity}
+        return {"ssl": "on", "ssl_cert_file": identity, "ssl_key_file": identity}
 
     def install(self) -> None:
         """Bring the copy up to date. The caller must reload the server. Raises `OSError`."""
