@@ -21,6 +21,18 @@ _HOST = "NAME=ADDRESS[@ZONE]"
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Use ca.crt, and NAME.crt and NAME.key of each host and of `operator`, from this directory, not a new CA.",
 )
+@click.option(
+    "--adopt",
+    "data_dir",
+    metavar="DATA_DIR",
+    help="Prepare for `holdfast adopt`: the nodes already run PostgreSQL in this data directory.",
+)
+@click.option(
+    "--superuser-password-file",
+    "password_file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="File with the password of role postgres.  [default: a new password]",
+)
 @click.option("--add", is_flag=True, help="Add the hosts to a DIRECTORY that was written earlier.")
 @click.option("--dry-run", is_flag=True, help="List the files without writing them.")
 @json_option
@@ -30,6 +42,8 @@ def init(
     witnesses: tuple[str, ...],
     name: str | None,
     certificates: Path | None,
+    data_dir: str | None,
+    password_file: Path | None,
     add: bool,
     dry_run: bool,
     as_json: bool,
@@ -47,10 +61,16 @@ def init(
         raise click.UsageError(f"name the hosts with --node {_HOST}.")
     if add and name is not None:
         raise click.UsageError("--add keeps the cluster's name: omit --name.")
+    if add and (data_dir or password_file):
+        raise click.UsageError("an added node is cloned: omit --adopt and --superuser-password-file.")
+    if data_dir is not None:
+        if not Path(data_dir).is_absolute():
+            raise click.UsageError("--adopt needs an absolute path: use the value of SHOW data_directory.")
+        hosts = [h.model_copy(update={"adopted_data_dir": data_dir}) if h.kind == "node" else h for h in hosts]
     if add:
         plan = plan_added_hosts(directory, hosts, certificates)
     else:
-        plan = plan_new_cluster(directory, name or "main", hosts, certificates)
+        plan = plan_new_cluster(directory, name or "main", hosts, certificates, password_file)
     if not dry_run:
         write_output(plan)
     first, config = None if add else plan.inventory.bootstrap_node, directory / OPERATOR / "holdfast.toml"
@@ -65,4 +85,5 @@ def init(
         for host in hosts:
             script = "install.sh --bootstrap" if host.name == first else "install.sh"
             echo(f"  Copy {directory / 'hosts' / host.name} to {host.address}, and run {script} there as root.")
-        echo(f"Then: holdfast {'node add NAME' if add else 'status'} --config {config}")
+        command = f"{'node add NAME' if add else 'status'} --config {config}"
+        echo(f"Then: holdfast {'adopt --dry-run, on the primary' if data_dir else command}")

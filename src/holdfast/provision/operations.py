@@ -12,6 +12,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.postgres.config import read_secret as read_password
 from holdfast.provision.certificates import SuppliedCertificates
 from holdfast.provision.rendering import SECRETS, render_host, render_operator, render_tls
 from holdfast.provision.types import OPERATOR, Host, Inventory, add_hosts, plan_cluster
@@ -39,7 +40,13 @@ class OutputPlan:
         return sorted([*self.files, *authority])
 
 
-def plan_new_cluster(directory: Path, name: str, hosts: Sequence[Host], certificates: Path | None) -> OutputPlan:
+def plan_new_cluster(
+    directory: Path,
+    name: str,
+    hosts: Sequence[Host],
+    certificates: Path | None,
+    superuser_password_file: Path | None = None,
+) -> OutputPlan:
     """Generate all files of a cluster in memory. Raises `ConfigurationError`, also if ``directory`` is in use."""
     if directory.exists() and not (directory.is_dir() and not any(directory.iterdir())):
         raise ConfigurationError(
@@ -48,6 +55,8 @@ def plan_new_cluster(directory: Path, name: str, hosts: Sequence[Host], certific
     inventory = plan_cluster(name, hosts)
     issuer: Issuer = CertificateAuthority.create(name) if certificates is None else SuppliedCertificates(certificates)
     values = {secret: secrets.token_hex(24) for secret in SECRETS}
+    if superuser_password_file is not None:
+        values["superuser"] = read_password(superuser_password_file, "--superuser-password-file")
     files = _render_hosts(inventory, hosts, values, issuer)
     tls = render_tls(issuer.certificate_pem, issuer.issue(OPERATOR, []))
     files |= {f"{OPERATOR}/{path}": text for path, text in render_operator(inventory, values, tls).items()}

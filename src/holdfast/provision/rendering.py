@@ -51,7 +51,10 @@ def _render(template: str, inventory: Inventory, host: Host | None, **values: ob
         host=host,
         directory="" if host is None else "/etc/holdfast/",
         members=members,
-        endpoints=[f"https://{member.address}:2379" for member in sorted(members, key=lambda member: member != host)],
+        endpoints=[
+            f"https://{member.address}:{inventory.dcs_port}"
+            for member in sorted(members, key=lambda member: member != host)
+        ],
         urls=[f"https://{voter.address}:8008" for voter in inventory.hosts],
         **values,
     )

@@ -27,6 +27,8 @@ class Host(Section):
     address: IPv4Address
     zone: ZoneName = ""
     kind: HostKind
+    adopted_data_dir: str = ""
+    """The data directory of a running server that `holdfast adopt` is to take over."""
 
 
 class Inventory(Section):
@@ -40,8 +42,17 @@ class Inventory(Section):
         return [host.name for host in self.hosts if host.kind == kind]
 
     @property
-    def bootstrap_node(self) -> str:
-        return self.list_names("node")[0]
+    def is_adopted(self) -> bool:
+        return any(host.adopted_data_dir for host in self.hosts)
+
+    @property
+    def bootstrap_node(self) -> str | None:
+        return None if self.is_adopted else self.list_names("node")[0]
+
+    @property
+    def dcs_port(self) -> int:
+        """The client port of etcd; the peer port follows it. Patroni's etcd may be using the standard ones."""
+        return 12379 if self.is_adopted else 2379
 
 
 def parse_host(text: str, kind: HostKind) -> Host:

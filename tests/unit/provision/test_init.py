@@ -43,6 +43,23 @@ def test_output_matches_dry_run_and_is_valid_and_private(tmp_path: Path) -> None
     assert_refused(subprocess.run(script, capture_output=True, text=True), "only pg-1 creates the cluster")
 
 
+def test_files_for_an_adoption_describe_the_existing_servers_and_start_no_agent(tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("current\n")
+    options = ("--adopt", "/srv/pg", "--superuser-password-file", tmp_path / "password")
+    assert holdfast("init", tmp_path / "out", *HOSTS, *options).returncode == 0
+    assert holdfast("init", tmp_path / "out", "--add", "--node", "pg-3=10.0.4.10@a").returncode == 0
+    files = read_tree(tmp_path / "out" / "hosts")
+    adopted, added = (parse_settings(files[f"{n}/config/agent.toml"], NodeSettings, "") for n in ("pg-1", "pg-3"))
+    assert adopted.postgres.data_dir == Path("/srv/pg") != added.postgres.data_dir
+    assert "hba" not in adopted.postgres.model_fields_set
+    assert adopted.dcs.endpoints[0] == "https://10.0.1.10:12379"
+    assert ":2379" not in files["pg-1/config/etcd.yml"]
+    assert files["pg-1/config/superuser"] == files["pg-3/config/superuser"] == "current\n"
+    assert "\nsystemctl enable --now holdfast-etcd\n" in files["pg-1/install.sh"]
+    assert "\nsystemctl enable --now holdfast-agent holdfast-proxy\n" in files["pg-3/install.sh"]
+    assert not any("state/bootstrap" in text for text in files.values())
+
+
 def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None:
     assert holdfast("init", tmp_path, *HOSTS).returncode == 0
     before = read_tree(tmp_path)
