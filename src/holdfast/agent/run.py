@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import asyncio.sslproto
+import os
 import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -23,7 +24,7 @@ from holdfast.agent.health_checker import HealthChecker
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
-from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
+from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.role_lookup import build_role_route
 from holdfast.agent.role_repair_service import RoleRepairService
@@ -43,9 +44,11 @@ from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.topology import AgentAddress, ClusterTopology
 from holdfast.outcome import service as outcome
+from holdfast.postgres.config import CONF_FILE
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
 from holdfast.security.tokens import Tokens
 from holdfast.system import systemd
@@ -181,10 +184,21 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
             f"node.state_dir: could not create {settings.node.state_dir} ({error.strerror}): choose another directory"
         ) from error
     name, state_dir, postgres = settings.node.name, settings.node.state_dir, settings.postgres
+    _require_adopted(postgres.data_dir, state_dir)
     major = InstanceLayout(postgres.data_dir, postgres.socket_dir, None).read_major_version()
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
     server = Server(postgres, name, installation, settings.timeouts, state_dir, lost.report_lost_transactions)
     return server, ".".join(map(str, installation.version))
+
+
+def _require_adopted(data_dir: Path, state_dir: Path) -> None:
+    """Refuse to start next to a running server that Holdfast has never managed, because the HA loop would stop it."""
+    known = (data_dir / CONF_FILE, state_dir / STATE_FILE, state_dir / RELEASED_FILE)
+    if not any(map(os.path.exists, known)) and find_server_processes(data_dir):
+        raise ConfigurationError(
+            f"a server that Holdfast does not manage is running in {data_dir}: run `holdfast adopt` before you start "
+            "the agent, or correct postgres.data_dir"
+        )
 
 
 async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
