@@ -9,15 +9,26 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+import time
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import psycopg
 
 from holdfast.adoption import files, rules
-from holdfast.adoption.queries import RunningServer, create_instance, is_superuser_password, wait_until
-from holdfast.adoption.types import AdoptionRecord, Plan, ServerFacts
+from holdfast.adoption.queries import (
+    RunningServer,
+    connect_as_standby,
+    create_instance,
+    drop_former_slot,
+    is_listening,
+    is_superuser_password,
+    wait_until,
+)
+from holdfast.adoption.types import AdoptionRecord, FormerSlot, Plan, ServerFacts
+from holdfast.agent.config_service import COPY_FILE
 from holdfast.agent.persistent_state import RELEASED_FILE, IdGenerator, PersistentState, PersistentStateFile
 from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.config.settings import NodeSettings
@@ -25,6 +36,7 @@ from holdfast.dcs.interface import ABSENT_REVISION, Dcs
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.quorum import default_num_sync, is_flushed_by_quorum
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES
+from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, NodeRecord, NodeState, Quorum
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
@@ -45,19 +57,27 @@ from holdfast.postgres.epochs import record_epoch_start
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import poll_server
 from holdfast.postgres.schema import BOOTSTRAP_SQL
-from holdfast.postgres.session import APPLICATION_NAME, connect, format_error
+from holdfast.postgres.session import APPLICATION_NAME, format_error
 from holdfast.postgres.unexpected_promotion import record_standby
 from holdfast.postgres.wal.retention import REWIND_SLOT
-from holdfast.system.files import remove_durably
+from holdfast.system.account import OsUser
+from holdfast.system.files import make_directory, remove_durably, write_durably
 
-_START_AGENTS = "Start the agent on every host, the primary's first, and then the proxies."
+_START_AGENTS = (
+    "Start the agent and the proxy on every host, the primary's first: "
+    "systemctl enable --now holdfast-agent holdfast-proxy"
+)
+_ANY_ADDRESS = ("0.0.0.0/0", "::/0")
+"""The networks that the replication role may use until the last run. The primary cannot see a cascading standby."""
 
 
 async def plan_adoption(settings: NodeSettings, agent_file: Path, server: RunningServer, dcs: Dcs) -> Plan:
     """Return the remaining changes for this node, without making any. Raises `HoldfastError` and OSError."""
     facts, keys, node = await server.read_facts(), DcsKeys(settings.cluster.name), settings.node.name
     plan = Plan(node, "standby" if facts.is_standby else "primary")
-    store = open_state_store(settings, server.instance)
+    # The agent may run as another user than this command.
+    owner = files.find_owner(settings.node.state_dir if settings.node.state_dir.exists() else agent_file)
+    store = open_state_store(settings, server.instance, owner)
     saved = store.current
     if (entry := await dcs.get(keys.cluster_state)) is not None:
         if saved is None or saved.cluster_id != ClusterState.from_json(entry.value).cluster_id:
@@ -69,8 +89,9 @@ async def plan_adoption(settings: NodeSettings, agent_file: Path, server: Runnin
         return plan
     entry = await dcs.get(keys.adoption)
     record = _create_record(settings, facts) if entry is None else AdoptionRecord.from_json(entry.value)
-    adoption = _NodeAdoption(settings, agent_file, server, dcs, keys, facts, record, store, plan)
-    plan.refusals += [*rules.check_server(facts), *adoption.check_settings()]
+    server.instance.configuration.configure(settings.postgres, record.config)
+    adoption = _NodeAdoption(settings, agent_file, server, dcs, keys, facts, record, store, owner, plan)
+    plan.refusals += [*rules.check_server(facts), *await adoption.check_settings()]
     if entry is not None:
         plan.refusals += rules.check_against_record(facts, node, settings.cluster.nodes, record)
     elif facts.is_standby:
@@ -91,9 +112,9 @@ async def plan_adoption(settings: NodeSettings, agent_file: Path, server: Runnin
     return plan
 
 
-def open_state_store(settings: NodeSettings, instance: Instance) -> PersistentStateFile:
+def open_state_store(settings: NodeSettings, instance: Instance, owner: OsUser | None = None) -> PersistentStateFile:
     """Load the agent's persistent state, even that of a released node. Raises `ConfigurationError`."""
-    store = PersistentStateFile(settings.node.state_dir, instance.disk, settings.timeouts.stop_timeout_ms)
+    store = PersistentStateFile(settings.node.state_dir, instance.disk, settings.timeouts.stop_timeout_ms, owner)
     if not (settings.node.state_dir / RELEASED_FILE).exists():
         store.load(settings.cluster.name)
     return store
@@ -101,6 +122,7 @@ def open_state_store(settings: NodeSettings, instance: Instance) -> PersistentSt
 
 def _create_record(settings: NodeSettings, facts: ServerFacts) -> AdoptionRecord:
     node = "the primary" if facts.is_standby else settings.node.name
+    parameters = rules.select_parameters(facts, DEFAULTS)
     return AdoptionRecord(
         cluster_id=IdGenerator().new_cluster_id(),
         system_identifier=facts.system_identifier,
@@ -108,7 +130,7 @@ def _create_record(settings: NodeSettings, facts: ServerFacts) -> AdoptionRecord
         history=facts.history,
         primary=Upstream(node, settings.postgres.host, settings.postgres.port),
         nodes=settings.cluster.nodes,
-        active_slots=tuple(slot.name for slot in facts.slots if slot.is_physical and slot.is_active),
+        config=ClusterConfig().revise(parameters, (), "holdfast adopt", round(time.time() * 1000)),
     )
 
 
@@ -124,17 +146,27 @@ class _NodeAdoption:
     facts: ServerFacts
     record: AdoptionRecord
     store: PersistentStateFile
+    state_owner: OsUser | None
     plan: Plan
 
     @property
     def standbys(self) -> list[str]:
         return [node for node in self.record.nodes if node != self.record.primary.node]
 
-    def check_settings(self) -> list[str]:
+    @property
+    def sender_addresses(self) -> list[str]:
+        return sorted({sender.address for sender in self.facts.senders if sender.address})
+
+    async def check_settings(self) -> list[str]:
         """Return the reasons why the agent could not manage the server as it is running."""
         postgres, facts, reasons = self.settings.postgres, self.facts, []
         if self.plan.node not in self.settings.cluster.nodes:
             reasons.append(f"cluster.nodes does not list {self.plan.node}: list the primary and all standbys to adopt")
+        if not await is_listening(postgres.host, postgres.port):
+            reasons.append(
+                f"the server does not listen on postgres.host = {postgres.host!r}, so no other node could follow it: "
+                "correct that setting, or change listen_addresses and restart the server"
+            )
         if APPLICATION_NAME in facts.applications:
             reasons.append("an agent is connected to this server: start the agents only after the adoption")
         if conflicts := self.server.instance.configuration.find_conflicts(facts.command_line):
@@ -146,7 +178,7 @@ class _NodeAdoption:
         if facts.superuser_secret is not None and not is_superuser_password(facts.superuser_secret, password):
             reasons.append(
                 "role postgres has another password than postgres.superuser_password_file, and the agent would "
-                "replace it: write the current password into that file on every host"
+                f"replace it: write the current password into {postgres.superuser_password_file} on every host"
             )
         read_secret(postgres.replication_password_file, "postgres.replication_password_file")
         return reasons
@@ -169,25 +201,29 @@ class _NodeAdoption:
             plan.overrides.append(f"synchronous_standby_names: {current!r} also lists the standbys' new names")
         plan.add(f"create replication slots {', '.join(slots)}", partial(self._prepare_replication, instance))
         self._plan_registration([])
-        plan.notes.append(
-            "the second run on this host makes commits wait for a quorum of the adopted standbys, and drops the "
-            "slots that they used before"
-        )
+        shared = ", ".join(f"{name} = {value!r}" for name, value in record.config.parameters.items())
+        plan.notes += [
+            "the second run on this host makes commits wait for a quorum of the adopted standbys",
+            f"the cluster-wide configuration (`holdfast config`) will begin with {shared}",
+            *rules.list_client_notes(facts),
+        ]
         plan.next_step = f"Run `holdfast adopt` on {', '.join(self.standbys)}, and then on this host again."
 
     async def plan_standby(self, *, is_checked: bool) -> None:
         plan, record = self.plan, self.record
         runtime = RuntimeConfig(BARRIER, record.primary, str(record.get_member(plan.node)))
         if is_checked:
-            plan.refusals += await self._check_upstream(runtime)
-        if slot := self.facts.get_value("primary_slot_name"):
-            plan.add(f"record that replication slot {slot} is to be dropped on the primary", self._put_former_slot)
+            plan.refusals += await self._check_upstream()
+        former = await self._plan_former_slot() if is_checked else None
         self._plan_configuration(runtime)
         plan.overrides.append(
             f"primary_conninfo, primary_slot_name: the standby reconnects to {record.primary.node} as "
             f"{REPLICATION_ROLE}, through slot {get_slot_name(plan.node)}"
         )
         plan.add("wait until the standby streams again", self._wait_until_streaming)
+        if former is not None:
+            drop = partial(self._drop_former_slot, former)
+            plan.add(f"drop the standby's former replication slot {former.name} on {former.host}:{former.port}", drop)
         self._plan_registration(rules.find_patroni_member_slots(self.facts))
 
     async def plan_completion(self) -> None:
@@ -207,26 +243,49 @@ class _NodeAdoption:
         quorum = Quorum(members, compute_num_sync(policy, len(members)) or default_num_sync(len(members)))
         if (current := self.facts.get_value("synchronous_standby_names")) != str(quorum):
             plan.overrides.append(f"synchronous_standby_names: {current!r} becomes {str(quorum)!r}")
+        plan.add(f"admit {REPLICATION_ROLE} only from the local subnets and from the standbys", self._restrict_peers)
         plan.add("wait until the standbys have caught up, then enable the quorum", partial(self._set_quorum, quorum))
-        former = {entry.value.decode() for entry in (await self.dcs.list(self.keys.adoption_slots)).entries}
-        if unused := [
-            s.name for s in self.facts.slots if s.name in former & {*record.active_slots} and not s.is_active
-        ]:
-            drop = partial(self.server.drop_unused_slots, unused)
-            plan.add(f"drop replication slots {', '.join(unused)}, which the standbys no longer use", drop)
+        plan.add(
+            "store the cluster-wide configuration", partial(self.dcs.put, self.keys.config, record.config.to_json())
+        )
         plan.add(f"create the cluster state with epoch {record.timeline}", partial(self._create_cluster, quorum))
         plan.next_step = _START_AGENTS
+
+    async def _plan_former_slot(self) -> FormerSlot | None:
+        """Return the slot that the standby leaves. It is stored first, because a rerun could no longer find it."""
+        key, name = f"{self.keys.adoption_slots}{self.plan.node}", self.facts.get_value("primary_slot_name")
+        if (entry := await self.dcs.get(key)) is not None:
+            return FormerSlot.from_json(entry.value)
+        if self.facts.upstream is None or name in ("", get_slot_name(self.plan.node)):
+            return None
+        slot = FormerSlot(name, *self.facts.upstream)
+        self.plan.add(
+            f"record the standby's replication slot {name} in the DCS", partial(self.dcs.put, key, slot.to_json())
+        )
+        return slot
+
+    def _select_own_settings(self, hba: list[str]) -> dict[str, Any]:
+        """Return the values of ``[postgres]`` with which this node keeps its behavior. Parameters are additions."""
+        facts, postgres, shared = self.facts, self.settings.postgres, self.record.config.parameters
+        kept = {n: v for n, v in rules.select_parameters(facts, DEFAULTS).items() if v != shared.get(n)}
+        values: dict[str, Any] = {}
+        if postgres.tls is not None:
+            kept["ssl_ca_file"] = facts.get_value("ssl_ca_file") if facts.get_value("ssl") == "on" else ""
+            values["require_tls"] = postgres.require_tls and "require_tls" in postgres.model_fields_set
+        own = {name.lower() for name in postgres.parameters}
+        extra = [rule for rule in postgres.hba if "hba" in postgres.model_fields_set and rule not in hba]
+        self.plan.overrides += [f"pg_hba.conf: {rule!r} from postgres.hba is appended" for rule in extra]
+        return {**values, "parameters": {n: v for n, v in kept.items() if n not in own}, "hba": (*hba, *extra)}
 
     def _plan_configuration(self, runtime: RuntimeConfig) -> Instance:
         """Add the steps that hand the configuration to Holdfast; return the instance with the preserved settings."""
         plan, facts, postgres, layout = self.plan, self.facts, self.settings.postgres, self.server.instance.layout
-        own = {name.lower() for name in postgres.parameters}
-        added = {name: value for name, value in rules.select_parameters(facts, DEFAULTS).items() if name not in own}
         existing = rules.parse_hba(files.read_original(facts, layout, "hba_file").decode(errors="replace"))
-        extra = [rule for rule in postgres.hba if "hba" in postgres.model_fields_set and rule not in existing]
-        update = {"parameters": {**postgres.parameters, **added}, "hba": (*existing, *extra)}
-        instance = create_instance(self.settings.model_copy(update={"postgres": postgres.model_copy(update=update)}))
-        instance.configuration.peer_addresses = sorted({sender.address for sender in facts.senders if sender.address})
+        values = self._select_own_settings(existing)
+        postgres = postgres.model_copy(update={**values, "parameters": {**postgres.parameters, **values["parameters"]}})
+        instance = create_instance(self.settings.model_copy(update={"postgres": postgres}))
+        instance.configuration.configure(postgres, self.record.config)
+        instance.configuration.peer_addresses = self.sender_addresses if facts.is_standby else _ANY_ADDRESS
         managed, external = instance.configuration.render(runtime), files.get_external_files(facts, layout)
         plan.refusals += [
             f"pg_hba.conf moves into the data directory, but {rule!r} has a relative path: use an absolute one"
@@ -239,15 +298,12 @@ class _NodeAdoption:
         ]
         plan.overrides += rules.list_overrides(facts, dict(parse_settings_file(managed)))
         plan.overrides += [f"{name} is removed" for name in files.DROPPED_SETTINGS if facts.configured.get(name)]
-        plan.overrides.append(
-            f"pg_hba.conf: rules for {REPLICATION_ROLE} come first, and role postgres needs its password on the Unix "
-            "socket; put it in ~postgres/.pgpass for backups and scripts that used peer or trust authentication"
-        )
-        plan.overrides += [f"pg_hba.conf: {rule!r} from postgres.hba is appended" for rule in extra]
+        plan.overrides += self._list_access_overrides(require_tls=postgres.require_tls)
         save = partial(asyncio.to_thread, files.save_originals, facts, layout, self.agent_file)
         plan.add(f"save the original configuration files in {files.get_backup_dir(layout)}", save)
-        kept = "".join(f", {name} = {value!r}" for name, value in added.items())
-        edit = partial(asyncio.to_thread, files.update_agent_file, self.agent_file, added, (*existing, *extra))
+        kept = "".join(f", {name} = {value!r}" for name, value in values["parameters"].items())
+        kept += ", require_tls = false" if postgres.tls is not None and not postgres.require_tls else ""
+        edit = partial(asyncio.to_thread, files.update_agent_file, self.agent_file, values)
         plan.add(f"write to {self.agent_file}: the {len(existing)} rules of pg_hba.conf{kept}", edit)
         redirected = "".join(f"; point {path} at the data directory" for path in external.values())
         plan.add(
@@ -259,6 +315,20 @@ class _NodeAdoption:
             disable = partial(asyncio.to_thread, files.disable_automatic_start, start_file)
             plan.add(f"change {start_file} to manual, because the agent starts the server", disable)
         return instance
+
+    def _list_access_overrides(self, *, require_tls: bool) -> list[str]:
+        facts, tls = self.facts, self.settings.tls
+        sources = "the local subnets and cascading standbys" if facts.is_standby else "any address until the last run"
+        overrides = [
+            f"pg_hba.conf: rules come first that admit {REPLICATION_ROLE}, with its password, from {sources}",
+            "pg_hba.conf: role postgres needs its password on the Unix socket; put it in ~postgres/.pgpass for "
+            "backups and scripts that used peer or trust authentication",
+        ]
+        if tls is not None:
+            current = self.server.instance.layout.data_dir / facts.get_value("ssl_cert_file")
+            is_same = files.is_same_certificate(current, tls.cert_file)
+            overrides += rules.list_tls_overrides(facts, keeps_certificate=is_same, require_tls=require_tls)
+        return overrides
 
     def _plan_registration(self, obsolete_slots: list[str]) -> None:
         plan, layout = self.plan, self.server.instance.layout
@@ -275,17 +345,15 @@ class _NodeAdoption:
             if slot.name not in obsolete_slots and not slot.name.startswith(SLOT_PREFIX)
         ]
 
-    async def _check_upstream(self, runtime: RuntimeConfig) -> list[str]:
+    async def _check_upstream(self) -> list[str]:
         """Check that the standby replays this very primary's WAL, and can log in there in its new role."""
-        primary, postgres = self.record.primary, self.settings.postgres
+        primary = self.record.primary
 
         async def has_marker() -> bool:
             return await self.server.read_schema_comment() == self.record.marker
 
-        password = read_secret(postgres.replication_password_file, "postgres.replication_password_file")
-        conninfo, _ = self.server.instance.configuration.build_upstream(runtime)
         try:
-            await (await connect(conninfo, password=password, dbname="postgres")).close()
+            await (await connect_as_standby(self.server.instance, primary.host, primary.port)).close()
             await wait_until(
                 has_marker,
                 f"the standby has not replayed the adoption of {primary.node}: make sure that it follows that server "
@@ -294,7 +362,7 @@ class _NodeAdoption:
         except psycopg.Error as error:
             return [
                 f"could not connect to {primary.node} as {REPLICATION_ROLE} ({format_error(error)}): check its "
-                "postgres.host, and use the same postgres.replication_password_file on every host"
+                "postgres.host and certificate, and use the same postgres.replication_password_file on every host"
             ]
         except HoldfastError as error:
             return [str(error)]
@@ -304,9 +372,18 @@ class _NodeAdoption:
         if await self.dcs.compare_and_swap(self.keys.adoption, self.record.to_json(), ABSENT_REVISION) is None:
             raise HoldfastError("another adoption of this cluster has just begun: run the command again")
 
-    async def _put_former_slot(self) -> None:
-        slot = self.facts.get_value("primary_slot_name").encode()
-        await self.dcs.compare_and_swap(f"{self.keys.adoption_slots}{self.plan.node}", slot, ABSENT_REVISION)
+    async def _drop_former_slot(self, slot: FormerSlot) -> None:
+        try:
+            await drop_former_slot(self.server.instance, slot)
+        except psycopg.Error as error:  # the upstream of a cascading standby need not be adopted
+            self.plan.notes.append(
+                f"could not drop replication slot {slot.name} on {slot.host}:{slot.port} ({format_error(error)}): it "
+                f"retains WAL until you run SELECT pg_drop_replication_slot('{slot.name}') there"
+            )
+
+    async def _restrict_peers(self) -> None:
+        """Store the addresses of the WAL senders' clients. They apply with the next reload, which sets the quorum."""
+        await asyncio.to_thread(self.server.instance.configuration.write_peers, self.sender_addresses)
 
     async def _create_objects(self) -> None:
         postgres = self.settings.postgres
@@ -321,6 +398,7 @@ class _NodeAdoption:
 
     async def _apply_configuration(self, instance: Instance, runtime: RuntimeConfig) -> None:
         def write() -> None:
+            instance.configuration.tls.install()
             if runtime.upstream is not None:
                 instance.configuration.write_passfile(instance.layout.passfile)
             files.install_configuration(self.facts, instance.layout, instance.configuration.render(runtime))
@@ -358,7 +436,8 @@ class _NodeAdoption:
         layout.set_incarnation(member.incarnation)
         if self.facts.is_standby:
             record_standby(layout)
-        settings.node.state_dir.mkdir(parents=True, exist_ok=True)
+        make_directory(settings.node.state_dir, self.state_owner)
+        write_durably(settings.node.state_dir / COPY_FILE, self.record.config.to_json(), self.state_owner)
         await self.store.save(
             PersistentState(settings.cluster.name, self.record.cluster_id, self.record.timeline, member.incarnation)
         )
@@ -385,7 +464,6 @@ class _NodeAdoption:
             return flush_lsn is not None and is_flushed_by_quorum(quorum, flushed, flush_lsn)
 
         await wait_until(has_caught_up, "a standby lags too far behind to confirm commits: let it catch up")
-        instance.configuration.peer_addresses = sorted({s.address for s in self.facts.senders if s.address})
         await instance.adopt()
         await replication.set_quorum(instance, quorum)
         await wait_until(is_confirmed, "the standbys did not confirm the primary's WAL: see their logs")

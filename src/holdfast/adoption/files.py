@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +16,7 @@ import tomlkit
 from holdfast.adoption.queries import PATRONI_FILE
 from holdfast.adoption.rules import RECOVERY_TARGETS, REPLICATION_SETTINGS
 from holdfast.adoption.types import ServerFacts
-from holdfast.postgres.config import CONF_FILE, quote_setting
+from holdfast.postgres.config import CONF_FILE, STRIPPED_SETTINGS, quote_setting
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.overrides import format_redirection
 from holdfast.system.account import OsUser
@@ -61,13 +61,31 @@ def save_originals(facts: ServerFacts, layout: InstanceLayout, agent_file: Path)
             write_durably(target, source.read_bytes(), layout.owner)
 
 
-def update_agent_file(path: Path, parameters: Mapping[str, str], hba: Sequence[str]) -> None:
-    """Add ``parameters`` to ``postgres.parameters`` and set ``postgres.hba``, keeping all comments."""
+def update_agent_file(path: Path, values: Mapping[str, object]) -> None:
+    """Set ``values`` in the section ``[postgres]``, keeping all comments. A table is merged with the existing one."""
     document = tomlkit.parse(path.read_text())
     postgres = document.setdefault("postgres", {})
-    postgres["hba"] = tomlkit.item(list(hba)).multiline(True)
-    postgres.setdefault("parameters", tomlkit.inline_table()).update(parameters)
+    for name, value in values.items():
+        if isinstance(value, dict):
+            postgres.setdefault(name, tomlkit.inline_table()).update(value)
+        else:
+            postgres[name] = tomlkit.item(list(value)).multiline(True) if isinstance(value, tuple) else value
     _replace(path, tomlkit.dumps(document))
+
+
+def is_same_certificate(first: Path, second: Path) -> bool:
+    """Return whether two PEM files begin with the same certificate; False if one is unreadable."""
+    try:
+        found = [re.findall(rb"BEGIN CERTIFICATE-+([^-]+)", path.read_bytes())[0] for path in (first, second)]
+    except (OSError, IndexError):
+        return False
+    return found[0].split() == found[1].split()
+
+
+def find_owner(path: Path) -> OsUser | None:
+    """Return the owner of a file if this process is root, and must therefore assign the files that it creates."""
+    status = path.stat()
+    return OsUser("", status.st_uid, status.st_gid) if os.geteuid() == 0 else None
 
 
 def format_settings(title: str, settings: Mapping[str, str]) -> str:
@@ -81,7 +99,12 @@ def install_configuration(facts: ServerFacts, layout: InstanceLayout, managed: s
     directory, and the agent starts the server without those options.
     """
     data_dir, external = layout.data_dir, get_external_files(facts, layout)
-    settings = {n: v for n, v in {**facts.file_settings, **facts.command_line}.items() if n not in _OMITTED}
+    stripped = {name: value for name, value in facts.auto_settings.items() if name in STRIPPED_SETTINGS}  # for release
+    settings = {
+        n: v
+        for n, v in (*facts.file_settings.items(), *stripped.items(), *facts.command_line.items())
+        if n not in _OMITTED
+    }
     text = format_settings(f"Merged by holdfast adopt. The original files are in {get_backup_dir(layout)}.", settings)
     write_durably(data_dir / CONF_FILE, managed, layout.owner)
     write_durably(data_dir / "postgresql.conf", f"{text}include '{CONF_FILE}'\n", layout.owner)
@@ -113,9 +136,7 @@ def remove_patroni_files(layout: InstanceLayout) -> None:
 def _replace(path: Path, text: str) -> None:
     """Rewrite a file, keeping its owner and permissions."""
     path = path.resolve()
-    status = path.stat()
-    owner = OsUser("", status.st_uid, status.st_gid) if os.geteuid() == 0 else None
-    write_durably(path, text, owner, status.st_mode & 0o777)
+    write_durably(path, text, find_owner(path), path.stat().st_mode & 0o777)
 
 
 def _replace_with_link(path: Path, target: Path) -> None:

@@ -7,23 +7,26 @@ import contextlib
 import hashlib
 import json
 import os
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import psycopg
+from psycopg.conninfo import make_conninfo
 
-from holdfast.adoption.types import Parameter, ServerFacts, Slot, WalSenderInfo
+from holdfast.adoption.types import FormerSlot, Parameter, ServerFacts, Slot, WalSenderInfo
 from holdfast.config.settings import NodeSettings
 from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
-from holdfast.postgres.config import CONF_FILE, read_secret
+from holdfast.postgres.config import CONF_FILE, REPLICATION_ROLE, read_secret
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.role_repair import password_matches
 from holdfast.postgres.session import DATABASE, connect, format_error
+from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.wal.timelines import list_timelines, locate_lsn, read_history
 
 PATRONI_FILE: Final = "patroni.dynamic.json"
@@ -46,6 +49,14 @@ SELECT pg_is_in_recovery(), EXISTS (SELECT FROM pg_stat_wal_receiver WHERE statu
        (SELECT min(pubname::text) FROM pg_publication WHERE puballtables),
        ARRAY(SELECT DISTINCT application_name FROM pg_stat_activity WHERE backend_type = 'client backend')
 """
+_ACCESS_QUERY: Final = """
+SELECT ARRAY(SELECT rolname::text FROM pg_authid
+              WHERE rolcanlogin AND rolname <> 'postgres' AND starts_with(rolpassword, 'md5') ORDER BY 1),
+       ARRAY(SELECT DISTINCT auth_method FROM pg_hba_file_rules WHERE type <> 'local' AND auth_method IS NOT NULL),
+       ARRAY(SELECT 'pg_hba.conf line ' || line_number FROM pg_hba_file_rules WHERE type IS NULL),
+       (SELECT count(*) FROM pg_stat_activity JOIN pg_stat_ssl USING (pid) WHERE client_addr IS NOT NULL AND NOT ssl)
+"""
+_UPSTREAM_QUERY: Final = "SELECT sender_host, sender_port FROM pg_stat_wal_receiver WHERE sender_host IS NOT NULL"
 _COMMENT_QUERY: Final = """
 SELECT coalesce(obj_description(oid, 'pg_namespace'), '') FROM pg_namespace WHERE nspname = 'holdfast'
 """
@@ -105,6 +116,7 @@ class RunningServer:
             position = WalPosition(int(segment[:8], 16), Lsn.parse(lsn))
             history = _require_history(layout, position.timeline)
         parameters, rows = await self.fetch(_PARAMETERS_QUERY), await self.fetch(_FILE_SETTINGS_QUERY)
+        ((md5_roles, hba_methods, hba_errors, unencrypted_count),) = await self.fetch(_ACCESS_QUERY)
         entries = [(Path(file).name, name, value) for file, name, value, _ in rows if name]
         return ServerFacts(
             is_standby=is_standby,
@@ -117,11 +129,15 @@ class RunningServer:
             file_settings={n: v for file, n, v in entries if file not in (CONF_FILE, "postgresql.auto.conf")},
             auto_settings={name: value for file, name, value in entries if file == "postgresql.auto.conf"},
             command_line={name: value for name, value, _, is_option in parameters if is_option},
-            file_errors=tuple(error for *_, error in rows if error),
+            file_errors=(*(error for *_, error in rows if error), *hba_errors),
             slots=tuple(Slot(*row) for row in await self.fetch(_SLOTS_QUERY)),
             senders=await self.list_senders(),
             applications=frozenset(applications),
             superuser_secret=secret,
+            md5_roles=tuple(md5_roles),
+            hba_methods=frozenset(hba_methods),
+            unencrypted_count=unencrypted_count,
+            upstream=next(((host, port) for host, port in await self.fetch(_UPSTREAM_QUERY)), None),
             all_tables_publication=publication,
             schema_comment=await self.read_schema_comment(),
             patroni=_read_patroni_configuration(layout.data_dir / PATRONI_FILE),
@@ -208,6 +224,41 @@ def _effective_user(uid: int | None) -> Iterator[None]:
         yield
     finally:
         os.seteuid(previous)
+
+
+async def connect_as_standby(
+    instance: Instance, host: str, port: int, *, verify_name: bool = True
+) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+    """Log in to an adopted server as the replication role, without any file of the agent. Raises `psycopg.Error`."""
+    settings = instance.settings
+    password = read_secret(settings.replication_password_file, "postgres.replication_password_file")
+    tls = build_verification_options(None if settings.tls is None else settings.tls.ca_file)
+    if tls and not verify_name:
+        tls["sslmode"] = "verify-ca"
+    conninfo = make_conninfo(host=host, port=port, user=REPLICATION_ROLE, dbname=DATABASE, connect_timeout=10, **tls)
+    return await connect(conninfo, password=password)
+
+
+async def drop_former_slot(instance: Instance, slot: FormerSlot) -> None:
+    """Drop the slot, if it exists, once its WAL sender has exited. Raises `psycopg.Error` and `HoldfastError`."""
+    selection = "FROM pg_replication_slots WHERE slot_name = %s AND slot_type = 'physical'"
+    # The old primary_conninfo may name the server differently from its certificate.
+    async with await connect_as_standby(instance, slot.host, slot.port, verify_name=False) as connection:
+
+        async def is_dropped() -> bool:
+            drop = f"SELECT pg_drop_replication_slot(slot_name) {selection} AND NOT active"
+            await connection.execute(drop.encode(), (slot.name,))
+            return not (await connection.execute(f"SELECT 1 {selection}".encode(), (slot.name,))).rowcount
+
+        await wait_until(is_dropped, f"replication slot {slot.name} on {slot.host} is still in use: stop its client")
+
+
+async def is_listening(host: str, port: int) -> bool:
+    try:
+        (await asyncio.to_thread(socket.create_connection, (host, port), 10)).close()
+    except OSError:
+        return False
+    return True
 
 
 def is_superuser_password(stored: str, password: str) -> bool:

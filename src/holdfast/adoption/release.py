@@ -15,6 +15,7 @@ from holdfast.adoption import files
 from holdfast.adoption.adopt import open_state_store
 from holdfast.adoption.queries import RunningServer, wait_until
 from holdfast.adoption.types import Plan, ServerFacts
+from holdfast.agent.config_service import COPY_FILE
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE
 from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.config.settings import NodeSettings
@@ -31,11 +32,19 @@ from holdfast.system.files import remove_durably, write_durably
 
 _REVERTED: Final = frozenset(
     {"restart_after_crash", "restore_command", "lc_messages", "wal_retrieve_retry_interval", "wal_receiver_timeout"}
-    | {"log_directory", "log_destination", "log_filename", "log_rotation_size", "log_rotation_age", "log_file_mode"}
+    | {
+        "logging_collector",
+        "log_directory",
+        "log_destination",
+        "log_filename",
+        "log_rotation_size",
+        "log_rotation_age",
+        "log_file_mode",
+    }
 )
 """Settings that only serve the agent. They return to the values in ``postgresql.conf``, or to the defaults."""
 _FILE_SETTINGS: Final = ("ssl_cert_file", "ssl_key_file", "ssl_ca_file")
-_FILE_OPTIONS: Final = ("passfile", "sslcert", "sslkey", "sslrootcert")
+_FILE_OPTIONS: Final = ("passfile", "sslrootcert")
 _TITLE: Final = "Added by holdfast release."
 
 
@@ -70,8 +79,14 @@ async def plan_release(settings: NodeSettings, server: RunningServer, dcs: Dcs) 
         drop = partial(server.drop_unused_slots, unused)
         plan.add(f"drop replication slots {', '.join(unused)}, which only the agent advances", drop)
     plan.notes += [f"replication slot {name} is kept for a standby that is down" for name in own if name not in unused]
+    plan.add(
+        "move the rule for role postgres on the Unix socket to the end of pg_hba.conf; reload",
+        partial(_restore_local_authentication, server),
+    )
     plan.add(f"remove {CONF_FILE} and the node's identity", partial(asyncio.to_thread, _remove_files, layout))
-    plan.notes.append(f"pg_hba.conf, schema holdfast and role {REPLICATION_ROLE}, which the standbys use, are kept")
+    plan.notes.append(
+        f"the other HBA rules, schema holdfast and role {REPLICATION_ROLE}, which the standbys use, are kept"
+    )
     return plan
 
 
@@ -106,7 +121,11 @@ def _build_plain_settings(managed: dict[str, str], layout: InstanceLayout) -> tu
         return str(target)
 
     plain = {name: value for name, value in managed.items() if name not in _REVERTED}
-    plain |= {name: relocate(name, plain[name]) for name in _FILE_SETTINGS if plain.get(name)}
+    plain |= {
+        name: relocate(name, plain[name])
+        for name in _FILE_SETTINGS
+        if Path(plain.get(name, "")).is_relative_to(layout.agent_dir)
+    }
     if conninfo := plain.get("primary_conninfo"):
         options = conninfo_to_dict(conninfo)
         paths = {name: relocate(name, options[name]) for name in _FILE_OPTIONS if options.get(name)}
@@ -134,10 +153,21 @@ async def _apply_settings(server: RunningServer, plain: dict[str, str], copies: 
     await wait_until(is_applied, "PostgreSQL did not apply the settings: see its log and postgresql.auto.conf")
 
 
+async def _restore_local_authentication(server: RunningServer) -> None:
+    """Let the operator's rules, such as peer authentication, apply to role postgres again."""
+    layout, rule = server.instance.layout, b"local all postgres scram-sha-256"
+    path = layout.data_dir / "pg_hba.conf"
+    lines = [line for line in path.read_bytes().splitlines() if not line.startswith(b"# Written by Holdfast")]
+    if lines[:1] == [rule]:
+        write_durably(path, b"\n".join([*lines[1:], rule, b""]), layout.owner)
+    await server.fetch("SELECT pg_reload_conf()")
+
+
 def _mark_released(state_dir: Path) -> None:
     state_dir.mkdir(parents=True, exist_ok=True)
     write_durably(state_dir / RELEASED_FILE, b"", None)
     remove_durably(state_dir / STATE_FILE)
+    remove_durably(state_dir / COPY_FILE)
 
 
 def _remove_files(layout: InstanceLayout) -> None:

@@ -44,6 +44,12 @@ def check_server(facts: ServerFacts) -> list[str]:
         for name in RECOVERY_TARGETS
         if facts.is_standby and facts.get_value(name)
     ]
+    reasons += [
+        f"{name} is set, but Holdfast renames the standbys' slots and does not synchronize logical slots, so logical "
+        "replication would stall or retain WAL: reset it, and drop the synchronized slots on the standbys"
+        for name in ("synchronized_standby_slots", "sync_replication_slots")
+        if name in facts.parameters and facts.get_value(name) not in ("", "off")
+    ]
     return reasons
 
 
@@ -92,7 +98,7 @@ def check_against_record(facts: ServerFacts, node: str, nodes: Sequence[str], re
 
 
 def select_parameters(facts: ServerFacts, defaults: Collection[str]) -> dict[str, str]:
-    """Return the values that ``postgres.parameters`` needs, because Holdfast's ``defaults`` would replace them.
+    """Return the values that must be set explicitly, because Holdfast's ``defaults`` would replace them.
 
     PostgreSQL's own default is kept too where a change would alter capacity or invalidate a replication slot.
     """
@@ -106,6 +112,41 @@ def select_parameters(facts: ServerFacts, defaults: Collection[str]) -> dict[str
         if configured.get(name, "").lower() == value:
             kept[name] = value
     return kept
+
+
+def list_tls_overrides(facts: ServerFacts, *, keeps_certificate: bool, require_tls: bool) -> list[str]:
+    """Describe how a ``[tls]`` section affects the clients that connect to the server directly."""
+    overrides = []
+    if facts.get_value("ssl") == "off":
+        overrides.append("TLS is turned on: clients that prefer it begin to use it, and hostssl rules begin to match")
+    elif not keeps_certificate:
+        overrides.append(
+            f"the server certificate {facts.get_value('ssl_cert_file')} is replaced by tls.cert_file: clients and "
+            "standbys that verify it cannot reconnect unless they trust tls.ca_file and use a name in the new "
+            "certificate; to keep it, pass it to `holdfast init --certificates`"
+        )
+    if require_tls:
+        overrides.append(
+            f"postgres.require_tls rejects new unencrypted connections ({facts.unencrypted_count} are open now): set "
+            "it to false to keep admitting them"
+        )
+    return overrides
+
+
+def list_client_notes(facts: ServerFacts) -> list[str]:
+    """Describe the logins that keep working directly, but not through a proxy, which authenticates with SCRAM."""
+    notes = ["the HBA rules must admit the proxies' hosts as well as their clients: see `holdfast config set --hba`"]
+    if facts.md5_roles:
+        notes.append(
+            f"roles with an MD5 password ({', '.join(facts.md5_roles)}) can log in only directly: to use a proxy, "
+            "set their passwords again after the adoption"
+        )
+    if methods := sorted(facts.hba_methods - {"scram-sha-256", "md5", "trust", "reject"}):
+        notes.append(
+            f"clients that authenticate with {', '.join(methods)} can log in only directly: a proxy requires a SCRAM "
+            "password, and an HBA rule that accepts it"
+        )
+    return notes
 
 
 def list_overrides(facts: ServerFacts, desired: Mapping[str, str]) -> list[str]:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.cluster_state import Member
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import TimelineHistory, WalPosition
@@ -62,6 +63,14 @@ class ServerFacts:
     applications: frozenset[str]
     """The ``application_name`` of every session."""
     superuser_secret: str | None
+    md5_roles: tuple[str, ...]
+    """The login roles, other than postgres, whose password is stored as an MD5 hash."""
+    hba_methods: frozenset[str]
+    """The authentication methods of the HBA rules for TCP connections."""
+    unencrypted_count: int
+    """The number of TCP connections without TLS."""
+    upstream: tuple[str, int] | None
+    """The host and port from which a standby streams."""
     all_tables_publication: str | None
     schema_comment: str | None
     """The comment on schema ``holdfast``: None if there is no such schema, and empty if it has no comment."""
@@ -87,8 +96,8 @@ class AdoptionRecord(JsonRecord):
     history: TimelineHistory
     primary: Upstream
     nodes: tuple[str, ...]
-    active_slots: tuple[str, ...]
-    """The physical slots that were in use when the adoption began."""
+    config: ClusterConfig
+    """The first version of the cluster-wide configuration, with the primary's values."""
 
     @property
     def marker(self) -> str:
@@ -98,6 +107,15 @@ class AdoptionRecord(JsonRecord):
     def get_member(self, node: str) -> Member:
         """Return a node's first incarnation. It is derived, so that the primary can list it before it connects."""
         return Member(node, hashlib.sha256(f"{self.cluster_id}/{node}".encode()).hexdigest()[:8])
+
+
+@dataclass(frozen=True, slots=True)
+class FormerSlot(JsonRecord):
+    """The replication slot through which a standby streamed before its adoption, and the server that has it."""
+
+    name: str
+    host: str
+    port: int
 
 
 @dataclass(frozen=True, slots=True)

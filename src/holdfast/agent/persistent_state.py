@@ -13,6 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from holdfast.model.cluster_state import ClusterStateVersion, Membership
 from holdfast.model.errors import ConfigurationError
+from holdfast.system.account import OsUser
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_durably
 
@@ -90,7 +91,8 @@ class PersistentStateStore(ABC):
 class PersistentStateFile(PersistentStateStore):
     """The persistent state in a file of ``node.state_dir``."""
 
-    def __init__(self, state_dir: Path, disk: DiskExecutor, deadline_ms: int) -> None:
+    def __init__(self, state_dir: Path, disk: DiskExecutor, deadline_ms: int, owner: OsUser | None = None) -> None:
+        self._owner = owner
         self._path = state_dir / STATE_FILE
         self._disk = disk
         self._deadline_ms = deadline_ms
@@ -130,6 +132,6 @@ class PersistentStateFile(PersistentStateStore):
 
     async def save(self, state: PersistentState) -> None:
         # The executor rejects a call while an earlier one hangs, so a slow write cannot overwrite a later one.
-        write = partial(write_durably, self._path, _STATE_ADAPTER.dump_json(state), owner=None)
+        write = partial(write_durably, self._path, _STATE_ADAPTER.dump_json(state), self._owner)
         await self._disk.call("state", write, self._deadline_ms)
         self.current = state

@@ -82,7 +82,8 @@ async def change_config(
     config = base.config.revise(parameters, hba, describe_requester(), round(time.time() * 1000))
     if config is base.config:
         return ConfigChangeResult(config.version, nodes=base.nodes)
-    _check_minimums(parameters, len(cluster.nodes))
+    # An adopted cluster may have begun with lower values, which must not block other changes.
+    _check_minimums(dict(parameters.items() - base.config.parameters.items()), len(cluster.nodes))
     progress(f"checking the configuration on {', '.join(cluster.nodes)}")
     unchecked, differences = await _check_on_nodes(cluster, config), config.history[-1].differences
     if dry_run:

@@ -9,12 +9,13 @@ import pytest
 
 from holdfast.adoption import rules
 from holdfast.adoption.types import AdoptionRecord, Parameter, ServerFacts, Slot
+from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
 from holdfast.model.server_view import Upstream
 
 NODES = ("a", "b")
 HISTORY = (TimelineSwitch(1, Lsn(100)), TimelineSwitch(2, Lsn(200)))
-RECORD = AdoptionRecord("id", "42", 3, HISTORY, Upstream("a", "10.0.0.1", 5432), NODES, ())
+RECORD = AdoptionRecord("id", "42", 3, HISTORY, Upstream("a", "10.0.0.1", 5432), NODES, ClusterConfig())
 PARAMETERS = {
     **dict.fromkeys(rules.RECOVERY_TARGETS, Parameter("", True)),
     "recovery_min_apply_delay": Parameter("0", False),
@@ -29,7 +30,7 @@ STANDBY = ServerFacts(
     is_standby=True, is_streaming=True, system_identifier="42", position=WalPosition(3, Lsn(300)), history=HISTORY,
     newest_timeline=3, parameters=PARAMETERS, file_settings={}, auto_settings={}, command_line={}, file_errors=(),
     slots=(), senders=(), applications=frozenset(), superuser_secret=None, all_tables_publication=None,
-    schema_comment=None, patroni=None,
+    schema_comment=None, patroni=None, md5_roles=(), hba_methods=frozenset(), unencrypted_count=2, upstream=None,
 )  # fmt: skip
 
 
@@ -56,6 +57,8 @@ def test_standby_on_the_primarys_history_is_accepted() -> None:
         ({"patroni": {"pause": True}, "applications": frozenset({"Patroni heartbeat"})}, "still running"),
         ({"parameters": {**PARAMETERS, "recovery_min_apply_delay": Parameter("1h", False)}}, "delayed standby"),
         ({"parameters": {**PARAMETERS, "recovery_target_name": Parameter("x", True)}}, "recovery_target_name"),
+        ({"parameters": {**PARAMETERS, "synchronized_standby_slots": Parameter("b", False)}}, "would stall"),
+        ({"parameters": {**PARAMETERS, "sync_replication_slots": Parameter("on", False)}}, "sync_replication_slots"),
     ],
 )
 def test_unsafe_standby_is_refused_with_the_reason(changes: dict[str, Any], reason: str) -> None:
@@ -95,6 +98,22 @@ def test_explicit_settings_and_capacity_survive_holdfasts_defaults() -> None:
 def test_overrides_list_only_changed_values() -> None:
     overrides = rules.list_overrides(STANDBY, {"wal_log_hints": "on", "max_wal_size": "8GB"})
     assert overrides == ["wal_log_hints: 'off' becomes 'on' at the next restart"]
+
+
+def test_effects_of_tls_on_direct_clients_are_announced() -> None:
+    facts = replace(STANDBY, parameters={"ssl": Parameter("on", False), "ssl_cert_file": Parameter("a.crt", False)})
+    assert rules.list_tls_overrides(facts, keeps_certificate=True, require_tls=False) == []
+    certificate, plaintext = rules.list_tls_overrides(facts, keeps_certificate=False, require_tls=True)
+    assert "a.crt is replaced" in certificate
+    assert "2 are open now" in plaintext
+
+
+def test_logins_that_a_proxy_cannot_serve_are_announced() -> None:
+    assert len(rules.list_client_notes(replace(STANDBY, hba_methods=frozenset({"md5", "reject"})))) == 1
+    facts = replace(STANDBY, md5_roles=("old",), hba_methods=frozenset({"ldap", "cert", "scram-sha-256"}))
+    _, passwords, methods = rules.list_client_notes(facts)
+    assert "(old)" in passwords
+    assert "with cert, ldap can" in methods
 
 
 def test_hba_records_are_joined_and_relative_files_found() -> None:
