@@ -10,13 +10,14 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import psutil
 import psycopg
 import tomlkit
+from psycopg.conninfo import make_conninfo
 
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.postgres.installation import find_installation
@@ -29,6 +30,7 @@ from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory, write_atomically
 
 NODES: Final = ("pg-1", "pg-2", "pg-3")
+ADDRESSES: Final = {node: f"127.0.0.{number}" for number, node in enumerate(NODES, 1)}
 HOLDFAST: Final = (sys.executable, "-m", "holdfast.cli")
 _WAIT_TIMEOUT_S: Final = 120
 _POLL_S: Final = 0.1
@@ -45,17 +47,19 @@ class Hosts:
         self.free_ports = iter_free_ports(secrets.randbits(32))
         self.ports = {node: next(self.free_ports) for node in NODES}
         self._processes: list[asyncio.subprocess.Process] = []
+        self.proxy_port, self._etcd_tls_port = next(self.free_ports), next(self.free_ports)
         os_user = None if self.user is None else self.user.name
         etcd = find_etcd(os_user=os_user, copy_dir=root / "bin")
         client_port, peer_port = next(self.free_ports), next(self.free_ports)
-        self.etcd = PrivateEtcd(etcd, root / "etcd", client_port, peer_port, root / "etcd.log", os_user)
+        options = (  # Patroni uses the unencrypted port
+            f"--listen-client-urls=http://127.0.0.1:{client_port},https://127.0.0.1:{self._etcd_tls_port}",
+            f"--cert-file={root}/etcd-tls/tls.crt",
+            f"--key-file={root}/etcd-tls/tls.key",
+        )
+        self.etcd = PrivateEtcd(etcd, root / "etcd", client_port, peer_port, root / "etcd.log", os_user, None, options)
         for name in (*NODES, "archive"):
             make_directory(root / name, self.user)
         self.write(root / "superuser", self.password)
-        for name in ("replication", "token"):
-            self.write(root / name, secrets.token_hex(16))
-        for node in NODES:
-            self._write_agent_file(node)
 
     def write(self, path: Path, text: str) -> None:
         """Write a file that belongs to the servers' user."""
@@ -66,29 +70,44 @@ class Hosts:
         return self.root / node / "data"
 
     def get_agent_file(self, node: str) -> Path:
-        return self.root / node / "agent.toml"
+        return self.root / node / "holdfast" / "agent.toml"
 
     def read_postmaster_pid(self, node: str) -> int | None:
         pid_file = PidFile.read(self.get_data_dir(node))
         return None if pid_file is None else pid_file.pid
 
-    def _write_agent_file(self, node: str) -> None:
-        postgres = {
-            "data_dir": str(self.get_data_dir(node)),
-            "bin_dir": str(Path(self.installation.get_program_path("postgres")).parent),
-            "port": self.ports[node],
-            "socket_dir": str(self.root / node),
-            "superuser_password_file": str(self.root / "superuser"),
-            "replication_password_file": str(self.root / "replication"),
-        }
-        document = {
-            "cluster": {"name": "adopted", "nodes": NODES},
-            "node": {"name": node, "state_dir": str(self.root / node / "state")},
-            "postgres": postgres,
-            "api": {"port": next(self.free_ports), "token_file": str(self.root / "token")},
-            "dcs": {"endpoints": [self.etcd.endpoint]},
-        }
-        self.write(self.get_agent_file(node), tomlkit.dumps(document))
+    async def install(self) -> None:
+        """Run ``holdfast init --adopt``, and install its files with the drill's paths and ports."""
+        output, hosts = self.root / "init", [f"--node={node}={address}" for node, address in ADDRESSES.items()]
+        options = ("--adopt", self.root, "--superuser-password-file", self.root / "superuser")
+        await self.run_program("init.log", (*HOLDFAST, "init", output, *options, *hosts))
+        for node in NODES:
+            directory = self.get_agent_file(node).parent
+            for path in (output / "hosts" / node / "config").iterdir():
+                self.write(directory / path.name, path.read_text().replace("/etc/holdfast", str(directory)))
+            home = self.root / node
+            paths = {"data_dir": self.get_data_dir(node), "bin_dir": self.installation.bin_dir, "socket_dir": home}
+            postgres = {"port": self.ports[node], **{name: str(path) for name, path in paths.items()}}
+            state, api = {"state_dir": str(home / "state")}, {"port": next(self.free_ports)}
+            self._edit(directory / "agent.toml", node=state, postgres=postgres, api=api)
+        directory = self.get_agent_file(NODES[0]).parent
+        ports = {"write_port": self.proxy_port, "read_port": next(self.free_ports), "api_port": next(self.free_ports)}
+        self._edit(directory / "proxy.toml", proxy=ports)
+        for name in ("tls.crt", "tls.key"):
+            self.write(self.root / "etcd-tls" / name, (directory / name).read_text())
+
+    def _edit(self, path: Path, **sections: Mapping[str, object]) -> None:
+        document: Any = tomlkit.parse(path.read_text())
+        document["dcs"] = {"endpoints": [f"https://127.0.0.1:{self._etcd_tls_port}"]}
+        for name, values in sections.items():
+            document[name].update(values)
+        self.write(path, tomlkit.dumps(document))
+
+    async def run_program(self, log: str, command: Sequence[object], *, as_server: bool = False) -> None:
+        """Run a program to completion. See `spawn`."""
+        if await (await self.spawn(log, command, as_server=as_server)).wait() != 0:
+            detail = " ".join((self.root / log).read_text().splitlines()[-3:])
+            raise FaultInjectionError(f"{' '.join(map(str, command))} failed: {detail}")
 
     async def run_postgres_program(self, *arguments: object) -> None:
         result = await run_program(self.installation, list(map(str, arguments)), self.user, working_dir=self.root)
@@ -128,19 +147,23 @@ class Hosts:
             raise FaultInjectionError(f"holdfast {' '.join(arguments)} failed on {node}: {errors.decode().strip()}")
         return dict(json.loads(output))
 
-    async def connect(self, *nodes: str, user: str = "postgres") -> psycopg.AsyncConnection[tuple[Any, ...]]:
-        """Connect to one node, or to the primary among several. Raises `psycopg.OperationalError`."""
-        return await psycopg.AsyncConnection.connect(
-            host=",".join("127.0.0.1" for _ in nodes),
-            port=",".join(str(self.ports[node]) for node in nodes),
-            target_session_attrs="any" if len(nodes) == 1 else "primary",
-            user=user,
-            password=self.password,
-            dbname="postgres",
-            client_encoding="UTF8",
-            connect_timeout=10,
-            autocommit=True,
-        )
+    async def connect(self, *nodes: str, **options: object) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+        """Connect to one node, or to the primary among several. Raises `psycopg.OperationalError`.
+
+        Unless libpq ``options`` say otherwise, the connection is that of role postgres, and is not encrypted.
+        """
+        defaults: dict[str, Any] = {
+            "host": ",".join(ADDRESSES[node] for node in nodes),
+            "port": ",".join(str(self.ports[node]) for node in nodes),
+            "target_session_attrs": "any" if len(nodes) == 1 else "primary",
+            "user": "postgres",
+            "password": self.password,
+            "dbname": "postgres",
+            "sslmode": "disable",
+            "client_encoding": "UTF8",
+            "connect_timeout": 10,
+        }
+        return await psycopg.AsyncConnection.connect(make_conninfo(**defaults | options), autocommit=True)
 
     async def fetch(self, node: str, query: str) -> list[Any]:
         """Return the first column of a query's result. Raises `psycopg.Error`."""
@@ -154,9 +177,9 @@ class Hosts:
 
         await wait_for(has_rows, f"{expected} from {query!r} on {node}")
 
-    async def wait_for_standbys(self, primary: str) -> None:
+    async def wait_for_standbys(self, primary: str, count: int = len(NODES) - 1) -> None:
         query = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'"
-        await self.wait_for_rows(primary, query, [len(NODES) - 1])
+        await self.wait_for_rows(primary, query, [count])
 
     def kill_postgres(self, node: str) -> None:
         for process in find_server_processes(self.get_data_dir(node)):
@@ -177,12 +200,13 @@ class Hosts:
 
 @contextlib.asynccontextmanager
 async def open_hosts() -> AsyncIterator[Hosts]:
-    """Start etcd in a temporary directory. Afterwards, stop every process and remove the directory."""
+    """Install Holdfast's files and start etcd in a temporary directory. Stop every process and remove it afterwards."""
     root = Path(tempfile.mkdtemp(prefix="holdfast-adopt-"))
     try:
         await asyncio.to_thread(root.chmod, 0o755)  # the servers may run as another user
         hosts = Hosts(root)
         try:
+            await hosts.install()
             await hosts.etcd.start()
             await hosts.etcd.wait_until_ready()
             yield hosts

@@ -41,7 +41,7 @@ class AdoptionDrill:
 ADOPTION_DRILLS: Final = {
     drill.name: drill
     for drill in (
-        AdoptionDrill("adopt", "Adoption of a hand-built cluster with Debian's layout", HandBuiltCluster, 2),
+        AdoptionDrill("adopt", "Adoption of a hand-built cluster with Debian's layout", HandBuiltCluster, 3),
         AdoptionDrill("adopt-patroni", "Adoption of a cluster that Patroni runs", PatroniCluster, 3),
     )
 }
@@ -118,7 +118,9 @@ class _Scenario:
         hosts = self._hosts
         self._report("creating the cluster to adopt")
         await self._source.start()
-        await hosts.fetch(self._primary, f"CREATE ROLE app LOGIN PASSWORD '{hosts.password}'")
+        for role in self._source.logins:
+            encryption = f"SET password_encryption = '{'md5' if role == 'legacy' else 'scram-sha-256'}'"
+            await hosts.fetch(self._primary, f"{encryption}; CREATE ROLE {role} LOGIN PASSWORD '{hosts.password}'")
         await hosts.fetch(self._primary, "CREATE TABLE writes (id int PRIMARY KEY); ALTER TABLE writes OWNER TO app")
         load = asyncio.create_task(self._writer.run())
         try:
@@ -149,18 +151,26 @@ class _Scenario:
         hosts, primary = self._hosts, self._primary
         self._result.problems += await self._source.stop_manager()
         await hosts.fetch(primary, "SELECT pg_create_physical_replication_slot('backup', true)")
+        await hosts.fetch(primary, "SELECT pg_create_logical_replication_slot('changes', 'pgoutput')")
         (timeline,) = await hosts.fetch(primary, _TIMELINE_QUERY)
         self._expect("timeline to adopt", min(timeline, self._drill.timeline), self._drill.timeline)
         for node in NODES:
             self._report(f"adopting {node}: a dry run, an interrupted run and a complete run")
             before = self._read_configuration(node)
-            self._expect("announced restart", (await hosts.run_command(node, "adopt", "--dry-run"))["restart"], False)
+            plan = await hosts.run_command(node, "adopt", "--dry-run")
+            self._expect("announced restart", plan["restart"], False)
+            if node == primary:
+                self._expect(
+                    "not announced", [text for text in self._source.announcements if text not in str(plan)], []
+                )
             self._expect(f"the dry run changed files of {node}", self._read_configuration(node) != before, False)
             await self._interrupt_adoption(node)
             # If the signal came too late, the primary's next run is its second, which the standbys must precede.
             await hosts.run_command(node, "adopt", may_refuse=node == primary)
             await self._writer.wait_for_writes()
         await hosts.run_command(primary, "adopt")
+        owners = {path.stat().st_uid for path in hosts.root.glob("*/state/*")}
+        self._expect("owners of the agents' state", owners, {hosts.get_agent_file(primary).stat().st_uid})
         self._report("starting the agents")
         for node in NODES:
             command = (*HOLDFAST, "agent", "--config", hosts.get_agent_file(node))
@@ -168,13 +178,34 @@ class _Scenario:
         await self._wait_until_healthy()
         state = await self._cluster.read_cluster_state()
         self._expect("epoch after the adoption", state and state.epoch, timeline)
-        self._expect("slots of other users", await hosts.fetch(primary, _SLOTS_QUERY), ["backup"])
+        self._expect("slots of other users", await hosts.fetch(primary, _SLOTS_QUERY), ["backup", "changes"])
         for node in NODES[1:]:
             self._expect(f"slots of other users on {node}", await hosts.fetch(node, _SLOTS_QUERY), [])
+        await self._use_holdfast()
+
+    async def _use_holdfast(self) -> None:
+        """Change parameters that the adoption preserved, advance the logical slot, and log in through a proxy."""
+        hosts, values = self._hosts, {"work_mem": "9MB", "max_wal_size": "640MB"}
+        self._report("changing the configuration, and logging in through a proxy")
+        directory = hosts.get_agent_file(NODES[0]).parent
+        proxy = await hosts.spawn("proxy.log", (*HOLDFAST, "proxy", "--config", directory / "proxy.toml"))
+        await hosts.run_command(self._primary, "config", "set", *map("=".join, values.items()))
+        self._source.settings |= values
+        advance = "SELECT end_lsn > '0/0' FROM pg_replication_slot_advance('changes', pg_current_wal_flush_lsn())"
+        self._expect("the logical slot advances", await hosts.fetch(self._primary, advance), [True])
+        options = {"port": hosts.proxy_port, "sslmode": "verify-full", "sslrootcert": directory / "ca.crt"}
+
+        async def can_query() -> bool:
+            async with await hosts.connect(NODES[0], user="app", **options) as connection:
+                return bool((await connection.execute("SELECT 1 FROM writes LIMIT 1")).rowcount)
+
+        await wait_for(can_query, "a login through the proxy")
+        proxy.terminate()
+        await proxy.wait()
 
     def _read_configuration(self, node: str) -> dict[str, bytes]:
         home = self._hosts.root / node
-        patterns = ("*.toml", "data/*.conf", "data.holdfast/**/*.conf", "etc/*.conf", "state/*")
+        patterns = ("holdfast/*", "**/*.conf", "state/*")
         return {str(path): path.read_bytes() for pattern in patterns for path in home.glob(pattern)}
 
     async def _interrupt_adoption(self, node: str) -> None:
@@ -200,7 +231,10 @@ class _Scenario:
 
         await wait_for(has_new_primary, "a new primary")
         await self._wait_until_healthy()
-        self._primary = await self._cluster.find_serving_primary() or self._primary
+        former, self._primary = self._primary, await self._cluster.find_serving_primary() or self._primary
+        self._report(f"cloning {former} again, which needs the configuration in the primary's data directory")
+        await self._hosts.run_command(self._primary, "node", "reinit", former)
+        await self._wait_until_healthy()
 
     async def _release(self) -> None:
         hosts = self._hosts
@@ -224,18 +258,19 @@ class _Scenario:
         await hosts.wait_for_standbys(self._primary)
 
     async def _restart_without_holdfast(self) -> None:
-        """Check that commits need no standby, and that the standbys start and stream without Holdfast's files."""
+        """Check that commits need no standby, and that all servers start and replicate without Holdfast's files."""
         hosts, standbys = self._hosts, [node for node in NODES if node != self._primary]
-        self._report("deleting Holdfast's files, and restarting the standbys with pg_ctl")
+        self._report("deleting Holdfast's files, and restarting the servers with their own tools")
         for node in standbys:
-            await hosts.run_postgres_program("pg_ctl", "stop", "-D", hosts.get_data_dir(node))
-        for node, name in itertools.product(NODES, ("data.holdfast", "state")):
-            shutil.rmtree(hosts.root / node / name)
-        (hosts.root / "replication").unlink()
+            await self._source.stop_server(node)
         await self._writer.wait_for_writes()
-        for node in standbys:
-            log = hosts.root / node / "server.log"
-            await hosts.run_postgres_program("pg_ctl", "start", "-D", hosts.get_data_dir(node), "-l", log)
+        await self._source.stop_server(self._primary)
+        for node, name in itertools.product(NODES, ("data.holdfast", "state", "holdfast")):
+            shutil.rmtree(hosts.root / node / name)
+        for node in (self._primary, *standbys):
+            await self._source.start_server(node)
+            await (await hosts.connect(node, host=hosts.root / node, password=None)).close()  # by the original rule
+        await self._writer.wait_for_writes()
         await hosts.wait_for_standbys(self._primary)
         await self._check_settings("restart")
 
@@ -245,9 +280,15 @@ class _Scenario:
             self._expect(f"{name} on {node} after the {phase}", await hosts.fetch(node, f"SHOW {name}"), [value])
         for node in NODES:
             rule = await hosts.fetch(
-                node, "SELECT auth_method FROM pg_hba_file_rules ORDER BY line_number DESC LIMIT 1"
+                node,
+                "SELECT auth_method FROM pg_hba_file_rules WHERE type <> 'local' ORDER BY line_number DESC LIMIT 1",
             )
             self._expect(f"last HBA rule on {node} after the {phase}", rule, ["reject"])
+        for node, (role, options) in itertools.product(NODES, self._source.logins.items()):
+            try:
+                await (await hosts.connect(node, user=role, **options)).close()
+            except psycopg.OperationalError as error:
+                self._result.problems.append(f"login of {role} on {node} after the {phase}: {error}")
         (segment,) = await hosts.fetch(self._primary, "SELECT pg_walfile_name(pg_switch_wal() - 1)")
         await wait_for(
             lambda: asyncio.to_thread((hosts.root / "archive" / segment).exists), f"{segment} in the archive"

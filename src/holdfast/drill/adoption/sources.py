@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
 import shutil
@@ -14,8 +15,10 @@ from typing import Final
 import aiohttp
 
 from holdfast.adoption.files import format_settings
-from holdfast.drill.adoption.hosts import NODES, Hosts, wait_for
+from holdfast.drill.adoption.hosts import ADDRESSES, NODES, Hosts, wait_for
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.security.pki import CertificateAuthority
+from holdfast.system.files import make_directory, write_atomically
 
 PATRONI_ENV_VAR: Final = "HOLDFAST_PATRONI"
 """Environment variable that names an installed ``patroni`` executable, to use instead of downloading one."""
@@ -25,11 +28,13 @@ PRESERVED_SETTINGS: Final = {
     "wal_level": "logical",
     "work_mem": "7MB",
     "shared_buffers": "32MB",
+    "max_wal_size": "512MB",
 }
 _HBA: Final = (
     "local all postgres trust",
-    "host all postgres,app 127.0.0.1/32 scram-sha-256",
-    "host replication postgres 127.0.0.1/32 scram-sha-256",
+    "host all postgres,app 127.0.0.0/8 scram-sha-256",
+    "host all legacy 127.0.0.0/8 md5",
+    "host replication postgres 127.0.0.0/8 scram-sha-256",
     "host all all all reject",
 )
 
@@ -40,6 +45,10 @@ class SourceCluster(ABC):
     def __init__(self, hosts: Hosts) -> None:
         self.hosts = hosts
         self.settings = {**PRESERVED_SETTINGS, "archive_command": f"cp %p {hosts.root}/archive/%f"}
+        self.logins: dict[str, dict[str, object]] = {"app": {}, "legacy": {}}
+        """The libpq options with which each role logs in directly."""
+        self.announcements = ["an MD5 password (legacy)"]
+        """Texts that the primary's dry run must contain."""
 
     @abstractmethod
     async def start(self) -> None:
@@ -49,46 +58,97 @@ class SourceCluster(ABC):
         """Stop whatever manages the servers, and return the problems observed meanwhile."""
         return []
 
+    async def start_server(self, node: str, *options: str) -> None:
+        """Start a server without Holdfast or Patroni."""
+        data_dir, log = self.hosts.get_data_dir(node), self.hosts.root / node / "server.log"
+        await self.hosts.run_postgres_program("pg_ctl", "start", "-D", data_dir, "-l", log, *options)
+
+    async def stop_server(self, node: str) -> None:
+        await self.hosts.run_postgres_program("pg_ctl", "stop", "-D", self.hosts.get_data_dir(node))
+
 
 class HandBuiltCluster(SourceCluster):
-    """Servers with Debian's layout, 2 MB WAL segments and one synchronous standby, on timeline 2."""
+    """Servers with Debian's layout, 2 MB WAL segments, a tablespace and certificates of their own, on timeline 3.
+
+    The second node is a synchronous standby, and the third cascades from it.
+    """
 
     async def start(self) -> None:
-        hosts, (primary, *standbys) = self.hosts, NODES
-        data_dir, run = hosts.get_data_dir(primary), hosts.run_postgres_program
-        options = ("--username=postgres", f"--pwfile={hosts.root / 'superuser'}", "--wal-segsize=2", "--no-sync")
-        await run("initdb", "-D", data_dir, "--auth=scram-sha-256", *options)
-        for name in ("postgresql.conf", "pg_hba.conf", "pg_ident.conf"):
-            (data_dir / name).unlink()
-        hosts.write(data_dir / "standby.signal", "")
-        await self._start_server(primary)
-        await run("pg_ctl", "promote", "-D", data_dir)
-        hosts.write(hosts.root / "archive" / "pgpass", f"*:*:*:*:{hosts.password}\n")
-        for number, node in enumerate(standbys, 1):
-            source = (
-                f"host=127.0.0.1 port={hosts.ports[primary]} user=postgres application_name=standby{number} "
-                f"passfile={hosts.root}/archive/pgpass"
-            )
-            slot = ("--create-slot", f"--slot=standby{number}")
-            await run("pg_basebackup", "-D", hosts.get_data_dir(node), "-d", source, "-R", "-N", "-c", "fast", *slot)
-            await self._start_server(node)
-        await hosts.wait_for_standbys(primary)
-        await hosts.fetch(primary, "ALTER SYSTEM SET synchronous_standby_names = 'standby1'")
+        hosts, primary = self.hosts, NODES[0]
+        self._issue_certificates()
+        await self.create_primary(primary)
+        for _ in range(2):
+            await self.stop_server(primary)
+            hosts.write(hosts.get_data_dir(primary) / "standby.signal", "")
+            await self.start_server(primary)
+            await hosts.fetch(primary, "SELECT pg_promote()")
+        make_directory(hosts.root / primary / "space", hosts.user)
+        await hosts.fetch(primary, f"CREATE TABLESPACE space LOCATION '{hosts.root / primary / 'space'}'")
+        await hosts.fetch(primary, "ALTER SYSTEM SET default_tablespace = space")
+        for upstream, node in itertools.pairwise(NODES):
+            await self.create_standby(node, upstream)
+        await hosts.fetch(primary, "ALTER SYSTEM SET synchronous_standby_names = 'standby'")
         await hosts.fetch(primary, "SELECT pg_reload_conf()")
 
-    async def _start_server(self, node: str) -> None:
+    async def create_primary(self, node: str) -> None:
+        """Create and start a server with a new system identifier."""
+        data_dir = self.hosts.get_data_dir(node)
+        await self.hosts.run_postgres_program("initdb", "-D", data_dir, *self.initdb_options)
+        for name in ("postgresql.conf", "pg_hba.conf", "pg_ident.conf"):
+            (data_dir / name).unlink()
+        await self.configure(node)
+        await self.start_server(node)
+
+    async def create_standby(self, node: str, upstream: str) -> None:
+        """Create a standby, and wait until it streams. Its slot has the same name on every upstream."""
         hosts = self.hosts
-        home, data_dir = hosts.root / node, hosts.get_data_dir(node)
-        etc = home / "etc"
-        locations = {"data_directory": data_dir, "hba_file": etc / "pg_hba.conf", "ident_file": etc / "pg_ident.conf"}
-        main = {**locations, "port": hosts.ports[node], "unix_socket_directories": home, "include_dir": "conf.d"}
+        hosts.write(passfile := hosts.root / "archive" / "pgpass", f"*:*:*:*:{hosts.password}\n")
+        source = f"host={ADDRESSES[upstream]} port={hosts.ports[upstream]} user=postgres application_name=standby"
+        options = ["-R", "-N", "-c", "fast", "--create-slot", "--slot=standby", "-d", f"{source} passfile={passfile}"]
+        if (space := hosts.root / upstream / "space").exists():
+            options += ["-T", f"{space}={hosts.root / node / 'space'}"]
+        await hosts.run_postgres_program("pg_basebackup", "-D", hosts.get_data_dir(node), *options)
+        await self.configure(node)
+        await self.start_server(node)
+        await hosts.wait_for_standbys(upstream, 1)
+
+    @property
+    def initdb_options(self) -> tuple[str, ...]:
+        password = f"--pwfile={self.hosts.root / 'superuser'}"
+        return "--username=postgres", password, "--auth=scram-sha-256", "--wal-segsize=2", "--no-sync"
+
+    async def configure(self, node: str) -> None:
+        """Write the configuration files of a node that has a data directory."""
+        hosts, etc = self.hosts, self.hosts.root / node / "etc"
+        files = {"hba_file": etc / "pg_hba.conf", "ident_file": etc / "pg_ident.conf", "include_dir": "conf.d"}
+        main = {**files, "data_directory": hosts.get_data_dir(node), "port": hosts.ports[node]}
+        main["unix_socket_directories"] = hosts.root / node
         hosts.write(etc / "postgresql.conf", format_settings("Main", {name: str(v) for name, v in main.items()}))
-        hosts.write(etc / "conf.d" / "site.conf", format_settings("Site", self.settings))
-        hosts.write(etc / "pg_hba.conf", "\n".join([*_HBA, ""]))
         hosts.write(etc / "pg_ident.conf", "")
         hosts.write(etc / "start.conf", "auto\n")
-        option = f"-c config_file={etc}/postgresql.conf"
-        await hosts.run_postgres_program("pg_ctl", "start", "-D", data_dir, "-l", home / "server.log", "-o", option)
+        self.write_site_files(node, etc)
+
+    def write_site_files(self, node: str, etc: Path) -> None:
+        """Write the operator's own settings and HBA rules into the configuration directory ``etc``."""
+        settings, rules = {**self.settings, "listen_addresses": ADDRESSES[node]}, list(_HBA)
+        if "ssl" in settings:
+            settings |= dict.fromkeys(("ssl_cert_file", "ssl_key_file"), str(self.hosts.root / "ssl" / "server.pem"))
+            rules.insert(1, "hostssl all certified all cert")
+        self.hosts.write(etc / "conf.d" / "site.conf", format_settings("Site", settings))
+        self.hosts.write(etc / "pg_hba.conf", "\n".join([*rules, ""]))
+
+    async def start_server(self, node: str, *options: str) -> None:
+        await super().start_server(node, "-o", f"-c config_file={self.hosts.root / node}/etc/postgresql.conf", *options)
+
+    def _issue_certificates(self) -> None:
+        hosts, authority, directory = self.hosts, CertificateAuthority.create("site"), self.hosts.root / "ssl"
+        server, client = authority.issue("server", ADDRESSES.values()), authority.issue("certified", [])
+        hosts.write(directory / "ca.crt", authority.certificate_pem)
+        hosts.write(directory / "server.pem", server.certificate_pem + server.key_pem)
+        write_atomically(identity := directory / "client.pem", client.certificate_pem + client.key_pem, None)
+        self.settings |= {"ssl": "on", "ssl_ca_file": str(directory / "ca.crt")}
+        self.logins["certified"] = {"sslmode": "require", "sslcert": identity, "sslkey": identity}
+        self.announcements += ["server.pem is replaced", "authenticate with cert"]
 
 
 class PatroniCluster(SourceCluster):
@@ -98,6 +158,7 @@ class PatroniCluster(SourceCluster):
         super().__init__(hosts)
         self._api_ports = {node: next(hosts.free_ports) for node in NODES}
         self._processes: list[asyncio.subprocess.Process] = []
+        self.announcements.append("TLS is turned on")
 
     async def start(self) -> None:
         hosts, patroni = self.hosts, await self._install()
@@ -165,8 +226,8 @@ class PatroniCluster(SourceCluster):
             "etcd3": {"host": f"127.0.0.1:{hosts.etcd.client_port}"},
             "bootstrap": {"dcs": {"loop_wait": 1, "postgresql": dynamic}, "initdb": initdb},
             "postgresql": {
-                "listen": f"127.0.0.1:{hosts.ports[node]}",
-                "connect_address": f"127.0.0.1:{hosts.ports[node]}",
+                "listen": f"{ADDRESSES[node]}:{hosts.ports[node]}",
+                "connect_address": f"{ADDRESSES[node]}:{hosts.ports[node]}",
                 "data_dir": str(hosts.get_data_dir(node)),
                 "bin_dir": str(Path(hosts.installation.get_program_path("postgres")).parent),
                 "pgpass": str(hosts.root / node / "pgpass"),
