@@ -76,7 +76,9 @@ def update_agent_file(path: Path, values: Mapping[str, object]) -> None:
 def is_same_certificate(first: Path, second: Path) -> bool:
     """Return whether two PEM files begin with the same certificate; False if one is unreadable."""
     try:
-        found = [re.findall(rb"BEGIN CERTIFICATE-+([^-]+)", path.read_bytes())[0] for path in (first, second)]
+        found: list[bytes] = [
+            re.findall(rb"BEGIN CERTIFICATE-+([^-]+)", path.read_bytes())[0] for path in (first, second)
+        ]
     except (OSError, IndexError):
         return False
     return found[0].split() == found[1].split()
