@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from holdfast.config.policy import Durability
 from holdfast.drill.faults import credentials, network, operator_actions, sessions
+from holdfast.drill.faults.configuration import ChangeParameter
 from holdfast.drill.faults.dcs import BackUpDcs, RestoreDcs, StartDcs, StopDcs
 from holdfast.drill.faults.machines import (
     BootAllHosts,
@@ -248,6 +249,18 @@ PLANNED_DRILLS = (
             DrillStep(ChangeNode(NodeOperation.REMOVE)),
         ),
         expect=EXPECT_FAILOVER,
+    ),
+    Drill(
+        "parameter-change",
+        "The value of max_connections is raised and lowered again, each time with a rolling restart",
+        "a parameter that standbys must match is changed in both directions without a client error",
+        steps=(
+            DrillStep(ChangeParameter("max_connections", "400")),
+            DrillStep(ChangeParameter("max_connections", "300"), 1.0),
+        ),
+        expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000, allow_errors=False),
+        # As in a switchover, a transaction that outlasts the drain timeout would be terminated.
+        load=WorkloadSpec(long_writers=0),
     ),
     Drill(
         "switchover-under-long-transaction",

@@ -126,6 +126,12 @@ class DrillContext:
             return cluster_state.candidate.node
         return cluster_state.committed.leader.node
 
+    def count_client_errors(self) -> int:
+        """Return the number of failed statements, dropped connections and failed connection attempts so far."""
+        counters, connections = self.workload.counters(), self.workload.connection_counters
+        failures = connections.failed_connects + connections.primary_read_errors
+        return counters.errors + counters.unknown + counters.read_errors + counters.dropped + failures
+
     def save(self, name: str, value: object) -> None:
         self.saved[name] = value
 

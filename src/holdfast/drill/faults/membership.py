@@ -28,7 +28,7 @@ class ChangeNode(DrillAction):
         return f"holdfast node {self.operation.value} {self.node or 'of a standby'}{'' if self.wait else ' --no-wait'}"
 
     async def perform(self, context: DrillContext) -> None:
-        state, before = await context.read_cluster_state(), _count_client_errors(context)
+        state, before = await context.read_cluster_state(), context.count_client_errors()
         node = self.node or max(set(state.data_nodes) - {state.committed.leader.node})
         try:
             answer = await change_node(
@@ -38,7 +38,7 @@ class ChangeNode(DrillAction):
             raise FaultInjectionError(str(error)) from error
         if self.operation is NodeOperation.REMOVE:
             await _wait_until_stopped(context, node)
-        if self.wait and (errors := _count_client_errors(context) - before):
+        if self.wait and (errors := context.count_client_errors() - before):
             context.record_problem(f"clients saw {errors} errors during the request to {self.operation.value} {node}")
         context.save("answer", answer)
 
@@ -52,9 +52,3 @@ async def _wait_until_stopped(context: DrillContext, node: str) -> None:
 
     if not await wait_until(is_stopped, 30.0, interval_s=0.1):
         context.record_problem(f"PostgreSQL still runs on {node}, which was removed")
-
-
-def _count_client_errors(context: DrillContext) -> int:
-    counters, connections = context.workload.counters(), context.workload.connection_counters
-    failures = connections.failed_connects + connections.primary_read_errors
-    return counters.errors + counters.unknown + counters.read_errors + counters.dropped + failures
