@@ -78,14 +78,23 @@ def _find_changed_options(instance: Instance, postmaster: psutil.Process) -> lis
 
 
 def _is_outdated(postmaster: psutil.Process, version: tuple[int, int], installation: Installation) -> bool:
-    """Return whether the next start would use another directory or another version of the binaries."""
+    """Return whether the next start would use another directory, file or version of the binaries."""
     program = installation.bin_dir / "postgres"
     with contextlib.suppress(OSError, psutil.Error, IndexError):  # for example, during the installation of a package
         started = Path(postmaster.cmdline()[0])
         if started.is_absolute() and started.parent.resolve() != installation.bin_dir.resolve():
             return started.resolve() != program.resolve()
-        return _read_version(installation.bin_dir, program.stat().st_ctime_ns) not in (version, None)
+        status = program.stat()
+        if started.is_absolute() and _get_first_inode(postmaster) != status.st_ino:
+            return True  # also a rebuilt package of the same version
+        return _read_version(installation.bin_dir, status.st_ctime_ns) not in (version, None)
     return False
+
+
+@lru_cache(maxsize=4)
+def _get_first_inode(postmaster: psutil.Process) -> int:
+    """Return the inode that the program's path had when this postmaster was first checked. Raises `OSError`."""
+    return Path(postmaster.cmdline()[0]).stat().st_ino
 
 
 @lru_cache(maxsize=4)
