@@ -76,6 +76,7 @@ OPERATIONS: Final = {
     "GET /config": Operation("Return the node's configuration and pending restart.", response=NodeConfigStatus),
     "POST /config/check": _describe_request("Check cluster-wide `parameters` and `hba` without storing them."),
     "POST /restart": _describe_request("Restart the server if it has `role`, or only check that with `dry_run`."),
+    "POST /restart-agent": _describe_request("Re-execute the process, or only check that if `dry_run` is true."),
     "POST /approve": _describe_request("Approve the pending promotion."),
     "POST /ramp": _describe_request("Control the traffic ramp. `action` is `hold`, `resume`, `faster` or `end`."),
     "POST /quarantine": _describe_request("Review the quarantined `query`. `decision` is `release` or `keep`."),

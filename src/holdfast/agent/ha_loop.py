@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 
 import structlog
@@ -28,10 +29,10 @@ from holdfast.agent.reporting import build_node_record, build_node_report
 from holdfast.agent.slots import SlotManager
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
 from holdfast.config.policy import Policy
-from holdfast.config.settings import NodeSettings
+from holdfast.config.settings import NodeSettings, WitnessSettings
 from holdfast.ha import actions as a
 from holdfast.ha.durability import commits_asynchronously, may_grant_lease
-from holdfast.ha.election import CoordinationDecision, coordinate
+from holdfast.ha.election import CoordinationDecision, coordinate, switchover_timeout_ms
 from holdfast.ha.membership import COMPLETION_RULE, find_missing_membership, plan_completion
 from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms
@@ -66,7 +67,7 @@ class Agent:
         self._server = server
         self.dcs = dcs
         self._wake = asyncio.Event()
-        self._stopping = False
+        self._stopping = self._is_leaving = False
         keys = DcsKeys(settings.cluster.name)
         self._state_store = dependencies.state_store
         self._id_generator = dependencies.id_generator
@@ -115,6 +116,7 @@ class Agent:
         self._exit_watch: asyncio.Task[None] | None = None
         self.cache_report: Callable[[], CacheReport | None] = lambda: None  # replaced by the prewarm service
         self.pending_restart: Callable[[], tuple[str, ...]] = tuple  # replaced by the configuration service
+        self.is_draining: Callable[[], bool] = bool  # replaced by the restart handler
         self._slot_manager = SlotManager(server, timeouts, self._peers, event_log, lambda: self._last_observation)
 
     async def prepare(self) -> None:
@@ -161,25 +163,67 @@ class Agent:
     def stop(self) -> None:
         """Make `run` stop PostgreSQL, unless the cluster is paused, and return."""
         systemd.notify_stopping()
-        self._stopping = True
+        self._stopping, self._is_leaving = True, False
         self._wake.set()
+
+    def leave(self) -> None:
+        """Make `run` return, leaving PostgreSQL, the watchdogs and the node's record to the next agent."""
+        self._stopping = self._is_leaving = True
+        self._wake.set()
+
+    def reconfigure(self, settings: NodeSettings | WitnessSettings) -> None:
+        """Use the fencing command and the hooks of ``settings`` from now on."""
+        assert isinstance(settings, NodeSettings)
+        self._fencing.settings, self._hooks.settings = settings.fencing, settings.hooks
+
+    @contextlib.asynccontextmanager
+    async def prolong_lease(self) -> AsyncIterator[None]:
+        """Make a leader lease outlast a restart of the agent, for a `leave` in the block. Raises `HoldfastError`."""
+        try:
+            if not await self._lease_keeper.prolong():
+                raise errors.HoldfastError("could not prolong the leader lease: check etcd with `holdfast doctor`")
+            yield
+        finally:
+            if not self._is_leaving:
+                self._lease_keeper.end_prolongation()
+
+    async def switch_over_for_shutdown(self) -> None:
+        """Start a switchover if this is the primary and a standby is eligible, and wait until its switchover ends.
+
+        Raises `TimeoutError` when the voters would cancel it.
+        """
+        o, interval_s = self._last_observation, self._timeouts.busy_loop_interval_ms / 1000
+        if o is None or o.cluster_state is None or o.cluster_state.committed.leader != o.member:
+            return
+        if self.serves_writes() and self._dcs_cache.connected:
+            self._wake.set()  # the standbys may just have stopped, as when a whole cluster is shut down
+            while self._last_observation is o:  # noqa: ASYNC110 - the HA loop signals nothing
+                await asyncio.sleep(interval_s)
+            started, message = await self.control.switchover(None)
+            log.info("shutdown.switchover" if started else "shutdown.no_switchover", reason=message)
+        async with asyncio.timeout(switchover_timeout_ms(o) / 1000):
+            while (state := self._dcs_cache.cluster_state) and state.switchover_target and not self.policy.paused:  # noqa: ASYNC110
+                await asyncio.sleep(interval_s)
 
     async def _shut_down(self) -> None:
         await self._executor.cancel_job()
         self.event_log.record("agent.stopped", self.epoch)
         lease_task = asyncio.create_task(self._lease_keeper.run())  # a clean stop may take longer than a lease
+        is_leaving = self._is_leaving
         try:
             # without a DCS snapshot, the cluster may be paused
-            if self._dcs_cache.synced.is_set() and not self._dcs_cache.policy.paused:
+            if not is_leaving and self._dcs_cache.synced.is_set() and not self._dcs_cache.policy.paused:
                 await self._server.stop("fast", self._timeouts.stop_timeout_ms)
-            self._watchdog.close()
+            if not is_leaving:
+                self._watchdog.close()
         finally:
             lease_task.cancel()
             await self._fencing.close()
             await self._isolation.close()
             await self._capture.close()
             await self.event_log.flush()
-            await self._publisher.withdraw()
+            if not is_leaving:
+                await self._publisher.withdraw()
             await self._server.close()
 
     async def _run_iteration(self) -> None:
@@ -518,6 +562,7 @@ class Agent:
             o is not None
             and o.server.streaming
             and o.retiring_since_ms is None
+            and not self.is_draining()
             and not self._isolation.blocks_clients
             and (
                 self._is_in_state(ObservedState.ATTACHED, GoalState.FOLLOW)

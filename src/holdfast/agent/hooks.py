@@ -74,7 +74,7 @@ class RoleChangeHooks:
         kill_ms: int,
         wall_ms: Callable[[], float] = lambda: time.time() * 1000,
     ) -> None:
-        self._settings = settings
+        self.settings = settings
         self._cluster = cluster
         self._node = node
         self._event_log = event_log
@@ -86,7 +86,7 @@ class RoleChangeHooks:
     def set_role(self, role: str, epoch: int) -> None:
         """Queue a notification if the role has changed. The first role after the agent starts is not a change."""
         previous, self._role = self._role, role
-        if previous in (None, role) or not (self._settings.on_role_change or self._settings.webhooks):
+        if previous in (None, role) or not (self.settings.on_role_change or self.settings.webhooks):
             return
         if self._pending.full():
             self._pending.get_nowait()
@@ -95,16 +95,16 @@ class RoleChangeHooks:
     async def run(self) -> None:
         while True:
             change = await self._pending.get()
-            if self._settings.on_role_change:
-                command = self._settings.on_role_change
-                outcome = await run_command(command, change.to_env(), self._settings.timeout_s, self._kill_ms)
+            if self.settings.on_role_change:
+                command = self.settings.on_role_change
+                outcome = await run_command(command, change.to_env(), self.settings.timeout_s, self._kill_ms)
                 self._record_result(change, command[0], outcome.ok, outcome.message)
-            for webhook in self._settings.webhooks:
+            for webhook in self.settings.webhooks:
                 await self._post(webhook, change)
 
     async def _post(self, webhook: WebhookSettings, change: RoleChange) -> None:
-        message, delay_s = "", self._settings.retry_delay_s
-        for attempt in range(1, self._settings.max_attempts + 1):
+        message, delay_s = "", self.settings.retry_delay_s
+        for attempt in range(1, self.settings.max_attempts + 1):
             try:
                 message = await self._post_once(webhook, change)
             except ConfigurationError as error:
@@ -115,7 +115,7 @@ class RoleChangeHooks:
             if message.startswith("HTTP status 2"):
                 self._record_result(change, webhook.url, True, f"{message} on attempt {attempt}")
                 return
-            if attempt < self._settings.max_attempts:
+            if attempt < self.settings.max_attempts:
                 await asyncio.sleep(delay_s)
                 delay_s *= 2
         self._record_result(change, webhook.url, False, f"delivery failed: {message}")
@@ -125,7 +125,7 @@ class RoleChangeHooks:
         headers = {"Content-Type": "application/json"}
         if webhook.secret_file is not None:
             headers[SIGNATURE_HEADER] = sign(body, webhook.secret_file)
-        timeout = aiohttp.ClientTimeout(total=self._settings.timeout_s)
+        timeout = aiohttp.ClientTimeout(total=self.settings.timeout_s)
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
             session.post(webhook.url, data=body, headers=headers) as response,

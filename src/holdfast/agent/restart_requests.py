@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
@@ -22,6 +23,8 @@ class RestartHandler:
         self._agent = agent
         self._instance = instance
         self._check_configuration = check_configuration
+        self._draining_pid: int | None = None
+        agent.is_draining = lambda: instance.postmaster_pid in (self._draining_pid, instance.restart_pid)
 
     async def request(self, role: str | None) -> tuple[bool, str]:
         """Restart the server if it has ``role``. With None, only check that it would start again."""
@@ -36,7 +39,17 @@ class RestartHandler:
             return False, f"it is no longer a {role}: check `holdfast status`"
         if o.server.status is ServerStatus.PRIMARY:
             return await self._agent.control.switchover(None, select_own_node)
-        self._instance.restart_pid = self._instance.postmaster_pid
+        self._draining_pid = pid = self._instance.postmaster_pid
+        try:  # the proxies move their read sessions meanwhile
+            await asyncio.sleep(self._instance.timeouts.switchover_drain_timeout_ms / 1000)
+        finally:
+            self._draining_pid = None
+        o = self._agent.observation or o
+        if blocker := find_restart_blocker(o):
+            return False, blocker
+        if o.server.status is not ServerStatus.STANDBY:
+            return False, "it is no longer a standby: check `holdfast status`"
+        self._instance.restart_pid = pid
         return True, "the standby restarts"
 
 

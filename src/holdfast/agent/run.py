@@ -1,11 +1,10 @@
-"""Assembly of an agent or a witness, which then runs until SIGTERM or SIGINT."""
+"""Assembly of an agent or a witness, which then runs until it is stopped or restarted."""
 
 from __future__ import annotations
 
 import asyncio
 import asyncio.sslproto
 import os
-import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
@@ -26,6 +25,7 @@ from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
+from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.role_lookup import build_role_route
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness
@@ -62,8 +62,10 @@ log = structlog.get_logger(__name__)
 _TLS_BUFFER_BYTES = 32 * 1024
 
 
-async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None:
-    """Run the agent of one node. Raises ConfigurationError and HostEnvironmentError.
+async def run_node(
+    settings: NodeSettings, dcs: Dcs, read_settings: Callable[[], NodeSettings] | None = None, *, bootstrap: bool
+) -> bool:
+    """Run a node's agent; return whether to re-execute the process. Raises ConfigurationError and HostEnvironmentError.
 
     ``bootstrap`` allows this node to create the cluster if none exists.
     """
@@ -75,6 +77,7 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
     request = BootstrapRequest(settings.node.state_dir)
     agent = Agent(settings, dependencies, bootstrap=bootstrap or request.exists)
     configuration = config_service.ConfigService(agent, instance)
+    process = ProcessControl(agent, settings, read_settings, configuration)
     await agent.prepare()
     log.info("agent.started", node=settings.node.name, postgresql=version)
     lost_reports = partial(read_lost_transaction_reports, settings.node.state_dir)
@@ -97,7 +100,8 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
         CrashReporter(agent, server.crashes),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
-    routes = build_service_routes(settings, agent, instance, collector.directory, outcomes, warmer, configuration)
+    captures_dir = collector.directory
+    routes = build_service_routes(settings, agent, process, instance, captures_dir, outcomes, warmer, configuration)
     try:
         api = AgentApi(
             settings.api,
@@ -109,9 +113,8 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
             read_token=_load_read_token(settings.api),
             progress=server.commit_waits.sample,
         )
-        await _run_until_stopped(
-            agent, api, partial(request.remove_when, lambda: agent.epoch > 0), *(service.run for service in services)
-        )
+        remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
+        return await _run_until_stopped(process, api, remove_request, *(service.run for service in services))
     finally:
         await outcomes.close()
 
@@ -138,6 +141,7 @@ def _create_node_dependencies(
 def build_service_routes(
     settings: NodeSettings | WitnessSettings,
     voter: Agent | Witness,
+    process: ProcessControl | None = None,
     instance: Instance | None = None,
     captures_dir: Path | None = None,
     outcomes: outcome.OutcomeService | None = None,
@@ -165,6 +169,7 @@ def build_service_routes(
         ServiceRoute("GET", "/topology", handle_topology),
         WorkerService(None if instance is None else get_environment).route,
         WorkerService(None if instance is None else get_environment, read_only=True).route,
+        (process or ProcessControl(voter, settings)).build_route(),
         build_role_route(instance),
         doctor.build_route(settings),
         *lost.build_routes(None if instance is None else instance.state_dir),
@@ -201,8 +206,10 @@ def _require_adopted(data_dir: Path, state_dir: Path) -> None:
         )
 
 
-async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
-    """Run a witness. Raises ConfigurationError and HostEnvironmentError."""
+async def run_witness(
+    settings: WitnessSettings, dcs: Dcs, read_settings: Callable[[], WitnessSettings] | None = None
+) -> bool:
+    """Run a witness; return whether to re-execute the process. Raises ConfigurationError and HostEnvironmentError."""
     token = Tokens.from_file(settings.api.token_file, "api.token_file")
     event_log = EventLog(dcs, settings.witness.name, settings.timeouts)
     client = HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls)
@@ -210,26 +217,26 @@ async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
     witness = Witness(settings, dcs, client, sql_probe, event_log)
     log.info("witness.started", name=settings.witness.name)
     read_token = _load_read_token(settings.api)
-    routes = build_service_routes(settings, witness)
+    process = ProcessControl(witness, settings, read_settings)
+    routes = build_service_routes(settings, witness, process)
     api = AgentApi(
         settings.api, token, witness, routes, clock=dcs.clock.tick, read_token=read_token, events=event_log.counts
     )
     identity = settings.witness
     zones = ZoneService(identity.name, identity.zone, witness.control, witness.findings, settings.timeouts)
     services = zones, HealthChecker(settings, witness, dcs), CertificateMonitor(settings, witness.findings)
-    await _run_until_stopped(witness, api, *(service.run for service in services))
+    return await _run_until_stopped(process, api, *(service.run for service in services))
 
 
 async def _run_until_stopped(
-    voter: Agent | Witness, api: AgentApi, *services: Callable[[], Coroutine[object, object, None]]
-) -> None:
-    """Run the voter until it stops, together with optional ``services``, which are restarted if they fail."""
+    process: ProcessControl, api: AgentApi, *services: Callable[[], Coroutine[object, object, None]]
+) -> bool:
+    """Run the voter and optional ``services``, which are restarted if they fail. Return `should_reexecute`."""
+    voter = process.voter
     # asyncio keeps a buffer of this size, by default 256 kB, for each TLS connection and allocates one for each read.
     asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
     await api.start()
-    loop = asyncio.get_running_loop()
-    for signal_number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signal_number, voter.stop)
+    process.install_signal_handlers()
     systemd.notify_ready()
     try:
         async with asyncio.TaskGroup() as group:
@@ -246,6 +253,7 @@ async def _run_until_stopped(
         raise error from group
     finally:
         await api.stop()
+    return process.should_reexecute
 
 
 def _find_expected_error(group: BaseExceptionGroup[BaseException]) -> HoldfastError | None:

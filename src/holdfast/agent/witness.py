@@ -18,7 +18,7 @@ from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.agent.probes import PeerClient, SessionProbe
 from holdfast.agent.publisher import NodePublisher
 from holdfast.agent.reporting import NO_INCARNATION, build_node_report
-from holdfast.config.settings import WitnessSettings
+from holdfast.config.settings import NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.ha import actions as a
@@ -99,8 +99,20 @@ class Witness:
 
     def stop(self) -> None:
         systemd.notify_stopping()
+        self.leave()
+
+    def leave(self) -> None:
+        """Make `run` return, without telling the service manager that the process ends."""
         self._stopping = True
         self._wake.set()
+
+    def reconfigure(self, settings: NodeSettings | WitnessSettings) -> None:
+        """Use the fencing command of ``settings`` from now on."""
+        self._fencing.settings = settings.fencing
+
+    @property
+    def dcs_cache(self) -> DcsCache:
+        return self._dcs_cache
 
     async def _run_iteration(self) -> None:
         o = self._observer.observe(self._build_poll_result())

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -13,18 +14,21 @@ import click
 
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import TerminatedError, run_async
+from holdfast.system import daemon
 from holdfast.system.clock import BootTimeLoop
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings
+    from holdfast.dcs.interface import Dcs
 
     SettingsT = TypeVar("SettingsT", bound=BaseModel)
 
 _config_option = click.option(
     "--config", "config", required=True, type=click.Path(path_type=Path), help="Configuration file (TOML)."
 )
+_check_option = click.option("--check", is_flag=True, help="Only check that this version can read the process's files.")
 
 
 def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
@@ -47,48 +51,62 @@ def _configure_logs(**context: str) -> None:
 @click.command()
 @_config_option
 @click.option("--bootstrap", is_flag=True, help="Create the cluster if it does not exist in the DCS.")
-def agent(config: Path, bootstrap: bool) -> None:
-    """Run the agent that manages one PostgreSQL server."""
+@_check_option
+def agent(config: Path, bootstrap: bool, check: bool) -> None:
+    """Run the agent that manages one PostgreSQL server.
+
+    SIGHUP reloads the file. SIGTERM stops the agent and its server, after a switchover if that is the primary. SIGINT
+    stops them without a switchover.
+    """
+    daemon.defer_sighup()
     from holdfast.config.settings import NodeSettings
 
-    settings = _load_settings(config, NodeSettings)
+    read_settings = partial(_load_settings, config, NodeSettings)
+    settings = read_settings()
     _configure_logs(node=settings.node.name)
-    with contextlib.suppress(TerminatedError):
-        run_async(_run_agent(settings, bootstrap=bootstrap), BootTimeLoop)
-
-
-async def _run_agent(settings: NodeSettings, *, bootstrap: bool) -> None:
+    from holdfast.agent.persistent_state import PersistentStateFile
     from holdfast.agent.run import run_node
-    from holdfast.dcs.etcd import EtcdDcs
+    from holdfast.system.disk import DiskExecutor
 
-    dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=settings.node.name)
-    try:
-        await run_node(settings, dcs, bootstrap=bootstrap)
-    finally:
-        await dcs.close()
+    if check:
+        PersistentStateFile(settings.node.state_dir, DiskExecutor(), 0).load(settings.cluster.name)
+        return
+    daemon.reap_inherited_children()
+    _run_voter(settings, settings.node.name, lambda dcs: run_node(settings, dcs, read_settings, bootstrap=bootstrap))
 
 
 @click.command()
 @_config_option
-def witness(config: Path) -> None:
+@_check_option
+def witness(config: Path, check: bool) -> None:
     """Run a witness: a voter without PostgreSQL, such as the third voter of a two-node cluster."""
+    daemon.defer_sighup()
     from holdfast.config.settings import WitnessSettings
 
-    settings = _load_settings(config, WitnessSettings)
+    read_settings = partial(_load_settings, config, WitnessSettings)
+    settings = read_settings()
     _configure_logs(witness=settings.witness.name)
-    with contextlib.suppress(TerminatedError):
-        run_async(_run_witness(settings), BootTimeLoop)
-
-
-async def _run_witness(settings: WitnessSettings) -> None:
     from holdfast.agent.run import run_witness
+
+    if not check:
+        _run_voter(settings, settings.witness.name, lambda dcs: run_witness(settings, dcs, read_settings))
+
+
+def _run_voter(settings: NodeSettings | WitnessSettings, name: str, run: Callable[[Dcs], Awaitable[bool]]) -> None:
+    """Call ``run`` with a DCS client, and re-execute the process if it returns True."""
     from holdfast.dcs.etcd import EtcdDcs
 
-    dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=settings.witness.name)
-    try:
-        await run_witness(settings, dcs)
-    finally:
-        await dcs.close()
+    async def main() -> None:
+        dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=name)
+        try:
+            should_reexecute = await run(dcs)
+        finally:
+            await dcs.close()
+        if should_reexecute:
+            daemon.reexecute()  # before the event loop is closed, which restores the default action of SIGHUP
+
+    with contextlib.suppress(TerminatedError):
+        run_async(main(), BootTimeLoop)
 
 
 @click.command()
@@ -100,6 +118,7 @@ def proxy(config: Path, take_over: bool) -> None:
     With --take-over, the new process replaces a running proxy without refusing any connection. It receives the
     listening sockets, and then each session between two transactions. The old process exits after its last session.
     """
+    daemon.defer_sighup()
     from holdfast.config.settings import ProxySettings
     from holdfast.proxy.net.loop import new_event_loop
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -20,39 +21,44 @@ _force_option = click.option("--force", is_flag=True, help="Restart a standby ev
 @click.command()
 @click.option("--rolling", is_flag=True, help="Restart one node at a time. Required.")
 @click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
+@click.option("--agents", is_flag=True, help="Restart the agents and witnesses instead, to upgrade Holdfast.")
 @_dry_run_option
 @_force_option
 @cluster_options
 @json_option
-def restart(rolling: bool, pending: bool, dry_run: bool, force: bool, as_json: bool) -> None:
+def restart(rolling: bool, pending: bool, agents: bool, dry_run: bool, force: bool, as_json: bool) -> None:
     """Restart PostgreSQL on all nodes, to apply parameters or a minor upgrade.
 
     The standbys restart first, and the primary through one switchover. To lower a limit such as max_connections, the
     primary restarts in place before the standbys. After an interruption, run the command again to continue.
     """
-    from holdfast.ops.restart import restart_rolling
+    from holdfast.ops.restart import restart_agents, restart_rolling
 
     if not rolling:
         raise click.UsageError("Give --rolling to restart all nodes in turn, or use `holdfast node restart NAME`.")
+    if agents and (pending or force):
+        raise click.UsageError("--pending and --force apply to PostgreSQL: omit them with --agents.")
     progress = StepPrinter(quiet=as_json)
-    steps = run_with_cluster(
-        lambda cluster: restart_rolling(cluster, progress, only_pending=pending, dry_run=dry_run, force=force)
-    )
-    _print_steps(steps, dry_run, as_json)
+    restart_all = restart_agents if agents else partial(restart_rolling, only_pending=pending, force=force)
+    _print_steps(run_with_cluster(lambda cluster: restart_all(cluster, progress, dry_run=dry_run)), dry_run, as_json)
 
 
 @click.command("restart")
 @click.argument("name")
+@click.option("--agent", is_flag=True, help="Restart the agent or witness instead. PostgreSQL keeps running.")
 @_dry_run_option
 @_force_option
 @cluster_options
 @json_option
-def restart_one(name: str, dry_run: bool, force: bool, as_json: bool) -> None:
+def restart_one(name: str, agent: bool, dry_run: bool, force: bool, as_json: bool) -> None:
     """Restart PostgreSQL on one node. A primary keeps its role, and the proxies hold new statements meanwhile."""
-    from holdfast.ops.restart import restart_node
+    from holdfast.ops.restart import restart_agents, restart_node
 
     progress = StepPrinter(quiet=as_json)
-    steps = run_with_cluster(lambda cluster: restart_node(cluster, name, progress, dry_run=dry_run, force=force))
+    if agent:
+        steps = run_with_cluster(lambda cluster: restart_agents(cluster, progress, node=name, dry_run=dry_run))
+    else:
+        steps = run_with_cluster(lambda cluster: restart_node(cluster, name, progress, dry_run=dry_run, force=force))
     _print_steps(steps, dry_run, as_json)
 
 

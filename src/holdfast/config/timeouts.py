@@ -104,6 +104,9 @@ class Timeouts(Section):
     """Time that running transactions have to finish before the primary stops for a switchover."""
     switchover_stop_timeout_ms: int = Field(5000, ge=100, le=600_000)
     """Time that the primary has for its fast shutdown before the switchover is cancelled."""
+    shutdown_switchover_timeout_ms: int = Field(60_000, ge=0, le=600_000)
+    """Time for the switchover, including its checkpoint, after the primary's agent has received SIGTERM. With 0, the
+    agent stops the primary without a switchover."""
     start_timeout_ms: int = Field(60_000, ge=1000, le=3_600_000)
     """Time that a starting server may go without recovery progress before it must accept connections."""
     agent_statement_timeout_ms: int = Field(2000, ge=50, le=60_000)
@@ -184,6 +187,8 @@ class Timeouts(Section):
     """Interval at which the primary's agent checks the passwords of Holdfast's roles."""
     config_check_timeout_ms: ClassVar[int] = 30_000
     """Time for the trial start that validates a PostgreSQL configuration."""
+    agent_restart_lease_ms: ClassVar[int] = 30_000
+    """Duration of the leader lease with which an asynchronous primary bridges a planned restart of its agent."""
     config_status_interval_ms: ClassVar[int] = 10_000
     """Interval between checks for a pending restart that was caused outside Holdfast."""
     deadlock_check_interval_ms: ClassVar[int] = 2000

@@ -22,6 +22,8 @@ class RestartMethod(StrEnum):
     """The primary switches over, and starts again as a standby."""
     IN_PLACE = "in place"
     """The primary restarts and keeps its role, while the proxies hold new statements."""
+    AGENT = "agent"
+    """Only the agent or witness restarts, with the installed version of Holdfast."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +38,7 @@ class RestartStep:
             RestartMethod.STANDBY: f"restart the standby {self.node}",
             RestartMethod.SWITCHOVER: f"switch over, which restarts {self.node} as a standby",
             RestartMethod.IN_PLACE: f"restart the primary {self.node} while the proxies hold new statements",
+            RestartMethod.AGENT: f"restart the agent of {self.node}, but not PostgreSQL",
         }[self.method]
 
 
@@ -83,6 +86,16 @@ def find_restart_blocker(o: Observation) -> str | None:
         return "a switchover is in progress: wait until it has ended"
     if o.server.status is not (ServerStatus.PRIMARY if state.leader == o.member else ServerStatus.STANDBY):
         return f"its server is {o.server.status.value}: see `holdfast status`"
+    return None
+
+
+def find_agent_restart_blocker(o: Observation) -> str | None:
+    """Return why the cluster cannot do without this voter for a few seconds, or None."""
+    state = o.cluster_state
+    if o.rebuilding:
+        return "a clone or rewind is running: wait until it has ended"
+    if state is not None and (state.phase is not EpochPhase.SERVING or state.switchover_target is not None):
+        return None if o.policy.paused else "a failover or switchover is in progress: wait, or run `holdfast pause`"
     return None
 
 

@@ -1,4 +1,4 @@
-"""Planned restarts of PostgreSQL: of one node, and of all nodes in turn."""
+"""Planned restarts of PostgreSQL and of the agents: of one node, and of all nodes in turn."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
@@ -30,6 +31,8 @@ from holdfast.ops.cluster_config import has_applied, read_config, wait_until_app
 from holdfast.ops.switchover import dry_run_switchover, switch_over
 
 Progress = Callable[[str], None]
+
+_AGENT_PATH: Final = "/restart-agent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +99,45 @@ async def restart_rolling(
     return steps
 
 
+async def restart_agents(
+    cluster: ClusterClient, progress: Progress, *, node: str | None = None, dry_run: bool = False
+) -> list[RestartStep]:
+    """Re-execute one agent or witness, or all in turn with the primary's last. Raises `HoldfastError`.
+
+    PostgreSQL keeps running, so repeating the call after an interruption does no harm.
+    """
+    voters = (*cluster.witnesses, *cluster.nodes)
+    if node is not None and node not in voters:
+        raise ConfigurationError(f"there is no node {node}; the nodes and witnesses are {', '.join(voters)}")
+    state = await cluster.read_cluster_state()
+    primary = None if state is None else state.committed.leader.node
+    names = sorted(voters, key=lambda name: name == primary) if node is None else [node]
+    steps = [RestartStep(name, RestartMethod.AGENT) for name in names]
+    progress("checking that the installed version of Holdfast would start")
+    await asyncio.gather(*(_request_restart(cluster, name, _AGENT_PATH, dry_run=True) for name in names))
+    for number, step in enumerate([] if dry_run else steps, 1):
+        progress(f"step {number} of {len(steps)}: {step}")
+        await record_audit_event(cluster, "restart.requested", node=step.node, method=step.method.value)
+        await _request_restart(cluster, step.node, _AGENT_PATH, dry_run=False)
+        await _wait_for_new_agent(cluster, step.node)
+        progress(f"{step.node} runs Holdfast {(await cluster.agent_client(step.node).fetch_report()).version}")
+    return steps
+
+
+async def _wait_for_new_agent(cluster: ClusterClient, node: str) -> None:
+    """Wait until the agent would accept another restart, which the old process no longer does."""
+    timeout_ms = cluster.timeouts.local_start_timeout_ms
+
+    async def is_ready() -> bool:
+        return (await cluster.agent_client(node).submit(_AGENT_PATH, {"dry_run": True}, timeout_ms)).ok
+
+    if not await _poll(cluster, is_ready, timeout_ms):
+        raise HoldfastError(
+            f"the agent of {node} is not ready after {timeout_ms // 1000} s, so no further agent is restarted: "
+            "check its log and `holdfast status`"
+        )
+
+
 async def _wait_for_all_nodes(cluster: ClusterClient, progress: Progress) -> Mapping[str, NodeConfigStatus]:
     """Return each node's status once it has the current configuration. An interrupted step may still be running."""
     snapshot = await read_config(cluster)
@@ -137,9 +179,9 @@ async def _check_quorum(cluster: ClusterClient, node: str) -> None:
         )
 
 
-async def _request_restart(cluster: ClusterClient, node: str, **body: object) -> None:
+async def _request_restart(cluster: ClusterClient, node: str, path: str = "/restart", **body: object) -> None:
     try:
-        reply = await cluster.agent_client(node).submit("/restart", body, cluster.timeouts.local_start_timeout_ms)
+        reply = await cluster.agent_client(node).submit(path, body, cluster.timeouts.local_start_timeout_ms)
     except AgentUnavailableError as error:
         raise HoldfastError(f"cannot restart {node}: its agent does not respond ({error})") from error
     if not reply.ok:

@@ -13,7 +13,7 @@ from holdfast.proxy.garbage_collection import collect_garbage_when_idle
 from holdfast.proxy.online_restart import find_predecessor
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
-from holdfast.system import systemd
+from holdfast.system import daemon, systemd
 
 
 async def run_proxy(
@@ -29,7 +29,7 @@ async def run_proxy(
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stopping.set)
-    loop.add_signal_handler(signal.SIGHUP, proxy.reload)
+    daemon.handle_sighup(proxy.reload)
     await proxy.start(await find_predecessor(settings.proxy) if take_over else None)
     gc_task = asyncio.create_task(proxy.services.run(partial(collect_garbage_when_idle, proxy.is_quiet)))
     replaced = asyncio.create_task(proxy.takeover_server.completed.wait())

@@ -17,6 +17,7 @@ import structlog
 from pydantic import JsonValue
 
 from holdfast import __version__
+from holdfast.config.reload import merge_reloadable
 from holdfast.config.settings import ProxySettings
 from holdfast.config.timeouts import PROXY_RECORD_LEASE_S, ProxyTimeouts
 from holdfast.dcs.event_log import EventLog
@@ -35,7 +36,7 @@ from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.pgwire import messages as m
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
-from holdfast.proxy.admin.settings import merge_reloadable, reload
+from holdfast.proxy.admin.settings import is_reloadable, reload
 from holdfast.proxy.client import ProxyClient
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
@@ -519,7 +520,7 @@ class Proxy:
 
         Raises `ConfigurationError` without changing anything.
         """
-        settings, needs_restart = merge_reloadable(self.settings, settings)
+        settings, needs_restart = merge_reloadable(self.settings, settings, is_reloadable)
         transport_changed = self._apply_settings(settings)
         for endpoint in self.endpoints.values():
             endpoint.configure(settings)
@@ -564,6 +565,7 @@ class Proxy:
         cluster_state = self.routing.cluster_state
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
         findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
+        findings += self.admin_console.proxy.reload_findings
         return {
             "version": __version__,
             "open_files": {

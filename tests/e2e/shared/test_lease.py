@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import time
 from collections.abc import AsyncIterator
 
@@ -141,7 +142,7 @@ async def test_terminating_agent_keeps_lease_until_server_has_shut_down(policy_c
     leader = before.committed.leader.node
     server = postmaster(policy_cluster, leader)
     async with frozen(*children_named(server, "checkpointer")):
-        process_of(policy_cluster, leader).terminate()
+        process_of(policy_cluster, leader).send_signal(signal.SIGINT)  # SIGTERM would wait for a checkpoint first
         await asyncio.sleep(1.5 * Timeouts().leader_lease_ms / 1000)  # longer than a lease
         assert is_alive(server)
     await wait_until_dead(server)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -32,14 +33,15 @@ users_file = "{users}"
 
 
 @pytest.mark.parametrize("command", SECTIONS)
-def test_daemon_is_ready_and_reports_why_it_waits_for_etcd(tmp_path: Path, command: str) -> None:
+def test_daemon_survives_early_sighup_and_reports_why_it_waits_for_etcd(tmp_path: Path, command: str) -> None:
     secret, users, config = tmp_path / "secret", tmp_path / "users", tmp_path / "config.toml"
     for path, text in ((secret, "x" * 32), (users, "app secret\n")):
         path.touch(0o600)
         path.write_text(text)
     endpoint, name = f"http://127.0.0.1:{free_port()}", uuid.uuid4().hex
     sections = SECTIONS[command].format(secret=secret, users=users, ports=(free_port(), free_port()))
-    config.write_text(f'{sections}[dcs]\nendpoints = ["{endpoint}"]\n')
+    text = f'{sections}[dcs]\nendpoints = ["{endpoint}"]\n'
+    os.mkfifo(config)  # holds the daemon at its first read of the file
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0{name}")
         manager.settimeout(120)
@@ -47,15 +49,24 @@ def test_daemon_is_ready_and_reports_why_it_waits_for_etcd(tmp_path: Path, comma
         environment = {**os.environ, "NOTIFY_SOCKET": f"@{name}"}
         with subprocess.Popen(argv, env=environment, stderr=subprocess.PIPE, text=True) as daemon:
             try:
+                with config.open("w") as pipe:
+                    daemon.send_signal(signal.SIGHUP)
+                    config.unlink()  # so that the reload fails
+                    pipe.write(text)
                 ready, status = sorted(manager.recv(4096).decode() for _ in range(2))
+                log = ""
+                while daemon.stderr is not None and "reload_failed" not in log and (line := daemon.stderr.readline()):
+                    log += line
                 daemon.terminate()
-                log = daemon.communicate(timeout=120)[1]
+                daemon.wait(timeout=120)
+                log += daemon.stderr.read() if daemon.stderr is not None else ""
             finally:
                 daemon.kill()
         assert ready == "READY=1"
         assert status.startswith("STATUS=waiting for etcd: ")
         assert endpoint in status
         assert "dcs.waiting" in log
+        assert "reload_failed" in log
         assert daemon.returncode == 0, log
         while manager.recv(4096) != b"STOPPING=1":
             pass

@@ -185,12 +185,14 @@ async def test_reload_rereads_settings_and_users_file(cluster: Cluster, shared_p
     wanted.append(cluster.settings(admin_users=(USER,), max_client_conn=77, api_port=1))
     await console.execute("reload")
     assert notices == ["these settings require a proxy restart: proxy.api_port"]
+    assert "A reload does not apply proxy.api_port." in str(proxy.status()["findings"])
     assert proxy.settings.proxy.max_client_conn == 77
     other = await cluster.connect(user="other", password="other password", dbname="postgres")
     assert await fetch(other, "select current_user") == "other"
     users.write_text("nonsense\n")
     with pytest.raises(psycopg.Error, match=r"line 1: expected a user and a password"):
         await console.execute("reload")
+    assert "could not reload the configuration file" in str(proxy.status()["findings"])
     again = await cluster.connect(user="other", password="other password", dbname="postgres")
     await asyncio.gather(other.close(), again.close(), console.close())
 

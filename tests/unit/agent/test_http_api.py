@@ -11,6 +11,7 @@ import pytest
 
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
+from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.run import _run_until_stopped, build_service_routes
 from holdfast.agent.witness import Witness
 from holdfast.config.settings import WitnessSettings
@@ -86,14 +87,15 @@ async def test_failing_optional_service_does_not_end_the_ha_loop(settings: Witne
             raise ZeroDivisionError
         witness.stop()
 
-    await _run_until_stopped(witness, api, service)
+    await _run_until_stopped(ProcessControl(witness, settings), api, service)
     assert [finding.code for finding in witness.services.findings] == ["service_failed"]
 
 
 async def test_failing_etcd_watch_ends_the_ha_loop(settings: WitnessSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryDcs, "watch", lambda *_: 1 / 0)
+    witness, api = compose(settings)
     with pytest.raises(ExceptionGroup) as caught:
-        await _run_until_stopped(*compose(settings))
+        await _run_until_stopped(ProcessControl(witness, settings), api)
     assert caught.group_contains(ZeroDivisionError)
 
 

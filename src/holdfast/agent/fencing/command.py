@@ -15,7 +15,7 @@ class FencingCommand:
     """Runner of ``fencing.command``. The quorum already fences writes; the command can also stop stale reads."""
 
     def __init__(self, settings: FencingSettings, cluster: str, node: str, event_log: EventLog, kill_ms: int) -> None:
-        self._settings = settings
+        self.settings = settings
         self._cluster = cluster
         self._node = node
         self._event_log = event_log
@@ -28,7 +28,7 @@ class FencingCommand:
         It is not run for an epoch that replaces an unfinished election or promotion (the old primary was fenced or had
         stopped then), or against this node.
         """
-        if o.cluster_state is None or not self._settings.command or o.cluster_state.leader is None:
+        if o.cluster_state is None or not self.settings.command or o.cluster_state.leader is None:
             return
         lost_node = o.cluster_state.leader.node
         if lost_node == self._node:
@@ -50,7 +50,7 @@ class FencingCommand:
             "HOLDFAST_NODE": self._node,
             "HOLDFAST_EPOCH": str(epoch),
         }
-        settings = self._settings
+        settings = self.settings
         outcome = await run_command(settings.command, env, settings.command_timeout_s, self._kill_ms)
         duration_ms = monotonic_ms() - started_ms
         self._event_log.record(

@@ -87,6 +87,8 @@ class LeaseKeeper:
         self._is_needed = True
         """True if the server may acknowledge commits without a standby; the watchdog must then stay armed."""
         self._trusts_dcs = True
+        self._duration_ms = timeouts.leader_lease_ms
+        """Duration of a renewal in the DCS."""
         self._wake = asyncio.Event()
         self._current_holder: tuple[Member, int] | None = None
         self._expires_at_ms: int | None = None
@@ -130,6 +132,20 @@ class LeaseKeeper:
         await self._extend(holder)
         self.set_desired_holder(holder)
 
+    async def prolong(self) -> bool:
+        """Renew for `agent_restart_lease_ms` until `end_prolongation`; return False if a held lease stays short."""
+        self._duration_ms = max(self._timeouts.leader_lease_ms, self._timeouts.agent_restart_lease_ms)
+        deadline_ms = monotonic_ms() + self._timeouts.leader_lease_ms
+        self._wake.set()
+        while (holder := self._desired_holder) is not None and self._remaining_ms(holder) < self._duration_ms // 2:
+            if monotonic_ms() > deadline_ms:
+                return False
+            await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
+        return True
+
+    def end_prolongation(self) -> None:
+        self._duration_ms = self._timeouts.leader_lease_ms
+
     async def run(self) -> None:
         while True:
             try:
@@ -152,17 +168,17 @@ class LeaseKeeper:
         await self._server.disarm_watchdog()
 
     async def _extend(self, holder: LeaseHolder) -> None:
-        started_ms = monotonic_ms()
-        extended = await self._try_renew_in_dcs(holder) if self._trusts_dcs else None
+        started_ms, duration_ms = monotonic_ms(), self._duration_ms
+        extended = await self._try_renew_in_dcs(holder, duration_ms) if self._trusts_dcs else None
         if extended is None:  # grants can extend a lease that the DCS gave, but not start one
-            started_ms = monotonic_ms()
+            started_ms, duration_ms = monotonic_ms(), self._timeouts.leader_lease_ms
             extended = self._remaining_ms(holder) > 0 and await self._peers.request_lease_grants(
                 (self._desired_holder or holder).voters,
                 *_holder_key(holder),  # a node may have been added meanwhile
             )
         if not extended:
             return
-        until_ms = started_ms + self._timeouts.leader_lease_ms - self._timeouts.lease_margin_ms
+        until_ms = started_ms + duration_ms - self._timeouts.lease_margin_ms
         try:
             await self._server.arm_watchdog(until_ms, _format_holder(*_holder_key(holder)))
         except (PostgresError, OSError) as error:
@@ -174,21 +190,21 @@ class LeaseKeeper:
     def _remaining_ms(self, holder: LeaseHolder) -> int:
         return (self.expires_at_ms(*_holder_key(holder)) or 0) - monotonic_ms()
 
-    async def _try_renew_in_dcs(self, holder: LeaseHolder) -> bool | None:
+    async def _try_renew_in_dcs(self, holder: LeaseHolder, duration_ms: int) -> bool | None:
         """Return whether the lease was renewed, or None if the DCS is unavailable."""
         try:
             async with asyncio.timeout(2 * self._timeouts.heartbeat_interval_ms / 1000):
-                return await self._renew(holder)
+                return await self._renew(holder, duration_ms)
         except (DcsUnavailableError, TimeoutError) as error:
             log.warning("lease.dcs_unavailable", error=str(error))
             return None
 
-    async def _renew(self, holder: LeaseHolder) -> bool:
+    async def _renew(self, holder: LeaseHolder, duration_ms: int) -> bool:
         record, revision = self._dcs_cache.lease, self._dcs_cache.lease_revision
         if not may_acquire_lease(record, holder.epoch):
             return False
         # The watchdog may still have a later deadline from a previous agent process with a longer lease setting.
-        length_ms = max(self._timeouts.leader_lease_ms, self._remaining_ms(holder) + self._timeouts.lease_margin_ms)
+        length_ms = max(duration_ms, self._remaining_ms(holder) + self._timeouts.lease_margin_ms)
         new = LeaseRecord(holder.leader, holder.epoch, holder.lsn, duration_ms=length_ms)
         new_revision = await self._dcs.compare_and_swap(self._keys.lease, new.to_json(), revision)
         if new_revision is not None:

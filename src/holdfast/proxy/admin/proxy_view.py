@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
 from holdfast.config.settings import ProxySettings
+from holdfast.model.findings import HealthFinding
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.net.streams import SocketListener
@@ -81,6 +82,8 @@ class ProxyView:
     """
     read_settings: Callable[[], ProxySettings]
     """Callback that reads the configuration file. Raises `ConfigurationError`."""
+    reload_findings: list[HealthFinding] = field(default_factory=list)
+    """The error of the last reload, or the settings that it could not apply."""
 
     def servers(self) -> Iterator[ServerUsage]:
         """Yield the attached, pooled, orphaned and standby connections."""

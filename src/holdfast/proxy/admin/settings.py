@@ -7,6 +7,7 @@ from typing import Final
 
 from pydantic import ValidationError
 
+from holdfast.config.reload import describe_deferred_settings, describe_failed_reload
 from holdfast.config.settings import ProxySettings
 from holdfast.model.errors import ConfigurationError
 from holdfast.proxy.admin.commands import ConsoleError
@@ -14,9 +15,7 @@ from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.pool.users import UserRegistry
 
-_RESTART_REQUIRED: Final = {"proxy": ("host", "write_port", "read_port", "api_port")}
-_RELOADABLE: Final = {"timeouts": ("hold_timeout_ms",)}
-"""The only reloadable settings outside the ``proxy`` section."""
+_LISTEN_ADDRESS: Final = ("proxy.host", "proxy.write_port", "proxy.read_port", "proxy.api_port")
 
 _SESSION_SETTINGS: Final = re.compile(
     "application_name|bytea_output|client_(encoding|min_messages)|datestyle|extra_float_digits|intervalstyle|search_path"
@@ -30,42 +29,25 @@ def is_session_setting(name: str) -> bool:
     return _SESSION_SETTINGS.fullmatch(name) is not None
 
 
-def merge_reloadable(current: ProxySettings, requested: ProxySettings) -> tuple[ProxySettings, list[str]]:
-    """Return the settings with the reloadable changes applied, and the names of changes that need a restart.
-
-    Raises `ConfigurationError` if ``[tls]`` has changed, because other sections take defaults from it.
-    """
-    pending_restart: list[str] = []
-    sections = {}
-    if current.tls != requested.tls:
-        raise ConfigurationError(
-            "[tls] cannot be changed by a reload: restart the proxy, or replace the files it names"
-        )
-    for section in ProxySettings.model_fields:
-        old, new = getattr(current, section), getattr(requested, section)
-        if old is None or new is None:  # no [tls]
-            continue
-        fields = type(old).model_fields
-        fixed = (
-            _RESTART_REQUIRED.get(section, ())
-            if section == "proxy"
-            else set(fields) - set(_RELOADABLE.get(section, ()))
-        )
-        deferred = [name for name in fields if name in fixed and getattr(old, name) != getattr(new, name)]
-        pending_restart += [f"{section}.{name}" for name in deferred]
-        sections[section] = new.model_copy(update={name: getattr(old, name) for name in deferred})
-    return current.model_copy(update=sections), pending_restart
+def is_reloadable(name: str) -> bool:
+    """Return whether a setting, given as ``section.key``, can change while the proxy runs."""
+    return name == "timeouts.hold_timeout_ms" or (name.startswith("proxy.") and name not in _LISTEN_ADDRESS)
 
 
 def reload(proxy: ProxyView) -> list[str]:
     """Reload the configuration and users files, and return the names of changed settings that need a restart.
 
-    Raises `ConfigurationError` without changing anything.
+    Raises `ConfigurationError` without changing any setting. Both results are reported until the next reload.
     """
-    settings = proxy.read_settings()
-    users = UserRegistry.from_settings(settings.proxy)
-    pending_restart = proxy.configure(settings)
+    try:
+        settings = proxy.read_settings()
+        users = UserRegistry.from_settings(settings.proxy)
+        pending_restart = proxy.configure(settings)
+    except ConfigurationError as error:
+        proxy.reload_findings[:] = describe_failed_reload(error)
+        raise
     proxy.users.replace_users(users)
+    proxy.reload_findings[:] = describe_deferred_settings(pending_restart, "Restart the proxy.")
     return pending_restart
 
 

@@ -1,0 +1,58 @@
+"""A daemon's handling of SIGHUP while it starts, and the replacement of its program within the same process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from typing import NoReturn
+
+_early_sighup = threading.Event()
+
+
+def defer_sighup() -> None:
+    """Keep a SIGHUP for `handle_sighup`. By default it would end the process, which systemd takes for a clean exit."""
+    signal.signal(signal.SIGHUP, lambda *_: _early_sighup.set())
+
+
+def handle_sighup(callback: Callable[[], object]) -> None:
+    """Call ``callback`` in the running event loop for each SIGHUP, including one since `defer_sighup`."""
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGHUP, callback)
+    if _early_sighup.is_set():
+        _early_sighup.clear()
+        loop.call_soon(callback)
+
+
+def get_own_command() -> list[str]:
+    return [sys.executable, *sys.orig_argv[1:]]
+
+
+def reexecute() -> NoReturn:
+    """Run this process's command again, with the code that is installed now. Raises `OSError`.
+
+    The process ID and the children are kept, so the service manager notices nothing.
+    """
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # inherited, until the new program has called `defer_sighup`
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os.execv(sys.executable, get_own_command())
+
+
+def reap_inherited_children() -> None:
+    """Wait in the background for the children from before `reexecute`. Call this before starting any other.
+
+    A postmaster that remained a zombie would keep its lock file valid, so that no other could start.
+    """
+    import psutil
+
+    def reap(pid: int) -> None:
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(pid, 0)
+
+    for child in psutil.Process().children():
+        threading.Thread(target=reap, args=(child.pid,), name=f"reap-{child.pid}", daemon=True).start()
