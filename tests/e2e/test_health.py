@@ -11,6 +11,7 @@ from collections.abc import Mapping
 import psutil
 import pytest
 
+from holdfast.dcs.etcd_gateway import build_tls_context
 from holdfast.model.errors import HoldfastError
 from holdfast.ops.failover_check import read_forecast
 from holdfast.ops.status import ClusterStatus, read_status
@@ -62,10 +63,11 @@ async def get(cluster: LocalCluster, node: str, path: str) -> tuple[int, str]:
 
 
 async def set_nospace_alarm(cluster: LocalCluster, action: str) -> None:
-    url = f"http://127.0.0.1:{cluster.file.ports.etcd_client}/v3/maintenance"
-    async with cluster.http().post(f"{url}/status", json={}) as answer:
+    url, context = f"{cluster.settings.dcs.endpoints[0]}/v3/maintenance", build_tls_context(cluster.settings.dcs)
+    assert context is not None
+    async with cluster.http().post(f"{url}/status", json={}, ssl=context) as answer:
         body = {"action": action, "alarm": "NOSPACE", "memberID": (await answer.json())["header"]["member_id"]}
-    async with cluster.http().post(f"{url}/alarm", json=body) as answer:
+    async with cluster.http().post(f"{url}/alarm", json=body, ssl=context) as answer:
         assert answer.status == 200
 
 

@@ -1,14 +1,16 @@
-"""The private CA and the certificates of a sandbox that uses TLS."""
+"""The private CA and the certificates of a sandbox."""
 
 from __future__ import annotations
 
 from holdfast.sandbox.layout import ETCD_NAME, LOOPBACK, OPERATOR_NAME, ClusterFile, ClusterLayout
-from holdfast.security.pki import CertificateAuthority
+from holdfast.security.pki import CA_VALIDITY_DAYS, CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory, write_durably
 
 
 def list_certificate_holders(file: ClusterFile) -> tuple[str, ...]:
+    if not file.tls:
+        return ETCD_NAME, OPERATOR_NAME
     return (*file.nodes, *filter(None, [file.witness]), *file.proxies, ETCD_NAME, LOOPBACK, OPERATOR_NAME)
 
 
@@ -24,7 +26,8 @@ def issue_missing_certificates(layout: ClusterLayout, file: ClusterFile) -> None
         owner = resolve_os_user(file.os_user) if name == ETCD_NAME else None
         hosts = file.nodes if name == ETCD_NAME else (name,)  # the members share a certificate
         addresses = () if name == OPERATOR_NAME else (*map(file.address, hosts), LOOPBACK, "localhost")
-        issued = authority.issue(name, addresses)
+        # Without [tls], no process would report the expiry.
+        issued = authority.issue(name, addresses, CERTIFICATE_VALIDITY_DAYS if file.tls else CA_VALIDITY_DAYS)
         make_directory(tls.cert_file.parent, owner)
         write_durably(tls.ca_file, authority.certificate_pem, owner, 0o644)
         write_durably(tls.key_file, issued.key_pem, owner)

@@ -47,11 +47,14 @@ HOSTS_NETWORK = "10.77.0.0/16"
 """The private network of clusters that run in network namespaces."""
 
 
-def build_dcs_settings(file: ClusterFile, nearest: str | None = None) -> DcsSettings:
+def build_dcs_settings(layout: ClusterLayout, file: ClusterFile, nearest: str | None = None) -> DcsSettings:
     """Return the etcd endpoints, starting with the member on node ``nearest`` if each node has one."""
     names = sorted(file.nodes, key=lambda name: name != nearest)
     addresses = [file.address(name) for name in names] if file.addresses else [LOOPBACK]
-    return DcsSettings(endpoints=tuple(file.url(address, file.ports.etcd_client) for address in addresses))
+    endpoints = tuple(file.etcd_url(address, file.ports.etcd_client) for address in addresses)
+    # Without [tls], all processes share one certificate, which only etcd checks.
+    files = dict(layout.tls_settings(OPERATOR_NAME)) if file.etcd_tls and not file.tls else {}
+    return DcsSettings(endpoints=endpoints, **files)
 
 
 def build_topology(file: ClusterFile) -> ClusterTopology:
@@ -76,7 +79,7 @@ def build_client_settings(layout: ClusterLayout, file: ClusterFile) -> ClientSet
         cluster=ClusterSettings(name=file.cluster),
         api=ClientApiSettings(token_file=layout.secret_file("api-token"), urls=urls),
         tls=_build_tls_settings(layout, file, OPERATOR_NAME),
-        dcs=build_dcs_settings(file),
+        dcs=build_dcs_settings(layout, file),
     )
 
 
@@ -100,7 +103,7 @@ def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
             **hba,
         ),
         api=_build_api_settings(layout, ports.api, **host),
-        dcs=build_dcs_settings(file, nearest=name),
+        dcs=build_dcs_settings(layout, file, nearest=name),
         tls=_build_tls_settings(layout, file, name),
     )
 
@@ -111,7 +114,7 @@ def build_witness_settings(layout: ClusterLayout, file: ClusterFile, name: str, 
         witness=WitnessIdentity(name=name, replication_password_file=layout.secret_file("replication")),
         api=_build_api_settings(layout, api_port),
         tls=_build_tls_settings(layout, file, name),
-        dcs=build_dcs_settings(file),
+        dcs=build_dcs_settings(layout, file),
     )
 
 
@@ -150,13 +153,13 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
             **overrides,
         ),
         tls=_build_tls_settings(layout, file, name),
-        dcs=build_dcs_settings(file),
+        dcs=build_dcs_settings(layout, file),
     )
 
 
 def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
     """Regenerate every configuration file from cluster.json, and issue the certificates that are missing."""
-    if file.tls:
+    if file.etcd_tls:
         from holdfast.sandbox.certificates import issue_missing_certificates
 
         issue_missing_certificates(layout, file)

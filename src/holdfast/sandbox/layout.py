@@ -3,7 +3,7 @@
 cluster.json              format, nodes, ports and versions (`ClusterFile`)
 config/n1.toml, ...       generated agent and proxy configuration
 secrets/                  random passwords, one per file, readable only by the owner
-secrets/ca, secrets/tls/  with TLS, the CA and the certificates
+secrets/ca, secrets/tls/  the CA and the certificates
 etcd/data, etcd/etcd.log
 n1/data, state, socket, log
 proxy/proxy.log
@@ -131,6 +131,14 @@ class ClusterFile:
 
     def url(self, address: str, port: int) -> str:
         return f"{'https' if self.tls else 'http'}://{address}:{port}"
+
+    @property
+    def etcd_tls(self) -> bool:
+        """True if etcd requires a client certificate, as it always does on ports that other local users can reach."""
+        return self.tls or not self.addresses
+
+    def etcd_url(self, address: str, port: int) -> str:
+        return f"{'https' if self.etcd_tls else 'http'}://{address}:{port}"
 
     @property
     def proxies(self) -> tuple[str, ...]:

@@ -51,11 +51,11 @@ def make_plan(layout: ClusterLayout, file: ClusterFile, timeouts: LocalTimeouts)
 
 
 def build_etcd_tls_arguments(layout: ClusterLayout, file: ClusterFile) -> tuple[str, ...]:
-    """Return the arguments that make etcd require TLS and client certificates; none if the cluster has no TLS."""
-    if not file.tls:
+    """Return the arguments that make etcd require TLS and client certificates; see `ClusterFile.etcd_tls`."""
+    if not file.etcd_tls:
         return ()
-    tls, client = layout.tls_settings(ETCD_NAME), file.url(LOOPBACK, file.ports.etcd_client)
-    peer = file.url(LOOPBACK, file.ports.etcd_peer)
+    tls, client = layout.tls_settings(ETCD_NAME), file.etcd_url(LOOPBACK, file.ports.etcd_client)
+    peer = file.etcd_url(LOOPBACK, file.ports.etcd_peer)
     files = {"cert-file": tls.cert_file, "key-file": tls.key_file, "trusted-ca-file": tls.ca_file}
     return (
         *(f"--{option}={client}" for option in ("listen-client-urls", "advertise-client-urls")),

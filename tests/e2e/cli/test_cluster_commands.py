@@ -36,6 +36,7 @@ from holdfast.model.lost_transactions import (
 from holdfast.model.lsn import Lsn
 from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.layout import OPERATOR_NAME
 from holdfast.sandbox.processes import ProcessHandle, find_postmaster
 from holdfast.sql.fingerprint import fingerprint
 from tests.support.cli.runner import DEADLINE_S, assert_refused, holdfast
@@ -63,6 +64,9 @@ class Running:
         self.client_file.parent.mkdir()
         token = shutil.copy(layout.secret_file("api-token"), self.client_file.parent)
         text = layout.client_config.read_text().replace(str(layout.secret_file("api-token")), Path(token).name)
+        certificates = layout.tls_settings(OPERATOR_NAME).cert_file.parent
+        shutil.copytree(certificates, self.client_file.with_name("tls"))
+        text = text.replace(str(certificates), "tls")
         assert str(root) not in text
         self.client_file.write_text(text)
         self.config = ("--config", self.client_file)

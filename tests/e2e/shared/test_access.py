@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import ssl
+from base64 import b64encode
+
 import aiohttp
 import psycopg
 import pytest
 
+from holdfast.dcs.etcd_gateway import build_tls_context
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.configs import build_topology
 from tests.support.e2e.fixtures import connect, current_leader
@@ -22,6 +26,26 @@ async def test_new_role_logs_in_and_only_the_superuser_uses_the_console(cluster:
     await (await connect(cluster.dsn(port, "postgres", "superuser", "pgbouncer"))).close()
     with pytest.raises(psycopg.OperationalError, match="not allowed to use the admin console"):
         await connect(cluster.dsn(port, "app", "app", "pgbouncer"))
+
+
+async def test_etcd_refuses_a_local_user_without_the_secrets(cluster: LocalCluster) -> None:
+    dcs, ports, key = cluster.settings.dcs, cluster.file.ports, f"/holdfast/{cluster.name}/intruder"
+    body = {"key": b64encode(key.encode()).decode(), "value": "eA=="}
+    with_certificate, without_certificate = build_tls_context(dcs), ssl.create_default_context(cafile=dcs.ca_file)
+    assert with_certificate is not None
+    async with aiohttp.ClientSession(raise_for_status=True) as http:
+        for port in (ports.etcd_client, ports.etcd_peer):
+            async with http.get(f"https://127.0.0.1:{port}/version", ssl=with_certificate):
+                pass
+            for base in (f"http://127.0.0.1:{port}", f"https://127.0.0.1:{port}"):
+                with pytest.raises(aiohttp.ClientError):
+                    await http.get(f"{base}/version", ssl=without_certificate)
+                with pytest.raises(aiohttp.ClientError):
+                    await http.post(f"{base}/v3/kv/put", json=body, ssl=without_certificate)
+    assert await cluster.dcs().get(key) is None
+    keys = list(cluster.layout.root.rglob("*.key"))
+    assert keys
+    assert not any(path.stat().st_mode & 0o077 for path in keys)
 
 
 async def test_read_token_does_not_reveal_scram_secrets(cluster: LocalCluster) -> None:

@@ -9,10 +9,13 @@ import urllib.request
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import LocalTimeouts
+from holdfast.dcs.etcd_gateway import build_tls_context
 from holdfast.postgres.shared_memory import (
     SharedMemory,
     find_mapped_shared_memory,
@@ -20,6 +23,7 @@ from holdfast.postgres.shared_memory import (
     remove_shared_memory,
 )
 from holdfast.sandbox import prerequisites
+from holdfast.sandbox.configs import build_dcs_settings, write_configs
 from holdfast.sandbox.layout import ClusterLayout, ServerProgram, make_directories
 from holdfast.sandbox.ports import is_port_free, iter_free_ports
 from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
@@ -37,39 +41,34 @@ def servers(place: Path) -> tuple[ServerProgram, ServerProgram]:
     return find_servers(place / "servers", prerequisites.find_server_user())
 
 
-def is_etcd_healthy(port: int) -> bool:
+def call(dcs: DcsSettings, path: str, **body: str) -> Any:
+    data = json.dumps(body).encode() if body else None
+    with urllib.request.urlopen(dcs.endpoints[0] + path, data, timeout=60, context=build_tls_context(dcs)) as answer:
+        return json.load(answer)
+
+
+def is_etcd_healthy(dcs: DcsSettings) -> bool:
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=1) as answer:
-            return bool(json.load(answer)["health"] == "true")
+        return bool(call(dcs, "/health")["health"] == "true")
     except (OSError, ValueError):
         return False
-
-
-def put(port: int, key: str, value: str) -> None:
-    body = json.dumps({"key": key, "value": value}).encode()
-    urllib.request.urlopen(urllib.request.Request(f"http://127.0.0.1:{port}/v3/kv/put", body), timeout=60).close()
-
-
-def get(port: int, key: str) -> str:
-    request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/kv/range", json.dumps({"key": key}).encode())
-    with urllib.request.urlopen(request, timeout=60) as answer:
-        return str(json.load(answer)["kvs"][0]["value"])
 
 
 def test_etcd_keeps_data_across_supervisor_restart(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> None:
     layout = ClusterLayout.from_directory(place / "cluster")
     file = replace(cluster_file(), postgresql=servers[0], etcd=servers[1])
     make_directories(layout, file, prerequisites.get_owner_ids(file.os_user))
+    write_configs(layout, file)
     etcd = make_plan(layout, file, LocalTimeouts()).get_spec("etcd")
     assert etcd is not None
     supervised = Supervised(place, etcd)
-    port = file.ports.etcd_client
+    port, dcs = file.ports.etcd_client, build_dcs_settings(layout, file)
     for attempt in range(2):
         supervisor = supervised.start(ready=False)
-        until(lambda: is_etcd_healthy(port), "etcd answers")
+        until(lambda: is_etcd_healthy(dcs), "etcd answers")
         if attempt == 0:
-            put(port, "a2V5", "dmFsdWU=")
-        assert get(port, "a2V5") == "dmFsdWU="
+            call(dcs, "/v3/kv/put", key="a2V5", value="dmFsdWU=")
+        assert call(dcs, "/v3/kv/range", key="a2V5")["kvs"][0]["value"] == "dmFsdWU="
         supervisor.terminate()
         assert supervisor.wait(DEADLINE_S) == 0
         assert processes_below(place) == []

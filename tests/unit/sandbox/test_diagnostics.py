@@ -11,6 +11,7 @@ import pytest
 from holdfast.model.cluster_state import Member
 from holdfast.postgres.layout import InstanceLayout as ServerLayout
 from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.configs import write_configs
 from holdfast.sandbox.diagnostics import read_last_error
 from holdfast.sandbox.processes import ProcessHandle
 from holdfast.sandbox.supervisor_plan import CRASH_LOOP_EXITS, ProcessState, RunFiles, SupervisorState
@@ -39,6 +40,7 @@ def test_last_error_is_read_from_log_tail(tmp_path: Path, lines: list[str], expe
 
 async def test_errors_from_before_last_start_are_ignored(tmp_path: Path) -> None:
     layout, file = make_cluster(tmp_path / "c")
+    write_configs(layout, file)
     cluster = LocalCluster(layout, file)
     log_dir = ServerLayout(layout.data_dir("n2"), layout.socket_dir(file, "n2"), None).log_dir
     log_dir.mkdir(parents=True)

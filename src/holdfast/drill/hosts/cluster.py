@@ -212,7 +212,7 @@ class NamespaceCluster(LocalCluster):
         host_dir(self.layout, name).mkdir(mode=0o711)
         (host_dir(self.layout, name) / "run").mkdir(mode=0o700)
         sandbox_layout.make_node_directories(self.layout, self.file, name, prerequisites.get_owner_ids(file.os_user))
-        dcs = build_dcs_settings(replace(file, nodes=self._dcs_nodes))
+        dcs = build_dcs_settings(self.layout, replace(file, nodes=self._dcs_nodes))
         settings = build_node_settings(self.layout, self.file, name).model_copy(update={"dcs": dcs})
         write_atomically(self.layout.node_config(name), to_toml(settings, f"Agent of node {name}"), None, synced=True)
         self.hosts[name] = namespaces.NamespaceHost(name, len(self.hosts) + 1, address)
