@@ -48,10 +48,10 @@ async def check_configuration(instance: Instance, writer: ConfigWriter, installa
         try:
             async with asyncio.timeout(instance.timeouts.config_check_timeout_ms / 1000):
                 await _check_capacity(instance, installation, directory)
-                await _start_postmaster(instance, installation, directory)
+                await _start_postmaster(instance, installation, directory, writer)
                 if extra := await run_in_thread(_find_unchecked_values, directory, writer):
                     await run_in_thread(_append_settings, instance, directory / AUTO_CONF_FILE, extra)
-                    await _start_postmaster(instance, installation, directory)
+                    await _start_postmaster(instance, installation, directory, writer)
         finally:
             await run_in_thread(_remove_directories, instance)
     except TimeoutError as error:
@@ -154,12 +154,19 @@ async def _check_capacity(instance: Instance, installation: Installation, direct
         raise ConfigurationError("logical replication slots exist: keep wal_level = logical, or drop them")
 
 
-async def _start_postmaster(instance: Instance, installation: Installation, directory: Path) -> None:
+async def _start_postmaster(
+    instance: Instance, installation: Installation, directory: Path, writer: ConfigWriter
+) -> None:
     command = ["postgres", *_build_options(directory), "--shared_buffers=16MB"]
     result = await run_program(installation, command, instance.user)
     if "startup process" not in result.stderr:
         hba = await run_in_thread((directory / "pg_hba.conf").read_text)
         raise ConfigurationError(_extract_error(result.stderr, hba) or result.last_error)
+    # A library only warns about an invalid value of its own parameter, and then uses the default.
+    names = [f'"{name}"' for name in (*writer.cluster_config.parameters, *writer.node_parameters) if "." in name]
+    for level, text in _MESSAGE.findall(result.stderr):
+        if level == "WARNING" and any(name in text.lower() for name in names):
+            raise ConfigurationError(text)
 
 
 def _extract_error(output: str, hba: str) -> str:

@@ -22,6 +22,9 @@ REJECTED = {
     "must be less than": ClusterConfig({"max_connections": "5"}),
     "MB of shared memory": ClusterConfig({"shared_buffers": "7TB"}),
     'could not access file "missing"': ClusterConfig({"shared_preload_libraries": "missing"}),
+    "plpgsql.variable_conflict": ClusterConfig(
+        {"shared_preload_libraries": "plpgsql", "plpgsql.variable_conflict": "x"}
+    ),
     'could not access file "absent"': ClusterConfig({"session_preload_libraries": "absent"}),
     'method "scram" in HBA rule "host all all all scram"': ClusterConfig(hba=("host all all all scram",)),
     "one complete rule": ClusterConfig(hba=("host all all all reject\nlocal all all trust",)),
