@@ -97,7 +97,7 @@ class DurabilityCheck:
 
     async def _check_synchronous_commit(self) -> list[HealthFinding]:
         """Derive the server-wide value from its sources, because the agent's sessions override it."""
-        in_files = await self._instance.get_session("durability").fetch(_FILE_SETTINGS_QUERY)
+        in_files = await self._instance.get_session("durability").fetch(_FILE_SETTINGS_QUERY, as_superuser=True)
         value, source = in_files[-1] if in_files else ("on", "default")
         if option := _read_options(self._instance.require_postmaster().pid).get("synchronous_commit"):
             value, source = option, "command line"
@@ -129,7 +129,7 @@ class DurabilityCheck:
             return
         database = min(names - known.keys(), default=None) or next(iter(known))
         known[database] = known.pop(database, [])
-        session = self._instance.new_session(database=database)
+        session = self._instance.new_session(database=database, is_probe=True)
         try:
             with contextlib.suppress(PostgresError):  # one database must not keep the others from being checked
                 current = _describe_functions(database, await session.fetch(_FUNCTIONS_QUERY))

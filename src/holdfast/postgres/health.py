@@ -9,14 +9,16 @@ from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.system.procfs import read_process_state
 
 # A setting that merely awaits a restart is listed in pg_file_settings as an error too, but does not block a reload.
+_CONFIGURATION_ERROR_QUERY = """
+SELECT concat(error, ' in ' || sourcefile, ', line ' || sourceline) FROM pg_file_settings
+ WHERE error !~ 'could not be applied|without restarting' ORDER BY seqno LIMIT 1
+"""
 _SAMPLE_QUERY = f"""
 SELECT pg_is_in_recovery(),
        current_setting('archive_mode'),
        (SELECT json_agg(json_build_array(backend_type, pid) ORDER BY pid) FROM pg_stat_activity
          WHERE backend_type IN ('startup', 'walreceiver', 'checkpointer', 'walwriter', 'archiver')
             OR backend_type = 'walsender' AND usename = '{REPLICATION_ROLE}'),
-       (SELECT concat(error, ' in ' || sourcefile, ', line ' || sourceline) FROM pg_file_settings
-         WHERE error !~ 'could not be applied|without restarting' ORDER BY seqno LIMIT 1),
        (greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0')::bigint,
        (pg_last_wal_replay_lsn() - '0/0')::bigint,
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END,
@@ -29,7 +31,7 @@ _ARCHIVER_QUERY = """
 SELECT oldest, files, archived_count, coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false)
   FROM pg_stat_archiver,
        (SELECT min(left(name, -6) COLLATE "C") AS oldest, count(*) AS files
-          FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE right(name, 6) = '.ready') AS ready
+          FROM pg_ls_archive_statusdir() WHERE right(name, 6) = '.ready') AS ready
  WHERE files > 0
 """
 
@@ -37,7 +39,8 @@ SELECT oldest, files, archived_count, coalesce(last_failed_time > coalesce(last_
 async def sample_health(instance: Instance) -> ServerSample:
     """Sample a running server. Raise PostgresError if it does not answer."""
     session = instance.get_session("activity", settings=NO_LOCK_WAIT)
-    ((standby, archive_mode, children, configuration_error, *recovery),) = await session.fetch(_SAMPLE_QUERY)
+    ((standby, archive_mode, children, *recovery),) = await session.fetch(_SAMPLE_QUERY)
+    errors = await session.fetch(_CONFIGURATION_ERROR_QUERY, as_superuser=True)
     archives = archive_mode == "always" or (archive_mode == "on" and not standby)
     archiver = await session.fetch(_ARCHIVER_QUERY) if archives else []
     processes = [("postmaster", instance.postmaster_pid), *(children or ())]
@@ -45,7 +48,7 @@ async def sample_health(instance: Instance) -> ServerSample:
         recovery=RecoveryState(*recovery) if standby and None not in recovery else None,
         archiver=ArchiverState(*archiver[0]) if archiver else None,
         stopped_processes=tuple((kind, pid) for kind, pid in processes if pid is not None and _is_stopped(pid)),
-        configuration_error=configuration_error,
+        configuration_error=errors[0][0] if errors else None,
     )
 
 

@@ -30,7 +30,7 @@ from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.lease_watchdog import LeaseWatchdog
 from holdfast.postgres.process import PidFile, Postmaster, StopMode, kill_server_processes
 from holdfast.postgres.recovery_parameters import build_recovery_options
-from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession
+from holdfast.postgres.session import AgentAuthenticationError, ProbeRole, SuperuserSession
 from holdfast.postgres.standby_names_reload import ReloadTracker
 from holdfast.postgres.startup_errors import ServerLogCursor, prune_logs
 from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
@@ -48,6 +48,8 @@ _log = structlog.get_logger(__name__)
 _POLL_S = 0.002
 _STARTED_STATUSES = frozenset({"starting", "ready", "standby"})
 _SETTINGS_PURPOSE = "settings"
+_PROBE_SESSIONS = frozenset({"poll", "activity", "durability", "maintenance"})
+"""Purposes of the sessions that only observe the server, and therefore run as the probe role."""
 """All configuration writes share one disk queue, so that a stalled write cannot overwrite a later one."""
 _CLEANUP_PURPOSE = "cleanup"
 _RELOAD_STATE_QUERY = """
@@ -106,6 +108,7 @@ class Instance:
         self.epoch_starts: dict[int, EpochStart] = {}
         """The epoch records seen since the server started, from which deleted rows are restored."""
         self._sessions: dict[str, SuperuserSession] = {}
+        self._probe_role = ProbeRole()
         self.password = ""
         """Cached superuser password, so that a stalled disk does not block the event loop."""
         self._config_lock = asyncio.Lock()
@@ -351,6 +354,21 @@ class Instance:
             if self.running:
                 self.require_postmaster().signal(signal.SIGHUP)
 
+    async def refresh_passfile(self) -> None:
+        """Give a standby's next walreceiver the current replication password. Raises `PostgresError`."""
+        path = self.layout.passfile
+
+        def refresh() -> None:
+            if path.exists():  # an election removes the file, which must not come back
+                self.configuration.write_passfile(path)
+
+        async with self._config_lock:
+            try:
+                if self.running and self.runtime.upstream is not None:
+                    await self.run_disk_io(_SETTINGS_PURPOSE, refresh)
+            except OSError as error:
+                raise PostgresError(f"cannot write {path}: {error}") from error
+
     async def restore_managed_hba(self) -> None:
         """See `ConfigWriter.restore_managed_hba`; reload afterwards. Raises PostgresError and OSError."""
         async with self._config_lock:
@@ -397,7 +415,8 @@ class Instance:
         Separate sessions keep one hung statement from blocking others.
         """
         if purpose not in self._sessions:
-            self._sessions[purpose] = self.new_session(synchronous_commit, settings=settings)
+            is_probe = purpose in _PROBE_SESSIONS
+            self._sessions[purpose] = self.new_session(synchronous_commit, settings=settings, is_probe=is_probe)
         return self._sessions[purpose]
 
     def new_session(
@@ -406,6 +425,7 @@ class Instance:
         *,
         database: str = "postgres",
         settings: Mapping[str, str] | None = None,
+        is_probe: bool = False,
     ) -> SuperuserSession:
         """Return a new session, which the caller must close."""
         self._load_password()
@@ -418,6 +438,7 @@ class Instance:
             database,
             settings,
             self.installation.major,
+            self._probe_role if is_probe else None,
         )
 
     def build_superuser_conninfo(self) -> str:

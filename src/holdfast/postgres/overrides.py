@@ -80,6 +80,6 @@ async def find_masked_parameters(instance: Instance) -> list[HealthFinding]:
     return [
         HealthFinding("parameter_raised", Severity.WARNING, f"{name} is {value} instead of {configured}", detail, hint)
         for name, value, configured in await instance.get_session("maintenance").fetch(
-            _MASKED_PARAMETERS_QUERY, (list(RECOVERY_PARAMETERS),)
+            _MASKED_PARAMETERS_QUERY, (list(RECOVERY_PARAMETERS),), as_superuser=True
         )
     ]

@@ -18,6 +18,8 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 from holdfast.postgres.wal.timelines import locate_lsn, read_history, truncate_history
 
+_READ_ALL_STATS_OID = 3375
+"""Without the privileges of pg_read_all_stats, the statistics functions return nulls instead of an error."""
 # The CTE is evaluated first, so the evidence that replay has reached the end of WAL is older than the LSNs. The views
 # pg_stat_activity and pg_stat_replication are avoided: they wait for locks on pg_authid and pg_database.
 _POLL_QUERY = f"""
@@ -51,7 +53,8 @@ SELECT standby, startup_waits_for, walreceivers,
           JOIN (SELECT pid, application_name, usesysid FROM pg_stat_get_activity(NULL)) AS activity USING (pid)
          WHERE usesysid = to_regrole('{REPLICATION_ROLE}')),
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END,
-       standby AND coalesce(replay_blocked, false), current_setting('primary_slot_name'), releasers
+       standby AND coalesce(replay_blocked, false), current_setting('primary_slot_name'), releasers,
+       pg_has_role({_READ_ALL_STATS_OID}::oid, 'USAGE')
   FROM seen
 """
 _WAL_STREAM_WAIT_EVENT = "RecoveryWalStream"
@@ -108,6 +111,9 @@ class ServerPoll:
 async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll:
     """Run the status query. Raises `NotAcceptingError`, `NoResponseError` or `PostgresError`."""
     (row,) = await session.fetch(_POLL_QUERY, deadline_ms=deadline_ms)
+    if not row[-1] and session.probe_role is not None:
+        session.probe_role.suspend("membership in pg_read_all_stats was revoked")
+        (row,) = await session.fetch(_POLL_QUERY, deadline_ms=deadline_ms, as_superuser=True)
     return ServerPoll(
         is_standby=row[0],
         startup_wait_event=row[1],

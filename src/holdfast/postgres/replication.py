@@ -101,7 +101,7 @@ async def stop_streaming(instance: Instance) -> WalPosition:
     # started earlier is found among the postmaster's children below.
     await instance.apply_config(desired)
     if poll.replay_paused:
-        await instance.get_session("poll").fetch("SELECT pg_wal_replay_resume()")
+        await instance.get_session("poll").fetch("SELECT pg_wal_replay_resume()", as_superuser=True)
     await _wait_until_no_walreceiver(instance)
     end = await _wait_for_wal_end(instance)
     instance.last_receive_s = instance.receive_tracker.get_last_receive_s(end.lsn, asyncio.get_running_loop().time())

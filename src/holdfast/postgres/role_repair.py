@@ -33,6 +33,8 @@ class RoleManager:
         self._instance = instance
         self._verified: dict[str, tuple[str, str]] = {}
         """For each role, the stored secret and the password that were last verified to match."""
+        self._replication_password: str | None = None
+        """The password for which the walreceiver's password file was last refreshed."""
 
     def _read_passwords(self) -> dict[str, str]:
         settings = self._instance.settings
@@ -50,6 +52,9 @@ class RoleManager:
         instance = self._instance
         passwords = await instance.run_disk_io("passwords", self._read_passwords)
         instance.password = passwords[SUPERUSER]
+        if instance.running and passwords[REPLICATION_ROLE] != self._replication_password:
+            await instance.refresh_passfile()
+            self._replication_password = passwords[REPLICATION_ROLE]
         try:
             locked_out = await self._find_locked_out(passwords)
         except AgentAuthenticationError:

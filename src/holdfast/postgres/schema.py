@@ -11,7 +11,7 @@ from typing import Final
 
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE
-from holdfast.postgres.session import DATABASE, DEFAULT_DEADLINE, SuperuserSession, is_rejection
+from holdfast.postgres.session import DATABASE, DEFAULT_DEADLINE, PROBE_ROLE, SuperuserSession, is_rejection
 
 FIRST_NORMAL_OID: Final = 16384
 """pg_upgrade takes relations with a lower OID for system catalogs. Single-user mode assigns such OIDs."""
@@ -40,6 +40,9 @@ _PRIVILEGES: Final = (
     *(("SELECT", "table", name) for name in ("pg_class", "pg_database", "pg_namespace", "pg_proc", "pg_tablespace")),
     *(("EXECUTE", "function", name) for name in _FUNCTIONS),
 )
+_PROBE_GRANTS: Final = (
+    f"GRANT USAGE ON SCHEMA holdfast TO {PROBE_ROLE}; GRANT SELECT ON holdfast.heartbeat TO {PROBE_ROLE}"
+)
 
 _OBJECTS: Final[Mapping[str, tuple[str, str]]] = {
     "schema holdfast": ("to_regnamespace('holdfast') IS NOT NULL", "CREATE SCHEMA holdfast"),
@@ -50,6 +53,12 @@ _OBJECTS: Final[Mapping[str, tuple[str, str]]] = {
         )
         for name, columns in _TABLES.items()
     },
+    # Granted in the transaction that creates the table, so that no probe is refused in between.
+    f"SELECT on table holdfast.heartbeat for {PROBE_ROLE}": (
+        f"(has_schema_privilege('{PROBE_ROLE}', to_regnamespace('holdfast')::oid, 'USAGE') AND "
+        f"has_table_privilege('{PROBE_ROLE}', to_regclass('holdfast.heartbeat')::oid, 'SELECT')) IS TRUE",
+        _PROBE_GRANTS,
+    ),
     "column holdfast.epochs.divergence_lsn": (
         "NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('holdfast.epochs') "
         "AND attname = 'fork_lsn')",  # its name in earlier versions
@@ -157,6 +166,7 @@ async def migrate_oids(session: SuperuserSession) -> list[str]:
                 f'table holdfast.{name} must be recreated before pg_upgrade, but publication "{publication}" '
                 "(FOR ALL TABLES) would then include it"
             )
-        await session.fetch(f"{OWNERSHIP_CHECKS[name]}; {_RECREATE_SQL.format(name=name, columns=_TABLES[name])}")
+        recreate = _RECREATE_SQL.format(name=name, columns=_TABLES[name])
+        await session.fetch(f"{OWNERSHIP_CHECKS[name]}; {recreate}; {_PROBE_GRANTS}")
         migrated.append(f"table holdfast.{name} (new OID)")
     return migrated

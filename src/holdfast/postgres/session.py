@@ -7,10 +7,12 @@ import contextlib
 import os
 import re
 import socket
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
 import psycopg
+import structlog
 from psycopg import waiting
 from psycopg.abc import Buffer, PQGen
 from psycopg.adapt import Loader
@@ -20,8 +22,12 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_options
 
 T = TypeVar("T")
+_log = structlog.get_logger(__name__)
 
 APPLICATION_NAME = "holdfast_agent"
+PROBE_ROLE = "pg_monitor"
+"""Predefined, so it exists on every server and cannot be dropped or altered (manual, "Predefined Roles")."""
+_PROBE_ROLE_RETRY_S = 600.0
 DATABASE = "postgres"
 DEFAULT_DEADLINE = -1.0
 """Sentinel for the session's default timeout."""
@@ -54,6 +60,27 @@ class NoResponseError(PostgresError):
 
 class AgentAuthenticationError(NoResponseError):
     """Failure of the agent to authenticate, typically after a password change."""
+
+
+class ProbeRole:
+    """The choice between `PROBE_ROLE` and the superuser for the probes of one server.
+
+    An administrator can revoke privileges that they need. Failure detection must continue, so they then run as the
+    superuser for a while.
+    """
+
+    def __init__(self) -> None:
+        self._retry_at_s = 0.0
+
+    @property
+    def is_usable(self) -> bool:
+        return time.monotonic() >= self._retry_at_s
+
+    def suspend(self, reason: str) -> None:
+        if self.is_usable:
+            hint = f"Probes run as the superuser until the privilege is granted to {PROBE_ROLE}."
+            _log.warning("probe_role.insufficient", reason=reason, hint=hint)
+            self._retry_at_s = time.monotonic() + _PROBE_ROLE_RETRY_S
 
 
 class _LenientTextLoader(Loader):
@@ -124,6 +151,9 @@ class SuperuserSession:
     `host` and `password` are called for each connection attempt. `synchronous_commit` defaults to `local`, because the
     agent must not wait for the quorum that it is establishing. While database `postgres` is unavailable, statements
     run in `template1`.
+
+    With a `probe_role`, the session logs in as the superuser, for the reserved connection slots, and runs its
+    statements as `PROBE_ROLE`.
     """
 
     def __init__(
@@ -136,8 +166,18 @@ class SuperuserSession:
         database: str = DATABASE,
         settings: Mapping[str, str] | None = None,
         major: int | None = None,
+        probe_role: ProbeRole | None = None,
     ) -> None:
-        self._settings = {"synchronous_commit": synchronous_commit, **SUPERUSER_SETTINGS, **(settings or {})}
+        self._settings = {
+            "synchronous_commit": synchronous_commit,
+            "role": "none" if probe_role is None else PROBE_ROLE,
+            "pgaudit.log": "none",  # the periodic statements would fill the audit log
+            **SUPERUSER_SETTINGS,
+            **(settings or {}),
+        }
+        self.probe_role = probe_role
+        self._is_restricted = False
+        """The connection's current role is `PROBE_ROLE`."""
         self._major = major
         self._database = database
         self._conninfo = make_conninfo(
@@ -151,11 +191,17 @@ class SuperuserSession:
         self._closed = False
 
     async def fetch(
-        self, query: str, parameters: Sequence[Any] = (), *, deadline_ms: float | None = DEFAULT_DEADLINE
+        self,
+        query: str,
+        parameters: Sequence[Any] = (),
+        *,
+        deadline_ms: float | None = DEFAULT_DEADLINE,
+        as_superuser: bool = False,
     ) -> list[tuple[Any, ...]]:
         """Run one statement and return its rows. A `deadline_ms` of None disables the timeout.
 
-        Raises `NotAcceptingError`, `NoResponseError`, or `PostgresError` if the statement fails.
+        ``as_superuser`` exempts the statement from the `probe_role`. Raises `NotAcceptingError`, `NoResponseError`, or
+        `PostgresError` if the statement fails.
         """
         if deadline_ms == DEFAULT_DEADLINE:
             deadline_ms = self._deadline_ms
@@ -165,7 +211,7 @@ class SuperuserSession:
                 if deadline_ms is not None:
                     # Expire one iteration late, so that a response that arrived while the agent was suspended counts.
                     timer = asyncio.get_running_loop().call_later(deadline_ms / 1000, scope.reschedule, 0)
-                return await self._fetch(query, parameters)
+                return await self._fetch(query, parameters, as_superuser)
         except TimeoutError:
             raise NoResponseError(f"PostgreSQL did not answer within {deadline_ms} ms") from None
         finally:
@@ -182,13 +228,13 @@ class SuperuserSession:
         if connection is not None:
             await connection.close()
 
-    async def _fetch(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
+    async def _fetch(self, query: str, parameters: Sequence[Any], as_superuser: bool) -> list[tuple[Any, ...]]:
         async with self._lock:
             if self._connection is not None and self._connection.closed:  # by a timeout or a cancellation
                 self._connection = None
             was_connected = self._connection is not None
             try:
-                return await self._execute(query, parameters)
+                return await self._execute(query, parameters, as_superuser)
             except (psycopg.OperationalError, psycopg.InterfaceError) as error:
                 if self._connection is not None and not self._connection.broken:
                     raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
@@ -198,14 +244,14 @@ class SuperuserSession:
             except psycopg.Error as error:
                 raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
             try:  # the connection predates a server restart
-                return await self._execute(query, parameters)
+                return await self._execute(query, parameters, as_superuser)
             except (psycopg.OperationalError, psycopg.InterfaceError) as error:
                 await self._close()
                 raise _classify_connection_error(error) from error
             except psycopg.Error as error:
                 raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
 
-    async def _execute(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
+    async def _execute(self, query: str, parameters: Sequence[Any], as_superuser: bool) -> list[tuple[Any, ...]]:
         if self._connection is None:
             try:
                 self._connection = await self._connect(self._database)
@@ -213,13 +259,34 @@ class SuperuserSession:
                 if not _DATABASE_UNAVAILABLE.search(str(error)):
                     raise
                 self._connection = await self._connect(_FALLBACK_DATABASE)
-        is_fallback = not self._connection.closed and self._connection.info.dbname != self._database
+            self._is_restricted = self.probe_role is not None
+        connection, role = self._connection, self.probe_role
+        is_fallback = not connection.closed and connection.info.dbname != self._database
         try:
-            cursor = await self._connection.execute(query.encode(), parameters or None)
-            return await cursor.fetchall() if cursor.description else []
+            if role is not None and role.is_usable and not as_superuser:
+                try:
+                    return await self._run(connection, query, parameters, is_restricted=True)
+                except psycopg.errors.InsufficientPrivilege as error:
+                    role.suspend(format_error(error))
+            return await self._run(connection, query, parameters, is_restricted=False)
         finally:
             if is_fallback:  # a connection to the template blocks CREATE DATABASE
                 await self._close()
+
+    async def _run(
+        self,
+        connection: psycopg.AsyncConnection[tuple[Any, ...]],
+        query: str,
+        parameters: Sequence[Any],
+        *,
+        is_restricted: bool,
+    ) -> list[tuple[Any, ...]]:
+        if is_restricted != self._is_restricted:
+            # RESET returns to the role of the startup packet. Unlike a role's name, neither needs a catalog lookup.
+            await connection.execute("RESET ROLE" if is_restricted else "SET ROLE NONE")
+            self._is_restricted = is_restricted
+        cursor = await connection.execute(query.encode(), parameters or None)
+        return await cursor.fetchall() if cursor.description else []
 
     async def _connect(self, database: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
         host, password = self._host(), self._password()

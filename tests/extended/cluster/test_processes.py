@@ -20,6 +20,7 @@ from holdfast.model.server_view import ServerStatus
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
 from holdfast.sandbox.supervisor import wait_for_exit
+from holdfast.system.files import write_atomically
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,
@@ -101,6 +102,31 @@ async def test_restarted_agent_connects_after_superuser_password_change(cluster:
     await wait_for_events(cluster, lambda seen: any(e.kind == "role.restored" for e in seen))
     await wait_until_healthy(cluster)
     assert (await read_cluster_state(cluster)).epoch == state.epoch
+
+
+async def test_passwords_are_rotated_without_restart_or_failover(cluster: LocalCluster) -> None:
+    state, leader = await read_cluster_state(cluster), await current_leader(cluster)
+    earlier = set(map(str, await cluster.events()))
+    pids = [postmaster_pid(cluster, node) for node in cluster.nodes]
+    async with await connect(cluster.write_dsn) as client:
+        old_dsn = await cluster.direct_dsn(leader)
+        for name in ("superuser", "replication"):
+            write_atomically(cluster.layout.secret_file(name), f"rotated-{name}\n", None)
+        await wait_for_events(
+            cluster,
+            lambda seen: (
+                len({str(e.detail["role"]) for e in seen if e.kind == "role.restored" and str(e) not in earlier}) == 2
+            ),
+        )
+        with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
+            await connect(old_dsn)
+        async with await connect(await cluster.direct_dsn(leader)) as admin:
+            await admin.execute("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_replication")
+        async with asyncio.timeout(TIMEOUT_S):
+            await client.execute("CREATE TABLE rotated ()")  # waits for a standby to log in again
+    await wait_until_healthy(cluster)
+    assert (await read_cluster_state(cluster)).epoch == state.epoch
+    assert [postmaster_pid(cluster, node) for node in cluster.nodes] == pids
 
 
 async def until_it_listens(port: int) -> None:

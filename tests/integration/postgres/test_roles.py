@@ -91,6 +91,24 @@ async def test_changed_password_file_is_used_on_reconnect(lab: Lab) -> None:
     assert (await primary.poll()).status is ServerStatus.PRIMARY
 
 
+async def test_standby_reconnects_with_a_rotated_replication_password(lab: Lab) -> None:
+    for node in "ab":
+        (lab.root / f"{node}.password").write_text(PASSWORD)
+        lab.settings_of(node, replication_password_file=lab.root / f"{node}.password")
+    primary = await lab.primary("a")
+    standby, _ = await lab.standby("b")
+    for node, server, restored in (("b", standby, ()), ("a", primary, (REPLICATION_ROLE,))):
+        (lab.root / f"{node}.password").write_text("rotated")
+        assert await server.restore_roles(is_primary=server is primary) == restored
+    await lab.execute("a", "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_replication")
+    await lab.execute("a", "CREATE TABLE rotated ()")
+    await lab.until_equal(primary, standby)
+    await standby.stop_streaming()
+    (lab.root / "b.password").write_text("again")
+    await standby.restore_roles(is_primary=False)
+    assert not standby.instance.layout.passfile.exists()
+
+
 async def test_agent_regains_access_once_disk_has_space(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     await lab.primary("a")
     agent = await make_locked_out_agent(lab, "a")

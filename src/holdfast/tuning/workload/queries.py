@@ -18,7 +18,7 @@ SELECT pid, backend_start::text, query_start::text, coalesce(usename, ''), coale
              FROM pg_locks WHERE pg_locks.pid = a.pid AND NOT granted) END
   FROM pg_stat_activity a
  WHERE backend_type = 'client backend' AND state <> 'idle' AND state <> 'disabled' AND query_start IS NOT NULL
-   AND NOT (application_name = %s AND usename = current_user)
+   AND NOT (application_name = %s AND usename = session_user)
 """
 _SIGNAL_TEMPLATE = """
 SELECT {function}(pid) FROM pg_stat_activity
@@ -43,5 +43,6 @@ async def stop_statement(instance: Instance, statement: StatementId, *, terminat
 
     Returns False if the statement has finished or, for a cancel, if its transaction has since written.
     """
-    rows = await instance.get_session("activity").fetch(_TERMINATE_QUERY if terminate else _CANCEL_QUERY, statement)
+    query = _TERMINATE_QUERY if terminate else _CANCEL_QUERY
+    rows = await instance.get_session("activity").fetch(query, statement, as_superuser=True)
     return rows == [(True,)]
