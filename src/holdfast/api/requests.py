@@ -16,7 +16,7 @@ from pydantic import JsonValue
 
 from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.event import Event
 from holdfast.model.requester import ORIGIN_HEADER, USER_HEADER, Requester
 
@@ -53,8 +53,13 @@ def build_requester_headers() -> dict[str, str]:
     return {USER_HEADER: describe_requester(), **({} if origin is None else {ORIGIN_HEADER: origin})}
 
 
-def get_requester() -> Requester:
-    return Requester(describe_requester(), socket.gethostname(), get_ssh_origin())
+def get_requester(cluster: ClusterClient) -> Requester:
+    """Identify the operator in what a command writes to the DCS itself. Raises `ConfigurationError`."""
+    from holdfast.security.tls import watch_credentials
+
+    tls = cluster.settings.tls
+    name = None if tls is None else watch_credentials(tls).get().common_name
+    return Requester(describe_requester(), socket.gethostname(), get_ssh_origin(), name)
 
 
 async def record_audit_event(cluster: ClusterClient, kind: str, **detail: JsonValue) -> None:
@@ -62,9 +67,9 @@ async def record_audit_event(cluster: ClusterClient, kind: str, **detail: JsonVa
     try:
         cluster_state = await cluster.read_cluster_state()
         event = Event(time.time() * 1000, "commands", kind, cluster_state.epoch if cluster_state is not None else 0)
-        detail |= get_requester().detail
+        detail |= get_requester(cluster).detail
         await cluster.dcs().append_event(replace(event, detail=detail, timestamp=cluster.dcs().clock.tick()))
-    except (DcsUnavailableError, StoredStateError) as error:
+    except (ConfigurationError, DcsUnavailableError, StoredStateError) as error:
         log.info("audit.record_failed", kind=kind, reason=str(error))
 
 

@@ -25,8 +25,11 @@ class Requester:
     """The common name of the sender's verified client certificate."""
 
     @property
+    def author(self) -> str:
+        return self.user if self.certificate_name is None else f"{self.certificate_name} (certificate; {self.user})"
+
+    @property
     def detail(self) -> dict[str, str]:
         """Fields for the audit event."""
         origin_detail = {} if self.origin is None else {"origin": self.origin}
-        author = self.user if self.certificate_name is None else f"{self.certificate_name} (certificate; {self.user})"
-        return {"author": author, "address": self.address, **origin_detail}
+        return {"author": self.author, "address": self.address, **origin_detail}

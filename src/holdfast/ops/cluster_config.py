@@ -10,7 +10,7 @@ from http import HTTPStatus
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.api.requests import describe_requester, record_audit_event
+from holdfast.api.requests import get_requester, record_audit_event
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus
@@ -79,7 +79,7 @@ async def change_config(
     """
     if base.revision is None:
         raise DcsUnavailableError("cannot change the configuration: etcd is unavailable; see `holdfast status`")
-    config = base.config.revise(parameters, hba, describe_requester(), round(time.time() * 1000))
+    config = base.config.revise(parameters, hba, get_requester(cluster).author, round(time.time() * 1000))
     if config is base.config:
         return ConfigChangeResult(config.version, nodes=base.nodes)
     # An adopted cluster may have begun with lower values, which must not block other changes.

@@ -57,5 +57,5 @@ async def apply_rebuild(cluster: ClusterClient, proposal: RebuildProposal) -> No
         raise HoldfastError("the cluster state was changed concurrently: check `holdfast status` and try again")
     await dcs.delete(keys.planned_switchover)  # a restored backup may contain an obsolete one
     reason = "the cluster state was rebuilt from the agents: " + "; ".join(proposal.recovery.reasons)
-    detail: dict[str, JsonValue] = {"reason": reason, **get_requester().detail}
+    detail: dict[str, JsonValue] = {"reason": reason, **get_requester(cluster).detail}
     await dcs.append_event(Event(timestamp.ms, "commands", "epoch.opened", state.epoch, None, detail, timestamp))

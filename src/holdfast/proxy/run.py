@@ -53,7 +53,7 @@ from holdfast.proxy.net.limits import (
 )
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketTransport
-from holdfast.proxy.net.tls import ServerTls, watch_frontend_context
+from holdfast.proxy.net.tls import ServerTls, check_frontend_certificates, watch_frontend_context
 from holdfast.proxy.online_restart import TakeoverClient, TakeoverServer
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.databases import DatabaseRegistry
@@ -566,6 +566,7 @@ class Proxy:
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
         findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
         findings += self.admin_console.proxy.reload_findings
+        findings += check_frontend_certificates(self.tls, self.settings.tls.cert_file if self.settings.tls else None)
         return {
             "version": __version__,
             "open_files": {

@@ -34,13 +34,13 @@ class ReloadingContext(ssl.SSLContext):
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, get_current: Callable[[], ssl.SSLContext]) -> None:
-        self._get_current = get_current
+        self.get_current = get_current
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        return self._get_current().wrap_bio(*arguments, **options)
+        return self.get_current().wrap_bio(*arguments, **options)
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
-        return self._get_current().wrap_socket(*arguments, **options)
+        return self.get_current().wrap_socket(*arguments, **options)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -55,6 +55,7 @@ class Credentials:
     """The certificate chain, followed by the key."""
     expires_at_s: Mapping[str, float]
     """Unix time at which the ``host`` certificate expires and, if it is in the bundle, the ``ca`` that issued it."""
+    common_name: str | None
 
 
 @cache
@@ -88,25 +89,25 @@ def check_certificates(settings: TlsSettings | None) -> list[HealthFinding]:
         return []
     findings = []
     for kind, expires_at_s in read_expiry(settings).items():
-        days = (expires_at_s - time.time()) / _DAY_S
-        if days < EXPIRY_WARNING_DAYS:
-            is_urgent = days < EXPIRY_ALARM_DAYS
-            state = f"expires within {EXPIRY_ALARM_DAYS if is_urgent else EXPIRY_WARNING_DAYS} days"
-            end = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
-            findings.append(
-                HealthFinding(
-                    "certificate_expiring",
-                    Severity.ALARM if is_urgent else Severity.WARNING,
-                    f"{'CA' if kind == 'ca' else 'TLS'} certificate {'has expired' if days < 0 else state}",
-                    f"New connections fail after {end}.",
-                    _EXPIRY_HINTS[kind],
-                )
-            )
+        findings += check_expiry(f"{'CA' if kind == 'ca' else 'TLS'} certificate", expires_at_s, _EXPIRY_HINTS[kind])
     if (error := watch_credentials(settings).error) is not None:
         message = "changed TLS files cannot be used, so the previous ones remain in effect"
         hint = "Correct the files. Until then, this process cannot be restarted."
         findings.append(HealthFinding("certificate_invalid", Severity.WARNING, message, f"{error}.", hint))
     return findings
+
+
+def check_expiry(name: str, expires_at_s: float, hint: str) -> list[HealthFinding]:
+    """Return a finding if the certificate ``name`` expires soon. ``expires_at_s`` is a Unix time."""
+    days = (expires_at_s - time.time()) / _DAY_S
+    if days >= EXPIRY_WARNING_DAYS:
+        return []
+    severity, limit_days = (
+        (Severity.ALARM, EXPIRY_ALARM_DAYS) if days < EXPIRY_ALARM_DAYS else (Severity.WARNING, EXPIRY_WARNING_DAYS)
+    )
+    message = f"{name} has expired" if days < 0 else f"{name} expires within {limit_days} days"
+    end = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
+    return [HealthFinding("certificate_expiring", severity, message, f"New connections fail after {end}.", hint)]
 
 
 def _load_credentials(settings: TlsSettings) -> Credentials:
@@ -141,7 +142,8 @@ def _load_credentials(settings: TlsSettings) -> Credentials:
         ) from error
     issuers = [ca for ca in client.get_ca_certs() if ca["subject"] == certificate["issuer"]]
     expiry = {"host": _get_expiry_s(certificate)} | ({"ca": max(map(_get_expiry_s, issuers))} if issuers else {})
-    return Credentials(client, server, ca_pem, identity_pem, expiry)
+    subject = dict(attribute for part in certificate["subject"] for attribute in part)
+    return Credentials(client, server, ca_pem, identity_pem, expiry, subject.get("commonName"))
 
 
 def _get_expiry_s(certificate: Mapping[str, Any]) -> float:

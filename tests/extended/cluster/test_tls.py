@@ -10,7 +10,7 @@ import aiohttp
 import psycopg
 import pytest
 
-from holdfast.api.requests import send_request
+from holdfast.api.requests import record_audit_event, send_request
 from holdfast.ops.status import read_status
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
@@ -48,6 +48,9 @@ async def test_every_link_is_verified(secured: LocalCluster, tmp_path: Path) -> 
     await send_request(secured, "/policy", {"max_failover_lag_bytes": 123_456})
     author = "operator (certificate; "
     await wait_for_events(secured, lambda events: any(author in str(e.detail.get("author")) for e in events))
+    await record_audit_event(secured, "incident.reported", incident=1, files=[])
+    (direct,) = [event for event in await secured.events() if event.kind == "incident.reported"]
+    assert str(direct.detail["author"]).startswith(author)
 
     await secured.kill_postgres(leader)
     await wait_for_events(secured, lambda events: any(event.epoch > 1 for event in events))

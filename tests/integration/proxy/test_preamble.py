@@ -15,17 +15,20 @@ import pytest
 import trustme
 
 from holdfast.model.errors import ProtocolViolationError
+from holdfast.ops.proxy_warnings import describe_restrictions
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.proxy_protocol import V2_SIGNATURE, parse_proxy_header
 from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.limits import PENDING_LOGINS_MIN
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
+from holdfast.security.pki import CertificateAuthority
 from tests.integration.proxy.test_encryption import write_certificate
 from tests.integration.proxy.test_online_restart import connect_to_predecessor
 from tests.support.flood import exchange, flood
 from tests.support.proxy.cluster import Cluster, fetch, until
 from tests.support.proxy.servers import USER, Server
+from tests.support.tls import write_credentials
 
 pytestmark = pytest.mark.live
 
@@ -96,6 +99,15 @@ def test_header_is_parsed_once_it_is_complete(header: bytes, source: tuple[str, 
 def test_invalid_header_is_rejected(header: bytes) -> None:
     with pytest.raises(ProtocolViolationError):
         parse_proxy_header(header)
+
+
+async def test_status_reports_expiry_of_the_certificate_for_clients(cluster: Cluster) -> None:
+    authority, directory = CertificateAuthority.create("clients"), cluster.tmp_path / "clients"
+    files = write_credentials(directory, authority, validity_days=20)
+    proxy = await cluster.start(tls_cert_file=files.cert_file, tls_key_file=files.key_file)
+    assert f"certificate {files.cert_file} expires within 30 days" in str(describe_restrictions(proxy.status()))
+    write_credentials(directory, authority)
+    assert "expires" not in str(describe_restrictions(proxy.status()))
 
 
 @needs_direct_tls

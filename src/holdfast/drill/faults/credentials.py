@@ -121,14 +121,14 @@ async def _completes_handshake(context: ssl.SSLContext, host: str, port: int, is
 
 @dataclass(frozen=True, slots=True)
 class RotateTokens(DrillAction):
-    """Replacement of both API tokens in three steps: accept the new one, send it, and remove the old one."""
+    """Replacement of the API tokens in three steps: accept the new one, send it, and remove the old one."""
 
-    description = "both API tokens are replaced"
+    description = "all three API tokens are replaced"
 
     async def perform(self, context: DrillContext) -> None:
         cluster = context.namespace_cluster
         context.save("old token", cluster.layout.read_secret("api-token"))
-        for name in ("api-token", "read-token"):
+        for name in ("api-token", "read-token", "auth-token"):
             old, new = cluster.layout.read_secret(name), secrets.token_urlsafe(24)
             for text in (f"{old}\n{new}\n", f"{new}\n{old}\n", f"{new}\n"):
                 write_atomically(cluster.layout.secret_file(name), text, None)
@@ -144,4 +144,5 @@ class RotateTokens(DrillAction):
             except ConfigurationError:
                 continue
             context.record_problem(f"the agent of {node} still accepts the old token")
-        return "every agent was asked with the new and with the old token"
+        await query_value(cluster.write_dsn, "SELECT 1", _TIMEOUT_S)
+        return "every agent was asked with the new and with the old token, and a new client logged in"

@@ -14,12 +14,13 @@ from pathlib import Path
 from holdfast.config.settings import ListenerSettings
 from holdfast.config.settings import ServerTlsMode as Mode
 from holdfast.model.errors import ConfigurationError
-from holdfast.pgwire.certificates import compute_end_point_hash
+from holdfast.model.findings import HealthFinding
+from holdfast.pgwire.certificates import compute_end_point_hash, parse_expiry_s
 from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.reactor import IN, OUT, Reactor
 from holdfast.proxy.net.syscalls import READ_BYTES
 from holdfast.security.file_cache import FileCache
-from holdfast.security.tls import ReloadingContext
+from holdfast.security.tls import ReloadingContext, check_expiry
 
 ALPN_PROTOCOL = "postgresql"
 """Required in direct TLS connections (PostgreSQL manual, "SSL Session Encryption")."""
@@ -30,15 +31,28 @@ class FrontendTlsContext(ssl.SSLContext):
 
     channel_binding_data: bytes | None = None
     """The ``tls-server-end-point`` hash of the loaded certificate, if one is defined for it."""
+    expires_at_s: dict[Path, float]
+    """Unix time at which each certificate expires, including those for SNI, by file."""
 
 
-def watch_frontend_context(proxy: ListenerSettings) -> ssl.SSLContext | None:
+def watch_frontend_context(proxy: ListenerSettings) -> ReloadingContext | None:
     """Return the result of `create_frontend_context` as a context that follows changes to its files."""
     sni_files = [file for files in proxy.tls_sni_certificates.values() for _, file in files]
     files = proxy.tls_cert_file, proxy.tls_key_file, proxy.tls_ca_file, *sni_files
     contexts = FileCache(files, partial(create_frontend_context, proxy))
     first = contexts.get()
     return None if first is None else ReloadingContext(lambda: contexts.get() or first)
+
+
+def check_frontend_certificates(context: ReloadingContext | None, host_file: Path | None) -> list[HealthFinding]:
+    """Return findings for the certificates that clients see and that expire soon, except the one of ``[tls]``."""
+    current = None if context is None else context.get_current()
+    return [
+        finding
+        for path, expires_at_s in (current.expires_at_s.items() if isinstance(current, FrontendTlsContext) else ())
+        if path != host_file
+        for finding in check_expiry(f"certificate {path}", expires_at_s, "Replace the file and its key.")
+    ]
 
 
 def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | None:
@@ -65,6 +79,8 @@ def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | Non
         )
         for name, files in proxy.tls_sni_certificates.items()
     }
+    for sni_context in sni_contexts.values():
+        context.expires_at_s |= sni_context.expires_at_s
     if sni_contexts:
         context.sni_callback = partial(_select_context_by_sni, sni_contexts)
     return context
@@ -79,8 +95,10 @@ def _create_certificate_context(
     context.set_alpn_protocols([ALPN_PROTOCOL])
     try:
         context.load_cert_chain(certificate, key)
-        context.channel_binding_data = compute_end_point_hash(_extract_certificate(context))
-    except (OSError, ssl.SSLError) as error:
+        loaded = _extract_certificate(context)
+        context.channel_binding_data = compute_end_point_hash(loaded)
+        context.expires_at_s = {certificate: parse_expiry_s(loaded)}
+    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         raise ConfigurationError(f"{setting_names}: {certificate} and {key} cannot be used: {error}") from error
     if proxy.tls_mode == "verify-ca":
         _require_ca(context, "tls", proxy.tls_mode, proxy.tls_ca_file)
