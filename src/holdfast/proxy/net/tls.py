@@ -35,7 +35,7 @@ class FrontendTlsContext(ssl.SSLContext):
     """Unix time at which each certificate expires, including those for SNI, by file."""
 
 
-def watch_frontend_context(proxy: ListenerSettings) -> ReloadingContext | None:
+def watch_frontend_context(proxy: ListenerSettings) -> ssl.SSLContext | None:
     """Return the result of `create_frontend_context` as a context that follows changes to its files."""
     sni_files = [file for files in proxy.tls_sni_certificates.values() for _, file in files]
     files = proxy.tls_cert_file, proxy.tls_key_file, proxy.tls_ca_file, *sni_files
@@ -44,9 +44,9 @@ def watch_frontend_context(proxy: ListenerSettings) -> ReloadingContext | None:
     return None if first is None else ReloadingContext(lambda: contexts.get() or first)
 
 
-def check_frontend_certificates(context: ReloadingContext | None, host_file: Path | None) -> list[HealthFinding]:
+def check_frontend_certificates(context: ssl.SSLContext | None, host_file: Path | None) -> list[HealthFinding]:
     """Return findings for the certificates that clients see and that expire soon, except the one of ``[tls]``."""
-    current = None if context is None else context.get_current()
+    current = context.get_current() if isinstance(context, ReloadingContext) else None
     return [
         finding
         for path, expires_at_s in (current.expires_at_s.items() if isinstance(current, FrontendTlsContext) else ())
