@@ -579,10 +579,9 @@ def parse_client_settings(text: str, path: Path) -> ClientSettings:
         api = ClientApiSettings(token_file=path.parent / client.api.token_file, urls=client.api.urls)
         tls = client.tls and TlsSettings(**{name: path.parent / file for name, file in client.tls})
         files = {
-            name: file for name, file in client.dcs if name in client.dcs.model_fields_set and isinstance(file, Path)
+            name: path.parent / v for name, v in client.dcs.model_dump(exclude_unset=True).items() if "_file" in name
         }
-        dcs = client.dcs.model_copy(update={name: path.parent / file for name, file in files.items()})
-        return ClientSettings(**{**dict(client), "api": api, "dcs": dcs, "tls": tls})
+        return ClientSettings(**{**dict(client), "api": api, "tls": tls, "dcs": client.dcs.model_copy(update=files)})
     api = ClientApiSettings(token_file=voter.api.token_file, urls=(voter.api.url,))
     return ClientSettings(cluster=voter.cluster, api=api, dcs=voter.dcs, tls=voter.tls)
 
