@@ -117,6 +117,19 @@ class DcsSettings(SecuredSection):
     """User name for etcd authentication."""
     password_file: Path | None = None
     """File with the password of that user."""
+    enable_auth: bool = False
+    """Enable etcd's authentication whenever a login finds it disabled, creating the user `root` with `password_file`.
+    Requires `user = "root"`. Use it only if etcd serves no other application."""
+    reader_password_file: Path | None = None
+    """File with the password of the read-only etcd user `holdfast_reader`, which `enable_auth` then creates too."""
+
+    @model_validator(mode="after")
+    def _validate_enable_auth(self) -> Self:
+        if self.enable_auth and self.user != "root":
+            raise ValueError('dcs.enable_auth needs dcs.user = "root"')
+        if self.reader_password_file is not None and not self.enable_auth:
+            raise ValueError("dcs.reader_password_file has no effect: set dcs.enable_auth, or remove it")
+        return self
 
     @field_validator("endpoints")
     @classmethod

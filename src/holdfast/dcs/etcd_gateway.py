@@ -14,6 +14,7 @@ import ssl
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Self
 
 import aiohttp
@@ -21,10 +22,11 @@ import structlog
 
 from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.etcd_users import list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.security.file_cache import FileCache
-from holdfast.security.tls import ReloadingContext
+from holdfast.security.tls import ReloadingContext, create_verifying_context
 from holdfast.system.tasks import cancel_and_wait
 
 JsonObject = dict[str, Any]
@@ -45,6 +47,8 @@ _LIVENESS_REQUEST: JsonObject = {"key": b64encode(b"/holdfast/").decode(), "coun
 """A linearizable read, which a partitioned member cannot answer."""
 
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
+_AUTH_DISABLED = "authentication is not enabled"
+_AUTH_REQUIRED = "user name is empty"
 
 _log = structlog.get_logger(__name__)
 
@@ -100,7 +104,8 @@ class EtcdGateway:
         self._versions: dict[str, str] = {}
         self._last_response_at: dict[str, float] = {}
         self._token: str | None = None
-        self._token_lock = asyncio.Lock()
+        self._login_locks = {endpoint: asyncio.Lock() for endpoint in self._endpoints}
+        """One for each endpoint, so that a login at an unresponsive member does not delay a hedged request."""
         self._has_succeeded = False
         self.closed = False
         if settings.user is not None:
@@ -276,9 +281,9 @@ class EtcdGateway:
                 f"etcd refuses the password of user {user!r}: correct dcs.password_file "
                 f"({self._settings.password_file}) or dcs.user"
             )
-        if "user name is empty" in rejection.message:
+        if _AUTH_REQUIRED in rejection.message:
             return ConfigurationError("etcd requires authentication: set dcs.user and dcs.password_file")
-        if "authentication is not enabled" in rejection.message:
+        if _AUTH_DISABLED in rejection.message:
             return ConfigurationError(
                 "dcs.user is set but etcd has no authentication: "
                 "remove dcs.user and dcs.password_file, or run `etcdctl auth enable`"
@@ -310,24 +315,46 @@ class EtcdGateway:
         self._versions[endpoint] = text
 
     async def _refresh_token(self, endpoint: str, stale: str | None) -> str:
-        async with self._token_lock:
+        async with self._login_locks[endpoint]:
             if self._token is None or self._token == stale:
                 body = {"name": self._settings.user, "password": self._read_password()}
-                payload = await self._post(endpoint, "/v3/auth/authenticate", body, None)
+                try:
+                    payload = await self._post(endpoint, "/v3/auth/authenticate", body, None)
+                except _EndpointError as failure:
+                    if not (self._settings.enable_auth and _AUTH_DISABLED in str(failure)):
+                        raise
+                    await self._enable_auth(endpoint)
+                    payload = await self._post(endpoint, "/v3/auth/authenticate", body, None)
                 self._token = str(payload["token"])
             return self._token
 
-    def _read_password(self) -> str:
+    async def _enable_auth(self, endpoint: str) -> None:
+        """Create the users and enable authentication. Other processes may be doing the same."""
+        has_reader = self._settings.reader_password_file is not None
+        reader_password = self._read_password("reader_password_file") if has_reader else None
+        for path, body in list_setup_requests(self._read_password(), reader_password):
+            try:
+                await self._post(endpoint, path, body, None)
+            except EtcdRejectedError as rejection:
+                if "already exists" not in rejection.message:
+                    raise
+            except _EndpointError as failure:
+                if _AUTH_REQUIRED in str(failure):  # another process has finished
+                    return
+                raise
+        _log.info("dcs.authentication_enabled", endpoint=endpoint)
+
+    def _read_password(self, setting: str = "password_file") -> str:
         """Read the file for every token, so that a password change needs no restart."""
-        path = self._settings.password_file
+        path: Path | None = getattr(self._settings, setting)
         if path is None:
             raise ConfigurationError("dcs.user is set but dcs.password_file is not: set both, or neither")
         try:
             password = path.read_text(encoding="utf-8").rstrip("\r\n")
         except (OSError, UnicodeDecodeError) as error:
-            raise ConfigurationError(f"dcs.password_file cannot be read: {error}") from error
+            raise ConfigurationError(f"dcs.{setting} cannot be read: {error}") from error
         if not password:
-            raise ConfigurationError(f"dcs.password_file ({path}) is empty: write the password into it")
+            raise ConfigurationError(f"dcs.{setting} ({path}) is empty: write the password into it")
         return password
 
     def _classify(self, endpoint: str, error: Exception) -> _EndpointError:
@@ -346,7 +373,11 @@ class EtcdGateway:
         return _EndpointError(reason, maybe_delivered=maybe_delivered, setup_error=_find_tls_error(endpoint, error))
 
     def _summarize_errors(self, failures: list[_EndpointError]) -> HoldfastError:
-        """Blame the configuration only if no request has ever succeeded."""
+        """Blame the configuration only if no request has ever succeeded. Discard the token.
+
+        etcd may return with older data or none. It then does not reject the token, but waits for the Raft index in it.
+        """
+        self._token = None
         setup_errors = [failure.setup_error for failure in failures if failure.setup_error is not None]
         if setup_errors and not self._has_succeeded:
             return setup_errors[0]
@@ -425,7 +456,7 @@ def build_tls_context(settings: DcsSettings) -> ssl.SSLContext | None:
                 raise ConfigurationError(f"dcs.{name} is set but no URL in dcs.endpoints begins with https://")
         return None
     try:
-        context = ssl.create_default_context(cafile=settings.ca_file)
+        context = create_verifying_context(settings.ca_file)
     except OSError as error:  # ssl.SSLError is one
         raise ConfigurationError(f"dcs.ca_file ({settings.ca_file}) cannot be used: {error}") from error
     if settings.cert_file is not None:

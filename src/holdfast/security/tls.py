@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
+from pathlib import Path
 from typing import Any, Final, Self
 
 from holdfast.config.settings import TlsSettings
@@ -78,6 +79,18 @@ def get_server_context(settings: TlsSettings | None) -> ssl.SSLContext | None:
     return ReloadingContext(lambda: credentials.get().server_context)
 
 
+def create_verifying_context(ca_file: Path | None) -> ssl.SSLContext:
+    """Return a client context that verifies like those of ``[tls]``. None selects the system's CAs. Raises OSError."""
+    context = ssl.create_default_context(cafile=ca_file)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default since Python 3.13, which libpq and etcd do not use
+    return context
+
+
+def verify_files(settings: TlsSettings, host: str | None) -> None:
+    """Check the files as a process would, and as its clients would at ``host``. Raises `ConfigurationError`."""
+    _load_credentials(settings, host)
+
+
 def read_expiry(settings: TlsSettings | None) -> Mapping[str, float]:
     """Return `Credentials.expires_at_s` of the certificates in use; empty without ``settings``."""
     return {} if settings is None else watch_credentials(settings).get().expires_at_s
@@ -110,7 +123,7 @@ def check_expiry(name: str, expires_at_s: float, hint: str) -> list[HealthFindin
     return [HealthFinding("certificate_expiring", severity, message, f"New connections fail after {end}.", hint)]
 
 
-def _load_credentials(settings: TlsSettings) -> Credentials:
+def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credentials:
     client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_OPTIONAL
     server.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
@@ -134,7 +147,7 @@ def _load_credentials(settings: TlsSettings) -> Credentials:
             "name a readable PEM certificate and its unencrypted key"
         ) from error
     try:
-        certificate = _verify_own_certificate(client, server)
+        certificate = _verify_own_certificate(client, server, host)
     except ssl.SSLError as error:
         raise ConfigurationError(
             f"tls.cert_file ({settings.cert_file}) is not valid: {getattr(error, 'verify_message', error)}: use a "
@@ -150,11 +163,13 @@ def _get_expiry_s(certificate: Mapping[str, Any]) -> float:
     return ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
-def _verify_own_certificate(client_context: ssl.SSLContext, server_context: ssl.SSLContext) -> Mapping[str, Any]:
+def _verify_own_certificate(
+    client_context: ssl.SSLContext, server_context: ssl.SSLContext, host: str | None
+) -> Mapping[str, Any]:
     """Return the certificate after a handshake in memory has verified it in both roles. Raises `ssl.SSLError`."""
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client_context.check_hostname = False
-    client = client_context.wrap_bio(to_client, to_server)
+    client_context.check_hostname = host is not None
+    client = client_context.wrap_bio(to_client, to_server, server_hostname=host)
     client_context.check_hostname = True
     server = server_context.wrap_bio(to_server, to_client, server_side=True)
     while True:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import shutil
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -284,6 +285,38 @@ async def test_user_is_rejected_if_etcd_authentication_is_disabled(
     settings = DcsSettings(endpoints=(shared_etcd.url,), user="agent", password_file=password_file)
     with pytest.raises(ConfigurationError, match=r"remove dcs\.user"):
         await etcd_client(settings).get(keys.cluster_state)
+
+
+@pytest.mark.live
+async def test_clients_enable_authentication_again_after_loss_of_data(
+    installation: EtcdInstallation, tmp_path: Path, keys: DcsKeys, etcd_client: MakeClient
+) -> None:
+    process = EtcdProcess(installation, tmp_path, extra=("--bcrypt-cost=4",))
+    for name in ("root", "reader"):
+        (tmp_path / name).write_text(f"secret of {name}")
+    files = {"password_file": tmp_path / "root", "reader_password_file": tmp_path / "reader"}
+    patient = Timeouts(dcs_request_timeout_ms=30_000)
+    writers = [
+        etcd_client(settings_of((process.url,), user="root", enable_auth=True, **files), patient) for _ in range(4)
+    ]
+    reader = settings_of((process.url,), user="holdfast_reader", password_file=tmp_path / "reader")
+    try:
+        for _ in range(2):
+            process.start()
+            await asyncio.gather(*map(wait_until_available, writers))
+            await writers[0].put(keys.cluster_state, b"1")
+            assert await etcd_client(reader, patient).get(keys.cluster_state) is not None
+            with pytest.raises(ConfigurationError, match="denies access"):
+                await etcd_client(reader, patient).put(keys.cluster_state, b"2")
+            with pytest.raises(ConfigurationError, match="requires authentication"):
+                await etcd_client(process.settings(), patient).get(keys.cluster_state)
+            process.stop()
+            shutil.rmtree(process.data_dir)
+            for writer in writers:
+                with pytest.raises(DcsUnavailableError):
+                    await writer.get(keys.cluster_state)
+    finally:
+        process.stop()
 
 
 def settings_of(endpoints: tuple[str, ...], **values: object) -> DcsSettings:
