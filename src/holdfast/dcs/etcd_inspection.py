@@ -65,7 +65,10 @@ def _find_metric(metrics: str, name: str) -> int | None:
 
 
 async def _allows_anonymous(settings: DcsSettings, read: JsonObject, timeouts: Timeouts) -> bool | None:
-    anonymous = settings.model_copy(update=dict.fromkeys(("user", "password_file", "cert_file", "key_file")))
+    # Read-only users also have a certificate from the CA in [tls], so that certificate does not count as a credential.
+    is_common = settings.tls is not None and settings.cert_file == settings.tls.cert_file
+    removed = ("user", "password_file", *(() if is_common else ("cert_file", "key_file")))
+    anonymous = settings.model_copy(update=dict.fromkeys(removed))
     try:
         async with _open_gateway(anonymous, timeouts) as gateway:
             await gateway.call("/v3/kv/range", read)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import ssl
 import time
 from pathlib import Path
 from typing import Final
@@ -14,8 +13,9 @@ import psutil
 from holdfast import __version__
 from holdfast.config.settings import NodeSettings, PostgresSettings, TlsSettings, WitnessSettings
 from holdfast.doctor.types import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
-from holdfast.model.errors import HoldfastError
+from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE, find_default_installation, find_installation
+from holdfast.security.tls import verify_files
 from holdfast.system.pending_connections import read_file_limit
 
 _ENCRYPTING_TARGETS: Final = ("CRYPT-LUKS", "CRYPT-PLAIN")
@@ -30,7 +30,7 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
         postgres, data_dir = _inspect_postgres(settings.postgres), settings.postgres.data_dir
         for path in filter(None, (data_dir, data_dir / "pg_wal", settings.node.state_dir, settings.capture.directory)):
             disks.setdefault(*_inspect_disk(path))
-    certificate = None if settings.tls is None else _inspect_certificate(settings.tls, settings.api.host)
+    certificate = None if settings.tls is None else inspect_certificate(settings.tls, settings.api.host)
     overcommit_mode = _read_integer(Path("/proc/sys/vm/overcommit_memory"))
     return HostFacts(
         holdfast_version=__version__,
@@ -96,29 +96,18 @@ def is_on_dm_crypt(device: Path) -> bool | None:
     return bool(underlying) and all(map(is_on_dm_crypt, underlying))
 
 
-def _inspect_certificate(tls: TlsSettings, host: str) -> CertificateFacts:
+def inspect_certificate(tls: TlsSettings, host: str | None) -> CertificateFacts:
+    """Verify the files in ``[tls]``, for the address ``host`` unless it is None."""
     from cryptography import x509
 
     try:
+        verify_files(tls, host)
         own = x509.load_pem_x509_certificates(tls.cert_file.read_bytes())
         authorities = x509.load_pem_x509_certificates(tls.ca_file.read_bytes())
-        _verify_with_own_ca(tls, host)
-    except (OSError, ValueError) as error:
+    except (ConfigurationError, OSError, ValueError) as error:
         return CertificateFacts(problem=str(error))
+    roots = [ca for ca in authorities if ca.subject == own[-1].issuer] or authorities
     return CertificateFacts(
         expires_at_s=min(certificate.not_valid_after_utc.timestamp() for certificate in own),
-        ca_expires_at_s=max(certificate.not_valid_after_utc.timestamp() for certificate in authorities),
+        ca_expires_at_s=max(certificate.not_valid_after_utc.timestamp() for certificate in roots),
     )
-
-
-def _verify_with_own_ca(tls: TlsSettings, host: str) -> None:
-    """Perform a handshake in memory, which checks the key, the chain and the name as a peer would. Raises OSError."""
-    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server_context.load_cert_chain(tls.cert_file, tls.key_file, password="")
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = server_context.wrap_bio(to_server, to_client, server_side=True)
-    client = ssl.create_default_context(cafile=tls.ca_file).wrap_bio(to_client, to_server, server_hostname=host)
-    for side in (client, server, client, server):
-        with contextlib.suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    client.do_handshake()

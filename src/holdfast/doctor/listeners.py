@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 from holdfast.config.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.doctor.types import ListenerFacts, TlsState
+from holdfast.security.tls import create_verifying_context
 
 _SSL_REQUEST: Final = struct.pack("!II", 8, 80877103)
 """PostgreSQL manual, "Message Formats", SSLRequest."""
@@ -63,7 +64,7 @@ async def _start_tls(
     facts: ListenerFacts, writer: asyncio.StreamWriter, host: str | None, files: TlsFiles
 ) -> ListenerFacts:
     try:
-        context = ssl.create_default_context(cafile=files.ca_file)
+        context = create_verifying_context(files.ca_file)
         if files.cert_file is not None:
             context.load_cert_chain(files.cert_file, files.key_file, password="")
         await writer.start_tls(context, server_hostname=host)

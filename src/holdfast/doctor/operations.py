@@ -15,7 +15,7 @@ from holdfast.api.proxy_status import query_proxy
 from holdfast.config.settings import NodeSettings, WitnessSettings
 from holdfast.config.timeouts import DOCTOR_TIMEOUT_S, Timeouts
 from holdfast.dcs.etcd_inspection import inspect_endpoint
-from holdfast.doctor.host import collect_host_facts
+from holdfast.doctor.host import collect_host_facts, inspect_certificate
 from holdfast.doctor.listeners import TlsFiles, probe_listener
 from holdfast.doctor.types import HOST_FACTS_PATH, AgentFacts, ClusterFacts, HostFacts, ListenerFacts, ProxyFacts
 from holdfast.model.dcs_keys import DcsKeys
@@ -53,7 +53,9 @@ async def collect_cluster_facts(cluster: ClusterClient, own: VoterSettings | Non
         agents[_get_name(own)] = replace(agent, host=await asyncio.to_thread(collect_host_facts, own))
     listeners = await asyncio.gather(*(_probe(*target) for target in _list_listeners(cluster, agents)))
     proxies = {f"proxy {proxy.name}": facts for proxy, facts in zip(topology.proxies, proxy_facts, strict=True)}
-    return ClusterFacts(__version__, time.time(), agents, proxies, tuple(listeners), tuple(etcd), problem)
+    tls = cluster.settings.tls
+    certificate = inspect_certificate(tls, None) if tls is not None and own is None else None
+    return ClusterFacts(__version__, time.time(), agents, proxies, tuple(listeners), tuple(etcd), problem, certificate)
 
 
 def _get_name(settings: VoterSettings) -> str:

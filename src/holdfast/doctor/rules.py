@@ -93,6 +93,8 @@ def _check_cluster(facts: ClusterFacts) -> Results:
     for listener in facts.listeners:
         yield _check_connection(listener)
         yield from _check_listener_tls(listener, facts.now_s)
+    if facts.certificate is not None:
+        yield from _check_certificate("this command", facts.certificate, facts.now_s)
     yield from _compare_versions(facts)
     yield _check_clocks({n: a.clock_offset_s for n, a in facts.agents.items() if a.clock_offset_s is not None})
     for endpoint in facts.etcd:
@@ -222,10 +224,12 @@ def _check_host(name: str, host: HostFacts, now_s: float) -> Results:
 def _check_certificate(name: str, certificate: CertificateFacts, now_s: float) -> Results:
     check = _Check(CheckArea.TLS, "certificate_files", name)
     if certificate.problem is not None:
-        hint = "Install a current certificate for api.host that tls.ca_file verifies, with its key."
+        hint = (
+            "Install a current certificate that tls.ca_file verifies, with its key. On a host, it must name api.host."
+        )
         yield check.error(f"the files in [tls] cannot be used: {certificate.problem}", hint)
         return
-    yield check.passed("tls.cert_file matches its key, its CA and api.host")
+    yield check.passed("the files in [tls] are valid")
     yield _check_expiry(name, "tls.cert_file", certificate.expires_at_s, now_s)
     yield _check_expiry(name, "tls.ca_file", certificate.ca_expires_at_s, now_s)
 
@@ -303,13 +307,13 @@ def _check_etcd_endpoint(etcd: EtcdFacts) -> Results:
         yield _Check(CheckArea.VERSIONS, "etcd_version", subject).error(message, "Upgrade to 3.4.22, 3.5.6 or later.")
     yield from (_check_etcd_alarms(subject, etcd), _check_etcd_size(subject, etcd))
     check = _Check(CheckArea.ETCD, "etcd_authentication", subject)
-    hint = "Require client certificates (--client-cert-auth), or run `etcdctl auth enable` and set dcs.user."
+    hint = "Set dcs.user and dcs.password_file, and either set dcs.enable_auth or run `etcdctl auth enable`."
     if etcd.allows_anonymous is None:
         yield check.unknown("a request without credentials was neither answered nor clearly refused", hint)
     elif etcd.allows_anonymous:
-        yield check.warning("accepts requests without credentials; write access to etcd controls the cluster", hint)
+        yield check.warning("needs no etcd credentials; write access to etcd controls the cluster", hint)
     else:
-        yield check.passed("refuses requests without credentials")
+        yield check.passed("refuses requests without etcd credentials")
 
 
 def _check_etcd_alarms(subject: str, etcd: EtcdFacts) -> CheckResult:

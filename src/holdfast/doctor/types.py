@@ -155,3 +155,5 @@ class ClusterFacts:
     etcd: tuple[EtcdFacts, ...] = ()
     discovery_problem: str | None = None
     """The reason why the list of the cluster's processes may be incomplete."""
+    certificate: CertificateFacts | None = None
+    """The command's own ``[tls]`` files, unless they are those of an agent."""

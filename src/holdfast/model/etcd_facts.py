@@ -29,4 +29,4 @@ class EtcdFacts:
     size_bytes: int | None = None
     quota_bytes: int | None = None
     allows_anonymous: bool | None = None
-    """True if a client without a password and a certificate can read the cluster's keys."""
+    """True if a client without a password, and with no certificate but that of ``[tls]``, can read the keys."""

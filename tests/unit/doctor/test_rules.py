@@ -85,6 +85,7 @@ CASES = [
     (listener(tls=TlsState.NO_CA), "unknown tls"),
     (listener(tls=TlsState.FAILED), "error tls"),
     (listener(expires_at_s=-1), "error certificate_expiry"),
+    (replace(HEALTHY, certificate=CertificateFacts(None, DAY_S, 900 * DAY_S)), "warning certificate_expiry"),
     (replace(HEALTHY, proxies={}), "unknown proxy"),
     (replace(HEALTHY, proxies={"p": replace(PROXY, open_file_limit=1024)}), "warning open_files"),
     (replace(HEALTHY, proxies={"p": ProxyFacts("is down")}), "error proxy, unknown not_checked, unknown open_files"),
