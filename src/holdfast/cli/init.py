@@ -8,7 +8,7 @@ import click
 
 from holdfast.cli.output import echo, json_option, print_json
 
-_HOST = "NAME=ADDRESS[@ZONE]"
+_HOST = "NAME[=ADDRESS][@ZONE]"
 
 
 @click.command()
@@ -50,8 +50,9 @@ def init(
 ) -> None:
     """Write the configuration, secrets, certificates and systemd units of a cluster's hosts to DIRECTORY.
 
-    No host is contacted, and no host's files are overwritten. Copy DIRECTORY/hosts/NAME to each host and run its
-    install.sh. DIRECTORY/operator configures the other commands.
+    ADDRESS is an IP address or a DNS name, and defaults to NAME. No host is contacted, and no host's files are
+    overwritten. Copy DIRECTORY/hosts/NAME to each host and run its install.sh. DIRECTORY/operator configures the other
+    commands, and DIRECTORY/reader those that change nothing.
     """
     from holdfast.provision.operations import plan_added_hosts, plan_new_cluster, write_output
     from holdfast.provision.types import OPERATOR, parse_host
@@ -73,6 +74,12 @@ def init(
         plan = plan_new_cluster(directory, name or "main", hosts, certificates, password_file)
     if not dry_run:
         write_output(plan)
+    if not add and plan.inventory.dcs_member_name is None:
+        echo(
+            "WARNING: every certificate from ca.crt can act as an etcd member, because the members' certificates share "
+            f"no DNS name. Add one to them, or open port {plan.inventory.dcs_port + 1} only to the etcd hosts.",
+            err=True,
+        )
     first, config = None if add else plan.inventory.bootstrap_node, directory / OPERATOR / "holdfast.toml"
     if as_json:
         result = {"directory": str(directory), "dry_run": dry_run, "bootstrap_node": first, "files": plan.list_paths()}
@@ -87,3 +94,7 @@ def init(
             echo(f"  Copy {directory / 'hosts' / host.name} to {host.address}, and run {script} there as root.")
         command = f"{'node add NAME' if add else 'status'} --config {config}"
         echo(f"Then: holdfast {'adopt --dry-run, on the primary' if data_dir else command}")
+        if len(plan.inventory.list_names("node")) == 2:
+            echo(
+                "With two nodes, writes wait after either fails, unless you `holdfast policy set durability=degrading`."
+            )

@@ -1,24 +1,21 @@
-"""Certificates that the operator has obtained from another CA."""
+"""Certificates that the operator has obtained from another CA, and the name that identifies etcd's members."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from datetime import UTC, datetime
-from itertools import pairwise
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
-from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from holdfast.config.settings import TlsSettings
 from holdfast.model.errors import ConfigurationError
 from holdfast.security.pki import IssuedCertificate
+from holdfast.security.tls import verify_files
 
-_HINT = (
-    "--certificates needs ca.crt, and NAME.crt with an unencrypted NAME.key for each host and for operator, "
-    "valid for server and client authentication"
-)
+MEMBER_NAME = "etcd-member.holdfast.invalid"
+"""The additional DNS name that the private CA gives to the hosts that run etcd. It never resolves (RFC 6761)."""
+
+_HINT = "--certificates needs ca.crt with the root CA, and NAME.crt and NAME.key for each host and for operator"
 
 
 class SuppliedCertificates:
@@ -28,44 +25,39 @@ class SuppliedCertificates:
         self._directory = directory
         try:
             self.certificate_pem = (directory / "ca.crt").read_text()
-            self._authorities = x509.load_pem_x509_certificates(self.certificate_pem.encode())
         except (OSError, ValueError) as error:
             raise ConfigurationError(f"could not read {directory / 'ca.crt'} ({error}): {_HINT}") from error
 
+    def has(self, common_name: str) -> bool:
+        return (self._directory / f"{common_name}.crt").exists()
+
     def issue(self, common_name: str, addresses: Sequence[str]) -> IssuedCertificate:
-        """Read the certificate of ``common_name``, which must list the first of ``addresses`` as an IP address."""
-        path = self._directory / f"{common_name}.crt"
+        """Read the certificate of ``common_name``, which must be valid for the first of ``addresses``."""
+        path, key_path = (self._directory / f"{common_name}.{suffix}" for suffix in ("crt", "key"))
         try:
-            issued = IssuedCertificate(path.read_text(), path.with_suffix(".key").read_text())
-            problem = self._find_problem(issued, addresses[0] if addresses else None)
-        except (OSError, ValueError, TypeError) as error:
-            problem = str(error)
-        if problem is not None:
-            raise ConfigurationError(f"cannot use {path} ({problem}): {_HINT}")
+            issued = IssuedCertificate(path.read_text(), key_path.read_text())
+            names = _list_alternative_names(issued)
+        except (OSError, ValueError) as error:
+            raise ConfigurationError(f"cannot use {path} ({error}): {_HINT}") from error
+        if addresses and not names:  # etcd does not fall back to the common name
+            raise ConfigurationError(f"{path} has no subject alternative name: obtain one that lists {addresses[0]}")
+        files = TlsSettings(ca_file=self._directory / "ca.crt", cert_file=path, key_file=key_path)
+        verify_files(files, addresses[0] if addresses else None)
         return issued
 
-    def _find_problem(self, issued: IssuedCertificate, address: str | None) -> str | None:
-        chain = x509.load_pem_x509_certificates(issued.certificate_pem.encode())
-        certificate, extensions = chain[0], [extension.value for extension in chain[0].extensions]
-        if load_pem_private_key(issued.key_pem.encode(), None).public_key() != certificate.public_key():
-            return "the key belongs to another certificate"
-        is_linked = all(_is_issued_by(*pair) for pair in pairwise(chain))
-        if not is_linked or not any(_is_issued_by(chain[-1], authority) for authority in self._authorities):
-            return "ca.crt has not signed it"
-        if certificate.not_valid_after_utc < datetime.now(UTC):
-            return "it has expired"
-        usages = {ExtendedKeyUsageOID.CLIENT_AUTH} | ({ExtendedKeyUsageOID.SERVER_AUTH} if address else set())
-        if any(isinstance(e, x509.ExtendedKeyUsage) and not usages <= set(e) for e in extensions):
-            return "its extended key usage is too narrow"
-        names = [name for e in extensions if isinstance(e, x509.SubjectAlternativeName) for name in e]
-        if address is not None and address not in [str(n.value) for n in names if isinstance(n, x509.IPAddress)]:
-            return f"its subject alternative names lack the IP address {address}"
-        return None
+
+def find_member_name(members: Iterable[IssuedCertificate], others: Iterable[IssuedCertificate]) -> str | None:
+    """Return a DNS name that all certificates of ``members`` have, and none of ``others``. Wildcards do not count."""
+    names = set.intersection(*map(_list_dns_names, members)).difference(*map(_list_dns_names, others))
+    return min((name for name in names if "*" not in name), default=None)
 
 
-def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except (ValueError, InvalidSignature):
-        return False
-    return True
+def _list_dns_names(issued: IssuedCertificate) -> set[str]:
+    return {name.value for name in _list_alternative_names(issued) if isinstance(name, x509.DNSName)}
+
+
+def _list_alternative_names(issued: IssuedCertificate) -> list[x509.GeneralName]:
+    values = (
+        extension.value for extension in x509.load_pem_x509_certificate(issued.certificate_pem.encode()).extensions
+    )
+    return [name for value in values if isinstance(value, x509.SubjectAlternativeName) for name in value]

@@ -13,10 +13,10 @@ from pydantic import ValidationError
 
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.config import read_secret as read_password
-from holdfast.provision.certificates import SuppliedCertificates
-from holdfast.provision.rendering import SECRETS, render_host, render_operator, render_tls
-from holdfast.provision.types import OPERATOR, Host, Inventory, add_hosts, plan_cluster
-from holdfast.security.pki import CertificateAuthority
+from holdfast.provision.certificates import MEMBER_NAME, SuppliedCertificates, find_member_name
+from holdfast.provision.rendering import SECRETS, render_client, render_host, render_tls
+from holdfast.provision.types import OPERATOR, READER, Host, Inventory, add_hosts, plan_cluster
+from holdfast.security.pki import CertificateAuthority, IssuedCertificate
 from holdfast.system.files import make_directory, read_secret, sync_directory, write_durably
 
 INVENTORY_FILE = "inventory.json"
@@ -57,9 +57,16 @@ def plan_new_cluster(
     values = {secret: secrets.token_hex(24) for secret in SECRETS}
     if superuser_password_file is not None:
         values["superuser"] = read_password(superuser_password_file, "--superuser-password-file")
-    files = _render_hosts(inventory, hosts, values, issuer)
-    tls = render_tls(issuer.certificate_pem, issuer.issue(OPERATOR, []))
-    files |= {f"{OPERATOR}/{path}": text for path, text in render_operator(inventory, values, tls).items()}
+    issued = _issue_for_hosts(inventory, hosts, issuer) | {OPERATOR: issuer.issue(OPERATOR, [])}
+    if isinstance(issuer, CertificateAuthority) or issuer.has(READER):
+        issued[READER] = issuer.issue(READER, [])
+    clients = {client: issued[client] for client in (OPERATOR, READER) if client in issued}
+    member_name = find_member_name((issued[member] for member in inventory.dcs_members), clients.values())
+    inventory = inventory.model_copy(update={"dcs_member_name": member_name})
+    files = _render_hosts(inventory, hosts, values, issuer.certificate_pem, issued)
+    for client, certificate in clients.items():
+        texts = render_client(inventory, client, values, render_tls(issuer.certificate_pem, certificate))
+        files |= {f"{client}/{path}": text for path, text in texts.items()}
     files |= {f"secrets/{secret}": f"{value}\n" for secret, value in values.items()}
     return OutputPlan(directory, inventory, files, True, issuer if isinstance(issuer, CertificateAuthority) else None)
 
@@ -82,7 +89,10 @@ def plan_added_hosts(directory: Path, hosts: Sequence[Host], certificates: Path 
     for host in hosts:
         if (taken := directory / "hosts" / host.name).exists():
             raise ConfigurationError(f"{taken} already exists, but is not in {INVENTORY_FILE}: remove it")
-    return OutputPlan(directory, inventory, _render_hosts(inventory, hosts, values, issuer), False)
+    issued = _issue_for_hosts(inventory, hosts, issuer)
+    return OutputPlan(
+        directory, inventory, _render_hosts(inventory, hosts, values, issuer.certificate_pem, issued), False
+    )
 
 
 def write_output(plan: OutputPlan) -> None:
@@ -111,12 +121,21 @@ def write_output(plan: OutputPlan) -> None:
         ) from error
 
 
+def _issue_for_hosts(inventory: Inventory, hosts: Sequence[Host], issuer: Issuer) -> dict[str, IssuedCertificate]:
+    extra = dict.fromkeys(inventory.dcs_members, (MEMBER_NAME,))
+    return {host.name: issuer.issue(host.name, (host.address, host.name, *extra.get(host.name, ()))) for host in hosts}
+
+
 def _render_hosts(
-    inventory: Inventory, hosts: Sequence[Host], values: Mapping[str, str], issuer: Issuer
+    inventory: Inventory,
+    hosts: Sequence[Host],
+    values: Mapping[str, str],
+    ca_pem: str,
+    issued: Mapping[str, IssuedCertificate],
 ) -> dict[str, str]:
     files: dict[str, str] = {}
     for host in hosts:
-        tls = render_tls(issuer.certificate_pem, issuer.issue(host.name, [str(host.address), host.name]))
+        tls = render_tls(ca_pem, issued[host.name])
         files |= {f"hosts/{host.name}/{path}": text for path, text in render_host(inventory, host, values, tls).items()}
     return files | {INVENTORY_FILE: inventory.model_dump_json(indent=2) + "\n"}
 

@@ -6,11 +6,15 @@ from collections.abc import Mapping
 
 import jinja2
 
-from holdfast.provision.types import Host, Inventory
+from holdfast.provision.types import OPERATOR, READER, Host, Inventory
 from holdfast.security.pki import IssuedCertificate
 
-SECRETS = ("api-token", "auth-token", "read-token", "replication", "superuser")
+SECRETS = ("api-token", "auth-token", "etcd-reader", "etcd-root", "read-token", "replication", "superuser")
 _NODE_SECRETS = ("auth-token", "superuser")
+_CLIENT_SECRETS = {
+    OPERATOR: ("api-token", "etcd-reader", "etcd-root", "superuser"),
+    READER: ("etcd-reader", "read-token"),
+}
 
 _TEMPLATES = jinja2.Environment(
     loader=jinja2.PackageLoader("holdfast.provision"),
@@ -28,33 +32,35 @@ def render_host(inventory: Inventory, host: Host, secrets: Mapping[str, str], tl
     config |= {**tls, "holdfast.toml": _render("holdfast.toml", inventory, host)}
     files = {"install.sh": _render("install.sh", inventory, host, services=services)}
     for service in services:
-        name = "etcd.yml" if service == "etcd" else f"{service}.toml"
+        name = "etcd.env" if service == "etcd" else f"{service}.toml"
         config[name] = _render(name, inventory, host)
         files[f"systemd/holdfast-{service}.service"] = _render("unit", inventory, host, service=service)
     return files | {f"config/{name}": text for name, text in config.items()}
 
 
-def render_operator(inventory: Inventory, secrets: Mapping[str, str], tls: Mapping[str, str]) -> dict[str, str]:
-    """Return the configuration of the commands, whose paths are relative so that the directory can be moved."""
-    files = {name: f"{secrets[name]}\n" for name in ("api-token", "superuser")}
-    return {**files, **tls, "holdfast.toml": _render("holdfast.toml", inventory, None)}
+def render_client(
+    inventory: Inventory, name: str, secrets: Mapping[str, str], tls: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the directory of `OPERATOR` or `READER`, whose paths are relative so that it can be moved."""
+    files = {secret: f"{secrets[secret]}\n" for secret in _CLIENT_SECRETS[name]}
+    return {**files, **tls, "holdfast.toml": _render("holdfast.toml", inventory, None, is_reader=name == READER)}
 
 
 def render_tls(ca_pem: str, issued: IssuedCertificate) -> dict[str, str]:
     return {"ca.crt": ca_pem, "tls.crt": issued.certificate_pem, "tls.key": issued.key_pem}
 
 
-def _render(template: str, inventory: Inventory, host: Host | None, **values: object) -> str:
+def _render(
+    template: str, inventory: Inventory, host: Host | None, *, is_reader: bool = False, **values: object
+) -> str:
     members = [member for member in inventory.hosts if member.name in inventory.dcs_members]
     return _TEMPLATES.get_template(f"{template}.j2").render(
         inventory=inventory,
         host=host,
         directory="" if host is None else "/etc/holdfast/",
+        is_reader=is_reader,
         members=members,
-        endpoints=[
-            f"https://{member.address}:{inventory.dcs_port}"
-            for member in sorted(members, key=lambda member: member != host)
-        ],
-        urls=[f"https://{voter.address}:8008" for voter in inventory.hosts],
+        endpoints=[member.build_url(inventory.dcs_port) for member in sorted(members, key=lambda member: member != host)],
+        urls=[voter.build_url(8008) for voter in inventory.hosts],
         **values,
     )

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
-from ipaddress import IPv4Address
-from typing import Literal
+from ipaddress import ip_address
+from typing import Annotated, Literal
 
-from pydantic import ValidationError
+from pydantic import AfterValidator, ValidationError
 
 from holdfast.config.settings import ClusterName, ZoneName
 from holdfast.config.validation import Section, format_validation_error
@@ -16,19 +17,47 @@ from holdfast.model.errors import ConfigurationError
 
 OPERATOR = "operator"
 """Common name of the operator's certificate, and the name of the operator's directory."""
+READER = "reader"
+"""Likewise for users with the read-only right."""
 
 HostKind = Literal["node", "witness"]
+
+_DNS_NAME = re.compile(r"(?=.{1,253}\Z)(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z](?:[a-z0-9-]{0,61}[a-z0-9])?")
+
+
+def _normalize_address(text: str) -> str:
+    if _DNS_NAME.fullmatch(text.lower()):
+        return text.lower()
+    try:
+        address = ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+    except ValueError:
+        raise ValueError("should be an IP address or a DNS name, without a port") from None
+    if (
+        address.is_unspecified
+        or address.is_multicast
+        or (address.version == 6 and address.is_link_local)
+        or "%" in text
+    ):
+        raise ValueError("other hosts cannot connect to it")
+    return str(address)
 
 
 class Host(Section):
     """One machine. A node runs an agent and a proxy; a witness runs neither."""
 
     name: NodeName
-    address: IPv4Address
+    address: Annotated[str, AfterValidator(_normalize_address)]
     zone: ZoneName = ""
     kind: HostKind
     adopted_data_dir: str = ""
     """The data directory of a running server that `holdfast adopt` is to take over."""
+
+    @property
+    def has_dns_name(self) -> bool:
+        return _DNS_NAME.fullmatch(self.address) is not None
+
+    def build_url(self, port: int) -> str:
+        return f"https://[{self.address}]:{port}" if ":" in self.address else f"https://{self.address}:{port}"
 
 
 class Inventory(Section):
@@ -37,6 +66,8 @@ class Inventory(Section):
     name: ClusterName
     hosts: tuple[Host, ...]
     dcs_members: tuple[NodeName, ...]
+    dcs_member_name: str | None = None
+    """The DNS name that only the certificates of those hosts have, which etcd requires on its peer port."""
 
     def list_names(self, kind: HostKind) -> list[str]:
         return [host.name for host in self.hosts if host.kind == kind]
@@ -56,17 +87,15 @@ class Inventory(Section):
 
 
 def parse_host(text: str, kind: HostKind) -> Host:
-    """Parse ``NAME=ADDRESS[@ZONE]``. Raises `ConfigurationError`."""
-    name, _, location = text.partition("=")
-    address, _, zone = location.partition("@")
-    hint = f"write NAME=IPV4_ADDRESS[@ZONE], for example --{kind} pg1=10.0.1.10@a"
+    """Parse ``NAME[=ADDRESS][@ZONE]``, where the address defaults to the name. Raises `ConfigurationError`."""
+    location, _, zone = text.partition("@")
+    name, _, address = location.partition("=")
     try:
-        host = Host.model_validate({"name": name, "address": address, "zone": zone, "kind": kind})
+        host = Host.model_validate({"name": name, "address": address or name, "zone": zone, "kind": kind})
     except ValidationError as error:
+        hint = f"write NAME[=ADDRESS][@ZONE], for example --{kind} pg1=10.0.1.10@a"
         raise ConfigurationError(f"--{kind} {text}: {_describe(error)}: {hint}") from error
-    if host.address.is_unspecified or host.address.is_multicast:
-        raise ConfigurationError(f"--{kind} {text}: other hosts cannot connect to {address}: {hint}")
-    if name in (OPERATOR, "ca"):
+    if name in (OPERATOR, READER, "ca"):
         raise ConfigurationError(f"--{kind} {text}: the name is reserved for a certificate: choose another")
     return host
 
@@ -94,9 +123,12 @@ def add_hosts(inventory: Inventory, hosts: Sequence[Host]) -> Inventory:
 
 
 def _validate_hosts(hosts: Sequence[Host]) -> None:
-    for value, count in Counter(str(value) for host in hosts for value in (host.name, host.address)).items():
+    for value, count in Counter(value for host in hosts for value in dict.fromkeys((host.name, host.address))).items():
         if count > 1:
             raise ConfigurationError(f"two hosts use {value}: give each host its own name and address")
+    if len({":" in host.address for host in hosts if not host.has_dns_name}) > 1:
+        # A host would connect from an address that is neither in its certificate nor in pg_hba.conf.
+        raise ConfigurationError("the hosts have both IPv4 and IPv6 addresses: use one family for all of them")
     without_zone = [host.name for host in hosts if not host.zone]
     if 0 < len(without_zone) < len(hosts):
         raise ConfigurationError(f"no zone is given for {', '.join(without_zone)}: give one for all hosts, or for none")

@@ -35,6 +35,13 @@ def test_output_matches_dry_run_and_is_valid_and_private(tmp_path: Path) -> None
     assert parse_settings(files["hosts/w/config/witness.toml"], WitnessSettings, "").witness.name == "w"
     client = parse_client_settings(files["operator/holdfast.toml"], output / "operator/holdfast.toml")
     assert client.api.token_file.read_text() == files["hosts/w/config/api-token"]
+    assert client.dcs.password_file == output / "operator/etcd-root"
+    readable = "".join(text for name, text in files.items() if name.startswith("reader/"))
+    assert [n for n in sorted(files) if n.startswith("secrets/") and files[n] in readable] == [
+        "secrets/etcd-reader",
+        "secrets/read-token",
+    ]
+    assert "\nETCD_AUTO_COMPACTION_RETENTION=1h\n" in files["hosts/w/config/etcd.env"]
     assert [name for name, text in files.items() if files["ca/ca.key"] in text] == ["ca/ca.key"]
     assert not any(files["secrets/superuser"] in text for name, text in files.items() if name.startswith("hosts/w/"))
     assert "\nKillMode=process\n" in files["hosts/pg-1/systemd/holdfast-agent.service"]
@@ -53,7 +60,7 @@ def test_files_for_an_adoption_describe_the_existing_servers_and_start_no_agent(
     assert adopted.postgres.data_dir == Path("/srv/pg") != added.postgres.data_dir
     assert "hba" not in adopted.postgres.model_fields_set
     assert adopted.dcs.endpoints[0] == "https://10.0.1.10:12379"
-    assert ":2379" not in files["pg-1/config/etcd.yml"]
+    assert ":2379" not in files["pg-1/config/etcd.env"]
     assert files["pg-1/config/superuser"] == files["pg-3/config/superuser"] == "current\n"
     assert "\nsystemctl enable --now holdfast-etcd\n" in files["pg-1/install.sh"]
     assert "\nsystemctl enable --now holdfast-agent holdfast-proxy\n" in files["pg-3/install.sh"]
@@ -71,7 +78,7 @@ def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None
     assert [name for name in before if after[name] != before[name]] == ["inventory.json"]
     for name in ("ca.crt", "api-token", "replication"):
         assert after[f"hosts/pg-3/config/{name}"] == before[f"hosts/pg-1/config/{name}"]
-    assert "hosts/pg-3/config/etcd.yml" not in after
+    assert "hosts/pg-3/config/etcd.env" not in after
 
 
 @pytest.mark.parametrize(
@@ -79,7 +86,10 @@ def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None
     [
         (HOSTS[:4], "at least three hosts"),
         ((*HOSTS, "--node", "../x=10.0.4.10@a"), "invalid name"),
-        ((*HOSTS, "--node", "x"), "NAME=IPV4_ADDRESS"),
+        ((*HOSTS, "--node", "x=10.0.4.10:5432@a"), "without a port"),
+        ((*HOSTS, "--node", "x=10.0.4.10.1@a"), "an IP address or a DNS name"),
+        ((*HOSTS, "--node", "x=fe80::1@a"), "other hosts cannot connect"),
+        ((*HOSTS, "--node", "x=fd00::1@a"), "both IPv4 and IPv6"),
         ((*HOSTS, "--node", "x=10.0.1.10@a"), "two hosts use 10.0.1.10"),
         ((*HOSTS, "--node", "x=10.0.4.10"), "no zone is given for x"),
         ((*HOSTS, "--name", 'a"b'), "--name"),
@@ -89,6 +99,18 @@ def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None
 def test_invalid_request_writes_nothing(tmp_path: Path, arguments: tuple[str, ...], fragment: str) -> None:
     assert_refused(holdfast("init", tmp_path / "out", *arguments), fragment)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "url"),
+    [
+        ("pg1@a", "https://pg1:1"),
+        ("n=DB.example.com", "https://db.example.com:1"),
+        ("n=[FD00:0::1]@a", "https://[fd00::1]:1"),
+    ],
+)
+def test_address_is_a_name_or_an_ip_address(text: str, url: str) -> None:
+    assert parse_host(text, "node").build_url(1) == url
 
 
 def test_etcd_members_are_spread_over_zones() -> None:
@@ -110,10 +132,11 @@ def test_supplied_certificates_are_verified_and_used(tmp_path: Path) -> None:
     command = ("init", tmp_path / "out", *HOSTS, "--certificates", tmp_path)
     assert_refused(holdfast(*command), "w.crt", "No such file")
     supply(CertificateAuthority.create("other"), "w", "10.0.3.10")
-    assert_refused(holdfast(*command), "ca.crt has not signed it")
+    assert_refused(holdfast(*command), "w.crt", "unable to get local issuer")
     supply(authority, "w", "10.0.3.11")
-    assert_refused(holdfast(*command), "lack the IP address 10.0.3.10")
+    assert_refused(holdfast(*command), "not valid for '10.0.3.10'")
     supply(authority, "w", "10.0.3.10")
-    assert holdfast(*command).returncode == 0
+    done = holdfast(*command)
+    assert (done.returncode, "can act as an etcd member" in done.stderr) == (0, True)
     assert (tmp_path / "out/hosts/w/config/tls.crt").read_text() == (tmp_path / "w.crt").read_text()
     assert not (tmp_path / "out/ca").exists()
