@@ -3,215 +3,224 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
-import subprocess
-import sys
-import tempfile
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
+from base64 import b64encode
+from collections.abc import Iterator, Sequence
 
+import pyrage
 import pytest
 
 from holdfast.security.pki import CertificateAuthority
 from tests.support.project_files import ROOT
-from tests.support.provision.machines import DEADLINE_S, Machines, create_machines
-from tests.support.sandbox.supervision import until
+from tests.support.provision import commands
+from tests.support.provision.workstation import (
+    INSTALL,
+    MARKS,
+    STEPS,
+    TUTORIAL,
+    WORKSTATION,
+    Workstation,
+    install_holdfast,
+)
 
-pytestmark = [
-    pytest.mark.live,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(os.geteuid() != 0, reason="the installation switches between the users root and postgres"),
-]
+pytestmark = MARKS
 
-TUTORIAL = (ROOT / "docs/tutorial/three-hosts.md").read_text()
 HOSTS = dict(re.findall(r"^\| `([\w-]+)` \| ([\d.]+) \|", TUTORIAL, re.MULTILINE))
-INSTALL, *STEPS = re.findall(r"```sh\n(.*?)```", TUTORIAL, re.DOTALL)
-EXPORTS = "".join(re.findall(r"^export .*\n", "".join(STEPS), re.MULTILINE))
-OPERATOR = "workstation"
 FIRST, ADDRESS = next(iter(HOSTS.items()))
+ADDED = "pg-prod-04"
 PSQL = "PGPASSWORD=change-me psql -U app -Atc"
-
-
-def build_wheels(directory: Path) -> None:
-    """Build Holdfast's wheel, uncompiled because PATH has no compiler, and download its locked dependencies."""
-    pip = [sys.executable, "-m", "pip", "--quiet"]
-    subprocess.run([*pip, "download", "--no-deps", "-r", ROOT / "requirements.lock", "-d", directory], check=True)
-    subprocess.run([*pip, "wheel", "--no-deps", ROOT, "-w", directory], env={**os.environ, "PATH": "/none"}, check=True)
+OPERATOR, READER, FOREIGN = "cluster/operator", "cluster/reader", "/usr/local/foreign"
+PUT = {"key": b64encode(b"/holdfast/main/intruder").decode(), "value": ""}
 
 
 @pytest.fixture(scope="module")
-def machines() -> Iterator[Machines]:
-    shared = Path(tempfile.mkdtemp(prefix="holdfast-test-"))
-    try:
-        build_wheels(shared / "wheels")
-        with create_machines(shared, {**HOSTS, OPERATOR: "10.0.9.10"}) as machines:
-            # One installation serves all machines, because they share /usr/local.
-            machines.run(OPERATOR, f"cd /usr/local/wheels\nexport PIP_NO_INDEX=1 PIP_FIND_LINKS=$PWD\n{INSTALL}")
-            machines.run(OPERATOR, "".join(STEPS))
-            yield machines
-    finally:
-        shutil.rmtree(shared)
+def workstation() -> Iterator[Workstation]:
+    with install_holdfast({**HOSTS, ADDED: "10.0.4.10", WORKSTATION: "10.0.9.10"}) as workstation:
+        workstation.machines.run(WORKSTATION, "".join(STEPS))
+        authority, directory = CertificateAuthority.create("main"), workstation.machines.shared / "foreign"
+        authority.save(directory)
+        issued = authority.issue("operator", [])
+        (directory / "tls.crt").write_text(issued.certificate_pem)
+        (directory / "tls.key").write_text(issued.key_pem)
+        yield workstation
 
 
-def operate(machines: Machines, script: str) -> str:
-    return machines.run(OPERATOR, EXPORTS + script)
+def run_commands(workstation: Workstation, lines: Sequence[tuple[str, str]]) -> None:
+    """Run all commands, and then report every one that failed."""
+    failures = []
+    for line, pattern in lines:
+        done = workstation.attempt(f"holdfast {line.removeprefix('! ')}")
+        output = done.stdout + done.stderr
+        if done.returncode not in ((1, 2) if line.startswith("!") else (0,)) or not re.search(pattern, output):
+            failures.append(f"holdfast {line}: status {done.returncode}, expected {pattern!r}:\n{output[-2000:]}")
+    if failures:
+        pytest.fail("\n".join(failures), pytrace=False)
 
 
-def wait_until_healthy(machines: Machines) -> Any:
-    outputs = []
-
-    def is_healthy() -> bool:
-        done = machines.attempt(OPERATOR, EXPORTS + "holdfast status --json")
-        outputs.append(done.stdout)
-        return done.returncode == 0
-
-    until(is_healthy, "the cluster is healthy", deadline_s=DEADLINE_S)
-    return json.loads(outputs[-1])
-
-
-def test_tutorial_needs_at_most_ten_commands_and_serves(machines: Machines) -> None:
+def test_tutorial_needs_at_most_ten_commands_and_serves(workstation: Workstation) -> None:
     lines = "".join([INSTALL, *STEPS]).splitlines()
     assert next(number for number, line in enumerate(lines, 1) if "holdfast status" in line) <= 10
     assert len({address.rpartition(".")[0] for address in HOSTS.values()}) == 3
-    status = wait_until_healthy(machines)
+    status = workstation.wait_until_healthy()
     assert (status["primary"], len(status["proxies"])) == ("pg-prod-02", 3)
-    assert operate(machines, f"{PSQL} 'select count(*) from greetings'") == "2\n"
-    assert machines.attempt(OPERATOR, "test -e /etc/holdfast -o -e /var/lib/holdfast").returncode == 1
-    for host in HOSTS:
-        assert machines.run(host, "holdfast status --json || true").startswith("{")
+    assert workstation.run(f"{PSQL} 'select count(*) from greetings'") == "2\n"
+    assert workstation.attempt("test -e /etc/holdfast -o -e /var/lib/holdfast").returncode == 1
+    assert json.loads(workstation.machines.attempt(FIRST, "holdfast status --json").stdout)["dcs_reachable"]
 
 
-def test_systemd_accepts_the_units(machines: Machines) -> None:
+def test_systemd_accepts_the_units(workstation: Workstation) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd is not installed")
-    operate(machines, "holdfast init cluster --add --witness w1=10.0.4.10@d")
+    workstation.run("cp -a cluster copy; holdfast init copy --add --witness w1=10.0.5.10@d")
     for host in (FIRST, "w1"):
-        assert operate(machines, f"systemd-analyze verify cluster/hosts/{host}/systemd/* 2>&1") == ""
+        assert workstation.run(f"systemd-analyze verify copy/hosts/{host}/systemd/* 2>&1") == ""
 
 
-COMMANDS = {
-    "status": "",
-    "check failover": "",
-    "check consistency": "",
-    "policy set objective_rto_ms=20000": "",
-    "policy show": "",
-    "pause": "",
-    "resume": "",
-    "approve": "need no approval",
-    "switchover --dry-run": "",
-    "events": "",
-    "incident list": "",
-    "incident show": "",
-    "incident report --output report.html": "",
-    "incident export": "",
-    "incident verify": "",
-    "capture list": "",
-    "capture show": "no matching capture",
-    "capture verify": "no matching capture",
-    "capture download --output capture": "no matching capture",
-    "capture decrypt --identity cluster/operator/ca.crt --output plain": "no matching capture",
-    "lost show": "",
-    "lost rows": "no report with salvaged rows",
-    "lost sql": "no report with salvaged rows",
-    "lost reconcile --ledger ledger.csv --key id": "no rows were lost",
-    "outcome $(cat xid) --epoch 2": "",
-    "index list": "",
-    "index build 0123456789abcdef": "no index is suggested",
-    "index drop-invalid": "",
-    "quarantine list": "",
-    "quarantine keep 0123456789abcdef": "there is no quarantined query",
-    "quarantine release 0123456789abcdef": "there is no quarantined query",
-    "ramp show": "",
-    "ramp hold": "",
-    "ramp resume": "",
-    "ramp faster": "",
-    "ramp end": "",
-    "dcs rebuild --dry-run": "is valid: nothing to do",
-}
-"""Each command, with the answer by which the cluster refuses it if there is nothing to act on."""
+def test_doctor_checks_every_certificate_and_finds_no_fault(workstation: Workstation) -> None:
+    checked = {
+        (result["code"], result["subject"]) for result in workstation.run_doctor(f"--config {READER}/holdfast.toml")
+    }
+    assert ("certificate_expiry", "this command") in checked
+    for host, address in HOSTS.items():
+        etcd = f"etcd https://{address}:2379"
+        subjects = (host, f"{host} API", f"{host} PostgreSQL", f"proxy {address}:6432 read port", etcd)
+        assert {("certificate_expiry", subject) for subject in subjects} <= checked
+        assert {(code, etcd) for code in ("etcd_authentication", "etcd_alarms", "etcd_size")} <= checked
 
 
-def test_cluster_commands_work_from_another_machine(machines: Machines) -> None:
-    wait_until_healthy(machines)
-    operate(machines, f"echo id > ledger.csv; {PSQL} 'insert into greetings values (1) returning xmin' -q > xid")
-    unexpected = []
-    for command, refusal in COMMANDS.items():
-        done = machines.attempt(OPERATOR, f"{EXPORTS}holdfast {command}")
-        output = done.stdout + done.stderr
-        if not (done.returncode in (1, 2) and refusal in output if refusal else done.returncode == 0):
-            unexpected.append(f"{command}: status {done.returncode}: {output[-500:]}")
-    assert not unexpected, "\n".join(unexpected)
+def test_routine_commands_work_from_another_machine(workstation: Workstation) -> None:
+    epoch = workstation.wait_until_healthy()["epoch"]
+    workstation.run(f"echo id > ledger.csv; echo {epoch} > epoch")
+    workstation.run(f"{PSQL} 'insert into greetings values (1) returning xmin' -q > xid")
+    run_commands(workstation, commands.ROUTINE)
 
 
 @pytest.mark.parametrize("port", [2379, 2380, 8008, 8009])
-def test_http_port_refuses_plaintext_and_foreign_certificates(machines: Machines, port: int) -> None:
+def test_http_port_refuses_plaintext_and_foreign_certificates(workstation: Workstation, port: int) -> None:
     path = "/version" if port < 8000 else "/health"
-    own, foreign = "cluster/operator", write_foreign_certificate(machines)
-
-    def connect(address: str, scheme: str, ca: str, client: str | None) -> bool:
-        load = f"context.load_cert_chain('{client}/tls.crt', '{client}/tls.key'); " if client else ""
-        script = (
-            f"import ssl, urllib.request; context = ssl.create_default_context(cafile='{ca}/ca.crt'); "
-            f"{load}urllib.request.urlopen('{scheme}://{address}:{port}{path}', context=context)"
-        )
-        return machines.attempt(OPERATOR, f'python3 -I -c "{script}"').returncode == 0
-
-    wait_until_healthy(machines)
+    own = f"cluster/hosts/{FIRST}/config"
     for address in HOSTS.values():
-        assert connect(address, "https", own, own)
-        assert not connect(address, "http", own, own)
-        assert not connect(address, "https", foreign, own)
-        assert not connect(address, "https", own, foreign)
-        assert connect(address, "https", own, None) == (path == "/health")  # load balancers have no certificate
+        url = f"https://{address}:{port}{path}"
+        if port == 2380:  # etcd also checks that a member connects from the address in its certificate
+            request = json.dumps([[url, "/etc/holdfast", "/etc/holdfast"]])
+            [(status, _)] = json.loads(workstation.machines.run(FIRST, f"python3 -I /usr/local/probe.py '{request}'"))
+        else:
+            [(status, _)] = workstation.send((url, OPERATOR, OPERATOR))
+        assert status == 200
+        plaintext, foreign_ca, foreign_client, no_client = workstation.send(
+            (url.replace("https", "http"), own, own), (url, FOREIGN, own), (url, own, FOREIGN), (url, own, None)
+        )
+        assert (plaintext[0], foreign_client[0]) == (0, 0)
+        assert "certificate verify failed" in foreign_ca[1]
+        assert no_client[0] == (200 if path == "/health" else 0)  # load balancers have no certificate
 
 
-def write_foreign_certificate(machines: Machines) -> str:
-    authority, directory = CertificateAuthority.create("main"), machines.shared / "foreign"
-    authority.save(directory)
-    issued = authority.issue("operator", [])
-    (directory / "tls.crt").write_text(issued.certificate_pem)
-    (directory / "tls.key").write_text(issued.key_pem)
-    return "/usr/local/foreign"
+def test_reader_cannot_change_the_cluster(workstation: Workstation) -> None:
+    config = f"--config {READER}/holdfast.toml"
+    changes = ("pause", "config set work_mem=1MB", "restart --rolling", f"node reinit {FIRST}")
+    run_commands(
+        workstation, [(f"events {config}", "epoch"), *((f"! {c} {config}", "permission denied") for c in changes)]
+    )
+    login = {"name": "holdfast_reader", "password": workstation.run(f"cat {READER}/etcd-reader").strip()}
+    for address in HOSTS.values():
+        etcd = f"https://{address}:2379/v3"
+        [(_, reply)] = workstation.send((f"{etcd}/auth/authenticate", READER, READER, login))
+        anonymous, logged_in, as_member = workstation.send(
+            (f"{etcd}/kv/put", READER, READER, PUT),
+            (f"{etcd}/kv/put", READER, READER, PUT, json.loads(reply)["token"]),
+            (f"https://{address}:2380/version", READER, READER),
+        )
+        assert "user name is empty" in anonymous[1]
+        assert "permission denied" in logged_in[1]
+        assert as_member[0] == 0
 
 
 @pytest.mark.parametrize("port", [5432, 6432, 6433])
-def test_postgresql_port_refuses_plaintext_and_foreign_ca(machines: Machines, port: int) -> None:
-    foreign = write_foreign_certificate(machines)
+def test_postgresql_port_refuses_plaintext_and_foreign_ca(workstation: Workstation, port: int) -> None:
     for address in HOSTS.values():
         command = f"PGHOST={address} PGPORT={port} {PSQL} 'select ssl from pg_stat_ssl where pid = pg_backend_pid()'"
-        assert operate(machines, command) == "t\n"  # through a proxy, this describes its connection to the server
-        assert re.search(
-            "TLS|SSL|no encryption", machines.attempt(OPERATOR, f"{EXPORTS}PGSSLMODE=disable {command}").stderr
-        )
-        refused = machines.attempt(OPERATOR, f"{EXPORTS}PGSSLROOTCERT={foreign}/ca.crt {command}")
-        assert "certificate verify failed" in refused.stderr
+        assert workstation.run(command) == "t\n"  # through a proxy, this describes its connection to the server
+        assert re.search("must be encrypted|no encryption", workstation.attempt(f"PGSSLMODE=disable {command}").stderr)
+        assert "certificate verify failed" in workstation.attempt(f"PGSSLROOTCERT={FOREIGN}/ca.crt {command}").stderr
 
 
-def test_replication_requires_tls(machines: Machines) -> None:
-    primary = HOSTS[wait_until_healthy(machines)["primary"]]
+def test_replication_requires_tls(workstation: Workstation) -> None:
+    machines = workstation.machines
+    primary = HOSTS[workstation.wait_until_healthy()["primary"]]
     query = "select ssl from pg_stat_replication join pg_stat_ssl using (pid)"
-    assert (
-        operate(machines, f"PGPASSWORD=$(cat cluster/operator/superuser) psql -U postgres -Atc '{query}'") == "t\nt\n"
-    )
+    assert workstation.run(f"PGPASSWORD=$(cat cluster/operator/superuser) psql -U postgres -Atc '{query}'") == "t\nt\n"
     connection = f"host={primary} user=holdfast_replication replication=true"
     for host in HOSTS:
         command = f"PGPASSWORD=$(cat /etc/holdfast/replication) psql '{connection} sslmode=disable' -c IDENTIFY_SYSTEM"
         assert "no encryption" in machines.attempt(host, command).stderr
 
 
-def test_postgresql_survives_a_crash_of_its_agent(machines: Machines) -> None:
-    wait_until_healthy(machines)
+def test_postgresql_survives_a_crash_of_its_agent(workstation: Workstation) -> None:
+    machines = workstation.machines
+    workstation.wait_until_healthy()
     read_pid = "head -1 /var/lib/holdfast/data/postmaster.pid"
     before = machines.run(FIRST, read_pid)
     machines.run(FIRST, "systemctl kill holdfast-agent; systemctl start holdfast-agent")
-    wait_until_healthy(machines)
+    workstation.wait_until_healthy()
     assert machines.run(FIRST, read_pid) == before
 
 
-def test_bootstrap_cannot_be_repeated(machines: Machines) -> None:
+def test_bootstrap_cannot_be_repeated(workstation: Workstation) -> None:
+    machines = workstation.machines
     assert machines.attempt(FIRST, "test -e /var/lib/holdfast/state/bootstrap").returncode == 1
     assert "no cluster is created" in machines.attempt(FIRST, f"{FIRST}/install.sh --bootstrap").stderr
     machines.run(FIRST, f"{FIRST}/install.sh")
+
+
+def test_configuration_is_changed_from_another_machine(workstation: Workstation) -> None:
+    workstation.wait_until_healthy()
+    workstation.run("""printf '[parameters]\\nwork_mem = "8MB"' > config.toml""")
+    run_commands(workstation, commands.CONFIGURATION)
+    assert workstation.run(f"{PSQL} 'show max_connections'") == "150\n"
+
+
+def test_host_is_added_as_documented_and_removed(workstation: Workstation) -> None:
+    section = (ROOT / "docs/admin/setup.md").read_text().partition("## Adding a host")[2]
+    write_files, *steps = section.partition("```sh\n")[2].partition("```")[0].splitlines()
+    workstation.wait_until_healthy()
+    workstation.run(write_files)
+    identity = pyrage.x25519.Identity.generate()  # encrypt the host's captures, for `capture decrypt`
+    workstation.run(f"""
+        echo {identity} > identity
+        printf '[capture]\\nrecipients = ["{identity.to_public()}"]' >> cluster/hosts/{ADDED}/config/agent.toml
+        /usr/local/lib/holdfast/bin/pip install --no-index /usr/local/wheels/pyrage-*.whl""")
+    workstation.run("\n".join(steps))
+    status = workstation.wait_until_healthy()
+    assert (len(status["nodes"]), len(status["proxies"])) == (4, 4)
+    assert workstation.run(f"PGHOST=10.0.4.10 {PSQL} 'select min(text) is not null from greetings'") == "t\n"
+    run_commands(workstation, commands.ADDED_HOST)
+    workstation.machines.run(ADDED, "systemctl stop holdfast-proxy holdfast-agent")
+    assert [node["name"] for node in workstation.wait_until_healthy()["nodes"]] == list(HOSTS)
+
+
+def test_status_and_rebuild_work_after_the_loss_of_etcd(workstation: Workstation) -> None:
+    def check_status(*, is_reachable: bool) -> None:
+        while True:
+            done = workstation.attempt("holdfast status --json")
+            assert (done.returncode, done.stderr) == (1, "")
+            if (status := json.loads(done.stdout))["dcs_reachable"] is is_reachable:
+                break
+        assert (status["epoch"], sorted(node["name"] for node in status["nodes"])) == (None, list(HOSTS))
+
+    epoch = workstation.wait_until_healthy()["epoch"]
+    rows = workstation.run(f"{PSQL} 'table greetings'")
+    for host in HOSTS:
+        workstation.machines.run(host, "systemctl kill holdfast-etcd; rm -r /var/lib/holdfast-etcd")
+    check_status(is_reachable=False)
+    run_commands(
+        workstation, [("! dcs rebuild --dry-run", "no etcd endpoint answers"), ("! doctor", "cannot read the")]
+    )
+    assert workstation.run(f"{PSQL} 'table greetings'") == rows
+    for host in HOSTS:
+        workstation.machines.run(host, "systemctl start holdfast-etcd")
+    check_status(is_reachable=True)
+    workstation.run("holdfast dcs rebuild --yes")
+    assert workstation.wait_until_healthy()["epoch"] > epoch
+    assert workstation.run(f"{PSQL} 'table greetings'") == rows
+    assert "user name is empty" in workstation.send((f"https://{ADDRESS}:2379/v3/kv/put", READER, READER, PUT))[0][1]

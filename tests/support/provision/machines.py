@@ -34,20 +34,23 @@ echo /usr/local/python/lib > /etc/ld.so.conf.d/00-python.conf
 ldconfig -X
 ip link set lo up
 echo 1 > /proc/sys/net/ipv4/ip_forward
+if [ -e /proc/sys/net/ipv6 ]; then echo 1 > /proc/sys/net/ipv6/conf/all/forwarding; fi
 number=0
 while [ $# != 0 ]; do
-    name=$1 address=$2 gateway=${2%.*}.1 number=$((number + 1))
+    name=$1 address=$2 gateway=${2%10}1 number=$((number + 1))
+    case $address in *:*) prefix="64 nodad" ;; *) prefix=24 ;; esac
     shift 2
     unshare --net --mount --uts --ipc sleep infinity &
     pid=$!
     until [ "$(cat /proc/$pid/comm)" = sleep ]; do kill -0 $pid; sleep 0.01; done
     echo $pid > /usr/local/machines/$name
     ip link add port$number type veth peer name eth0 netns $pid
-    ip address add $gateway/24 dev port$number
+    ip address add $gateway/$prefix dev port$number
     ip link set port$number up
     ssh $name "set -e
         echo $name > /proc/sys/kernel/hostname
-        ip link set lo up; ip link set eth0 up; ip address add $address/24 dev eth0; ip route add default via $gateway
+        ip link set lo up; ip link set eth0 up; ip address add $address/$prefix dev eth0
+        ip route add default via $gateway
         for directory in /run /var/lib /dev/shm; do mount -t tmpfs -o mode=755 tmpfs \$directory; done
         chmod 1777 /dev/shm
         mount -t tmpfs -o mode=700 tmpfs /root
@@ -92,14 +95,15 @@ class Machines:
 
 @contextmanager
 def create_machines(shared: Path, addresses: Mapping[str, str]) -> Iterator[Machines]:
-    """Start a machine for each name, at its address in a /24 subnet. Print the services' logs at the end."""
+    """Start a machine for each name, at its address, which ends in 10. Print the services' logs at the end."""
     for directory in ("bin", "lib", "log", "machines", "python"):
         (shared / directory).mkdir()
     shared.chmod(0o755)
     for name, script in _PROGRAMS.items():
         (shared / "bin" / name).write_text(f"#!/bin/sh\n{script}\n")
         (shared / "bin" / name).chmod(0o755)
-    shutil.copy(Path(__file__).with_name("systemctl.py"), shared)
+    for name in ("systemctl.py", "probe.py"):
+        shutil.copy(Path(__file__).with_name(name), shared)
     shutil.copy(find_etcd().path, shared / "bin/etcd")
     bin_dir = any_bin_dir()
     path = f"/usr/local/bin:{bin_dir}:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -116,4 +120,4 @@ def create_machines(shared: Path, addresses: Mapping[str, str]) -> Iterator[Mach
             yield Machines(shared, router.pid, environment)
         finally:
             for log in sorted((shared / "log").iterdir()):
-                print(f"--- {log.name}", *log.read_text().splitlines()[-25:], sep="\n")
+                print(f"--- {log.name}", *log.read_text().splitlines()[-60:], sep="\n")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import configparser
 import os
 import pwd
+import resource
 import shlex
 import shutil
 import signal
@@ -35,6 +36,11 @@ def start(unit: str) -> None:
         shutil.chown(directory, user.pw_uid, user.pw_gid)
     address = f"holdfast-test-{os.getpid()}"
     environment = {name: os.environ[name] for name in ("PATH", "HOLDFAST_PG_BINDIR")} | {"HOME": user.pw_dir}
+    if "EnvironmentFile" in service:
+        lines = Path(service["EnvironmentFile"]).read_text().splitlines()
+        environment.update(line.split("=", 1) for line in lines if line and not line.startswith("#"))
+    file_limit = min(int(service["LimitNOFILE"]), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+    resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
     if service["Type"] == "notify":
         environment["NOTIFY_SOCKET"] = f"@{address}"
     log_path = Path(f"/usr/local/log/{socket.gethostname()}-{unit}")

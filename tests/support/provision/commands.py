@@ -1,0 +1,77 @@
+"""The command lines that the tutorial's test runs from the operator's machine, in order.
+
+Each has a regular expression for its output. A line that starts with ``!`` has nothing to act on, and must be refused
+by the cluster with that output.
+"""
+
+from __future__ import annotations
+
+ROUTINE = (
+    ("status", "health +ok"),
+    ("doctor", "etcd: \\d+ passed"),
+    ("check failover", "pg-prod-0"),
+    ("check consistency", "pg-prod-0"),
+    ("policy set objective_rto_ms=20000", "objective_rto_ms"),
+    ("policy show", "objective_rto_ms.*20,?000"),
+    ("pause", "pause"),
+    ("resume", "resume"),
+    ("! approve", "need no approval"),
+    ("switchover --dry-run", "pg-prod-0"),
+    ("events", "operator \\(certificate"),
+    ("incident list", "switchover"),
+    ("incident show", "pg-prod-02"),
+    ("incident report --output report.html", "report.html"),
+    ("incident export", "epoch"),
+    ("incident verify", ""),
+    ("lost show", ""),
+    ("! lost rows", "no report with salvaged rows"),
+    ("! lost sql", "no report with salvaged rows"),
+    ("! lost reconcile --ledger ledger.csv --key id", "no rows were lost"),
+    ("outcome $(cat xid) --epoch $(cat epoch)", "committed"),
+    ("index list", ""),
+    ("! index build 0123456789abcdef", "no index is suggested"),
+    ("index drop-invalid", ""),
+    ("quarantine list", ""),
+    ("! quarantine keep 0123456789abcdef", "there is no quarantined query"),
+    ("! quarantine release 0123456789abcdef", "there is no quarantined query"),
+    ("ramp show", ""),
+    ("ramp hold", ""),
+    ("ramp resume", ""),
+    ("ramp faster", ""),
+    ("ramp end", ""),
+    ("! dcs rebuild --dry-run", "is valid: nothing to do"),
+)
+
+CONFIGURATION = (
+    ("config edit --file config.toml", "work_mem"),
+    ("config set max_connections=150", "pending restart: max_connections"),
+    ("config unset work_mem", "work_mem"),
+    ("restart --rolling", "restarted (pg-prod-0\\d(, )?){3}"),
+    ("config show", "max_connections = '150'(\\n.*: up to date){3}\\n$"),
+    ("config history", "version 3"),
+)
+
+ADDED_HOST = (
+    ("node add pg-prod-04", "pg-prod-04 streams from"),
+    ("node restart pg-prod-04", "restarted pg-prod-04"),
+    ("node reinit pg-prod-04", "pg-prod-04 streams from"),
+    ("capture list", "pg-prod-04"),
+    ("capture show --node pg-prod-04", "pg-prod-04"),
+    ("capture verify --node pg-prod-04", "all match the manifest"),
+    ("capture download --node pg-prod-04 --output capture", "downloaded"),
+    ("capture decrypt --node pg-prod-04 --identity identity --output plain", "decrypted [1-9]"),
+    ("node remove pg-prod-04", "pg-prod-04 is removed"),
+)
+
+REMOTE = (*ROUTINE, *CONFIGURATION, *ADDED_HOST)
+
+LOCAL = {
+    "runs a process on its own host": ("agent", "proxy", "witness", "supervise"),
+    "changes the data directory on its own host": ("adopt", "release"),
+    "manages a cluster on one machine": ("up", "down", "demo", "drill history", "drill list", "drill run"),
+    "needs no cluster": (
+        *("certificates create-ca", "certificates issue", "certificates renew", "config import-pgbouncer", "init"),
+        *("quarantine fingerprint", "rules", "sim rules", "sim run", "version"),
+    ),
+}
+"""The commands that cannot act on a cluster from another machine, by the reason."""
