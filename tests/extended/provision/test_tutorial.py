@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
+import time
 from base64 import b64encode
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 import pyrage
 import pytest
+import trustme
 
 from holdfast.security.pki import CertificateAuthority
 from tests.support.project_files import ROOT
 from tests.support.provision import commands
+from tests.support.provision.machines import Machines
 from tests.support.provision.workstation import (
     INSTALL,
-    MARKS,
     STEPS,
     TUTORIAL,
     WORKSTATION,
@@ -24,7 +28,11 @@ from tests.support.provision.workstation import (
     install_holdfast,
 )
 
-pytestmark = MARKS
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(os.geteuid() != 0, reason="the installation switches between the users root and postgres"),
+]
 
 HOSTS = dict(re.findall(r"^\| `([\w-]+)` \| ([\d.]+) \|", TUTORIAL, re.MULTILINE))
 FIRST, ADDRESS = next(iter(HOSTS.items()))
@@ -32,24 +40,35 @@ ADDED = "pg-prod-04"
 PSQL = "PGPASSWORD=change-me psql -U app -Atc"
 OPERATOR, READER, FOREIGN = "cluster/operator", "cluster/reader", "/usr/local/foreign"
 PUT = {"key": b64encode(b"/holdfast/main/intruder").decode(), "value": ""}
+HAS_IPV6 = Path("/proc/sys/net/ipv6").exists()
+IPV6_MACHINES = {"pg1": "fd00:1::10", "pg2": "fd00:2::10", "w": "fd00:3::10", "laptop": "fd00:9::10"}
+IPV6_NAMES = {"pg1": "pg1", "pg2": "fd00:2::10", "w": "w.example.test"}
+"""The addresses that ``init`` is given."""
 
 
 @pytest.fixture(scope="module")
-def workstation() -> Iterator[Workstation]:
-    with install_holdfast({**HOSTS, ADDED: "10.0.4.10", WORKSTATION: "10.0.9.10"}) as workstation:
-        workstation.machines.run(WORKSTATION, "".join(STEPS))
-        authority, directory = CertificateAuthority.create("main"), workstation.machines.shared / "foreign"
-        authority.save(directory)
-        issued = authority.issue("operator", [])
-        (directory / "tls.crt").write_text(issued.certificate_pem)
-        (directory / "tls.key").write_text(issued.key_pem)
-        yield workstation
+def machines() -> Iterator[Machines]:
+    addresses = {**HOSTS, ADDED: "10.0.4.10", WORKSTATION: "10.0.9.10", **(IPV6_MACHINES if HAS_IPV6 else {})}
+    with install_holdfast(addresses) as machines:
+        yield machines
+
+
+@pytest.fixture(scope="module")
+def workstation(machines: Machines) -> Workstation:
+    machines.run(WORKSTATION, "".join(STEPS))
+    authority, directory = CertificateAuthority.create("main"), machines.shared / "foreign"
+    authority.save(directory)
+    issued = authority.issue("operator", [])
+    (directory / "tls.crt").write_text(issued.certificate_pem)
+    (directory / "tls.key").write_text(issued.key_pem)
+    return Workstation(machines)
 
 
 def run_commands(workstation: Workstation, lines: Sequence[tuple[str, str]]) -> None:
     """Run all commands, and then report every one that failed."""
     failures = []
     for line, pattern in lines:
+        print(time.strftime("%X"), "holdfast", line)  # relates a failure to the services' logs
         done = workstation.attempt(f"holdfast {line.removeprefix('! ')}")
         output = done.stdout + done.stderr
         if done.returncode not in ((1, 2) if line.startswith("!") else (0,)) or not re.search(pattern, output):
@@ -224,3 +243,44 @@ def test_status_and_rebuild_work_after_the_loss_of_etcd(workstation: Workstation
     assert workstation.wait_until_healthy()["epoch"] > epoch
     assert workstation.run(f"{PSQL} 'table greetings'") == rows
     assert "user name is empty" in workstation.send((f"https://{ADDRESS}:2379/v3/kv/put", READER, READER, PUT))[0][1]
+
+
+def write_certificates(directory: Path) -> None:
+    root = trustme.CA(key_type=trustme.KeyType.RSA)
+    intermediate = root.create_child_ca(key_type=trustme.KeyType.RSA)
+    directory.mkdir()
+    (directory / "ca.crt").write_bytes(root.cert_pem.bytes())
+    for name in (*IPV6_NAMES, "operator"):
+        identities = (IPV6_NAMES[name], "etcd.example.test") if name in IPV6_NAMES else ()
+        leaf = intermediate.issue_cert(
+            *identities or ["dba@example.test"], common_name=name, key_type=trustme.KeyType.RSA
+        )
+        (directory / f"{name}.crt").write_bytes(b"".join(part.bytes() for part in leaf.cert_chain_pems))
+        (directory / f"{name}.key").write_bytes(leaf.private_key_pem.bytes())
+
+
+@pytest.mark.skipif(not HAS_IPV6, reason="the kernel has no IPv6")
+def test_cluster_with_dns_names_ipv6_and_own_intermediate_ca_serves(machines: Machines) -> None:
+    for host in HOSTS:  # this is the last test, and two clusters would overload a small machine
+        machines.run(host, "systemctl kill holdfast-proxy holdfast-agent holdfast-etcd")
+    workstation = Workstation(machines, "laptop")
+    write_certificates(machines.shared / "own")
+    hosts = "--node pg1 --node pg2=fd00:2::10 --witness w=w.example.test"
+    done = workstation.attempt(f"holdfast init cluster {hosts} --certificates /usr/local/own")
+    assert (done.returncode, done.stderr) == (0, "")
+    workstation.run("for host in pg1 pg2 w; do scp -r cluster/hosts/$host root@$host:; done")
+    refused = machines.attempt("pg1", "echo 127.0.1.1 pg1 > /etc/hosts; pg1/install.sh --bootstrap")
+    assert "pg1 does not resolve to an address that other hosts can reach" in refused.stderr
+    for name in IPV6_MACHINES:
+        machines.run(name, r"printf '127.0.0.1 localhost\nfd00:1::10 pg1\nfd00:3::10 w.example.test\n' > /etc/hosts")
+    for name in IPV6_NAMES:
+        machines.run(name, f"{name}/install.sh {'--bootstrap' if name == 'pg1' else ''}")
+    workstation.run("until holdfast policy set durability=degrading; do sleep 1; done")
+    workstation.wait_until_healthy()
+    workstation.run_doctor()
+    psql = "PGPASSWORD=$(cat cluster/operator/superuser) psql -U postgres -Atc"
+    workstation.run(f"PGHOST=pg1 {psql} 'create table t as select 1'")
+    workstation.run("holdfast switchover --to pg2")
+    assert workstation.wait_until_healthy()["primary"] == "pg2"
+    assert workstation.run(f"PGHOST=pg1 {psql} 'select inet_server_addr() from t'") == "fd00:2::10\n"
+    assert workstation.send(("https://pg1:2380/version", "cluster/operator", "cluster/operator"))[0][0] == 0

@@ -18,16 +18,9 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.support.project_files import ROOT
 from tests.support.provision.machines import DEADLINE_S, Machines, create_machines
 
-MARKS = [
-    pytest.mark.live,
-    pytest.mark.timeout(1200),
-    pytest.mark.skipif(os.geteuid() != 0, reason="the installation switches between the users root and postgres"),
-]
 WORKSTATION = "workstation"
 TUTORIAL = (ROOT / "docs/tutorial/three-hosts.md").read_text()
 INSTALL, *STEPS = re.findall(r"```sh\n(.*?)```", TUTORIAL, re.DOTALL)
@@ -39,12 +32,13 @@ class Workstation:
     """A shell with the variables that the tutorial exports."""
 
     machines: Machines
+    name: str = WORKSTATION
 
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
-        return self.machines.attempt(WORKSTATION, _EXPORTS + script)
+        return self.machines.attempt(self.name, _EXPORTS + script)
 
     def run(self, script: str) -> str:
-        return self.machines.run(WORKSTATION, _EXPORTS + script)
+        return self.machines.run(self.name, _EXPORTS + script)
 
     def send(self, *requests: Sequence[object]) -> list[tuple[int, str]]:
         """Send HTTP requests; see `tests.support.provision.probe.send`."""
@@ -75,21 +69,21 @@ class Workstation:
 
 
 @contextmanager
-def install_holdfast(addresses: Mapping[str, str]) -> Iterator[Workstation]:
+def install_holdfast(addresses: Mapping[str, str]) -> Iterator[Machines]:
     """Start the machines, which include `WORKSTATION`. One installation serves all, because they share /usr/local."""
     shared = Path(tempfile.mkdtemp(prefix="holdfast-test-"))
     try:
         _build_wheels(shared / "wheels")
         with create_machines(shared, addresses) as machines:
             machines.run(WORKSTATION, f"cd /usr/local/wheels\nexport PIP_NO_INDEX=1 PIP_FIND_LINKS=$PWD\n{INSTALL}")
-            yield Workstation(machines)
+            yield machines
     finally:
         shutil.rmtree(shared)
 
 
 def _build_wheels(directory: Path) -> None:
     """Build Holdfast's wheel, uncompiled because PATH has no compiler, and download its locked dependencies."""
-    pip = [sys.executable, "-m", "pip", "--quiet"]
+    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
     for requirements in (["-r", str(ROOT / "requirements.lock")], [f"pyrage=={version('pyrage')}"]):
         subprocess.run([*pip, "download", "--no-deps", *requirements, "-d", directory], check=True)
     subprocess.run([*pip, "wheel", "--no-deps", ROOT, "-w", directory], env={**os.environ, "PATH": "/none"}, check=True)
