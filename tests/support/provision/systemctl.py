@@ -38,7 +38,7 @@ def start(unit: str) -> None:
     environment = {name: os.environ[name] for name in ("PATH", "HOLDFAST_PG_BINDIR")} | {"HOME": user.pw_dir}
     if "EnvironmentFile" in service:
         lines = Path(service["EnvironmentFile"]).read_text().splitlines()
-        environment.update(line.split("=", 1) for line in lines if line and not line.startswith("#"))
+        environment.update(line.partition("=")[::2] for line in lines if line and not line.startswith("#"))
     file_limit = min(int(service["LimitNOFILE"]), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
     if service["Type"] == "notify":
