@@ -208,7 +208,11 @@ class ClusterClient:
     async def fetch_known_reports(self) -> dict[str, NodeReport | None]:
         """Return the reports of the nodes, and of any other agent whose address is known."""
         others = (name for name, address in self.topology.addresses.items() if address.postgres_port)
-        return await self._fetch_reports(tuple(dict.fromkeys((*self.nodes, *others))), Timeouts().peer_timeout_ms)
+        return await self.fetch_required_reports(*dict.fromkeys((*self.nodes, *others)))
+
+    async def fetch_required_reports(self, *names: str) -> dict[str, NodeReport | None]:
+        """Return reports without which a command fails. The timeout allows for a TLS handshake from a distant host."""
+        return await self._fetch_reports(names, Timeouts().dcs_request_timeout_ms)
 
     async def fetch_voter_reports(self) -> dict[str, NodeReport | None]:
         """Return the reports of nodes and witnesses, with a timeout long enough for a busy agent."""

@@ -91,7 +91,7 @@ async def _require_serving(cluster: ClusterClient) -> ClusterState:
 async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterState, body: dict[str, Any]) -> str:
     """Send the request to the primary's agent, the only one that knows the standbys' replication state."""
     leader = cluster_state.committed.leader.node
-    if (await cluster.fetch_reports())[leader] is None:
+    if (await cluster.fetch_required_reports(leader))[leader] is None:
         raise HoldfastError(
             f"cannot switch over: the agent of {leader} does not respond. If {leader} has failed, it is replaced by "
             "a failover, which may require approval: see `holdfast status`"

@@ -60,7 +60,9 @@ def _render(
         directory="" if host is None else "/etc/holdfast/",
         is_reader=is_reader,
         members=members,
-        endpoints=[member.build_url(inventory.dcs_port) for member in sorted(members, key=lambda member: member != host)],
+        endpoints=[
+            member.build_url(inventory.dcs_port) for member in sorted(members, key=lambda member: member != host)
+        ],
         urls=[voter.build_url(8008) for voter in inventory.hosts],
         **values,
     )

@@ -143,7 +143,7 @@ async def _prepare_build(cluster: ClusterClient, primary: str, builder: IndexBui
         raise HoldfastError(f"table {proposal.schema}.{proposal.table} no longer exists in {proposal.database}")
     if is_covered(table, proposal.columns):
         raise HoldfastError(f"an index that begins with {', '.join(proposal.columns)} already exists")
-    shortfall = check_free_space(proposal.size_bytes, await cluster.fetch_reports(), primary)
+    shortfall = check_free_space(proposal.size_bytes, await cluster.fetch_required_reports(*cluster.nodes), primary)
     if shortfall is not None:
         raise HoldfastError(f"not enough disk space for the index: {shortfall}. Free some space and retry")
     for invalid_index in await builder.list_invalid_indexes():
