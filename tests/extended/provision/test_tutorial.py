@@ -280,3 +280,7 @@ def test_cluster_with_dns_names_ipv6_and_own_intermediate_ca_serves(machines: Ma
     workstation.run_doctor()
     psql = "PGPASSWORD=$(cat cluster/operator/superuser) psql -U postgres -Atc"
     workstation.run(f"PGHOST=pg1 {psql} 'create table t as select 1'")
+    workstation.run("holdfast switchover --to pg2")
+    assert workstation.wait_until_healthy()["primary"] == "pg2"
+    assert workstation.run(f"PGHOST=pg1 {psql} 'select inet_server_addr() from t'") == "fd00:2::10\n"
+    assert workstation.send(("https://pg1:2380/version", "cluster/operator", "cluster/operator"))[0][0] == 0
