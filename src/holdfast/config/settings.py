@@ -608,5 +608,6 @@ def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:
     if error["type"] == "missing":
         return f"setting {name} is missing"
     hidden = "password" in name or "SECRET-KEY" in str(value) or isinstance(value, dict)
+    hidden |= name.startswith("postgres.hba")  # a rule can contain ldapbindpasswd
     value_text = "" if hidden else f", not {value!r}"
     return f"setting {name}: {format_validation_error(error['type'], error['msg'], error.get('ctx'))}{value_text}"

@@ -32,6 +32,8 @@ _NOT_LINKED: Final = re.compile(r"postmaster\.|backup_|tablespace_map|current_lo
 _MESSAGE: Final = re.compile(r"^(LOG|WARNING|ERROR|FATAL|DETAIL|HINT|CONTEXT): +(.*)$", re.MULTILINE)
 _ROUTINE: Final = re.compile(r"starting PostgreSQL|listening on|database system is shut|.* contains errors")
 _HBA_LOCATION: Final = re.compile(r'line (\d+) of configuration file "[^"]*pg_hba\.conf"')
+_HBA_OPTIONS: Final = re.compile(r"[^\s=]*=.*")
+"""Options such as ``ldapbindpasswd``. They are not quoted, because errors become findings, which need no token."""
 _FILE_LOCATION: Final = re.compile(r' in file "[^"]*" line \d+')
 _SLOTS_QUERY: Final = "SELECT count(*), count(*) FILTER (WHERE slot_type = 'logical') FROM pg_replication_slots"
 
@@ -174,7 +176,8 @@ def _extract_error(output: str, hba: str) -> str:
     rules, parts = hba.splitlines(), []
     for level, text in _MESSAGE.findall(re.sub(r"^\d{4}-.*? \[\d+\] ", "", output, flags=re.MULTILINE)):
         if (location := _HBA_LOCATION.match(text)) and int(location[1]) <= len(rules):
-            parts.append(f'in HBA rule "{rules[int(location[1]) - 1]}"')
+            rule = _HBA_OPTIONS.sub("...", rules[int(location[1]) - 1])
+            parts.append(f'in HBA rule "{rule}"')
         elif not _ROUTINE.match(text) and not (parts and "pg_hba.conf" in text):
             parts.append(f"({text})" if level in ("DETAIL", "HINT") else _FILE_LOCATION.sub("", text))
     return " ".join(parts)

@@ -27,6 +27,9 @@ REJECTED = {
     ),
     'could not access file "absent"': ClusterConfig({"session_preload_libraries": "absent"}),
     'method "scram" in HBA rule "host all all all scram"': ClusterConfig(hba=("host all all all scram",)),
+    'in HBA rule "host all all 10.0.0.0/99 ldap [.]{3}"$': ClusterConfig(
+        hba=('host all all 10.0.0.0/99 ldap ldapbindpasswd="a secret" ldapserver=directory',)
+    ),
     "one complete rule": ClusterConfig(hba=("host all all all reject\nlocal all all trust",)),
 }
 
