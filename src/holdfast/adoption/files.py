@@ -51,8 +51,9 @@ def read_original(facts: ServerFacts, layout: InstanceLayout, setting: str) -> b
 
 
 def save_originals(facts: ServerFacts, layout: InstanceLayout, agent_file: Path) -> None:
-    """Copy the files that adoption changes, unless an earlier attempt has done so."""
+    """Copy the files that adoption changes, unless an earlier attempt has done so, and keep the agent from starting."""
     layout.prepare()
+    write_durably(layout.adoption_marker, b"", layout.owner)
     make_directory(get_backup_dir(layout), layout.owner)
     sources = {name: Path(facts.get_value(setting)) for setting, name in CONFIG_FILES.items()}
     sources |= {name: layout.data_dir / name for name in ("postgresql.auto.conf", *PATRONI_FILES)}

@@ -173,6 +173,7 @@ def _mark_released(state_dir: Path) -> None:
 def _remove_files(layout: InstanceLayout) -> None:
     layout.remove_incarnation()
     clear_record(layout)
+    remove_durably(layout.adoption_marker)
     backup_dir = files.get_backup_dir(layout)
     if backup_dir.exists():  # another adoption must not take these files for the current ones
         with contextlib.suppress(FileNotFoundError):

@@ -41,7 +41,8 @@ from holdfast.forensics.capture.manager import CaptureCollector
 from holdfast.forensics.capture.scheduler import CaptureManager
 from holdfast.forensics.lost import service as lost
 from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
-from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.topology import AgentAddress, ClusterTopology
 from holdfast.outcome import service as outcome
 from holdfast.postgres.config import CONF_FILE
@@ -52,6 +53,7 @@ from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
 from holdfast.security.tokens import Tokens
 from holdfast.system import systemd
+from holdfast.system.files import remove_durably
 from holdfast.tuning.advisor.service import IndexAdvisor
 from holdfast.tuning.prewarm import service as prewarm
 from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
@@ -70,6 +72,7 @@ async def run_node(
     ``bootstrap`` allows this node to create the cluster if none exists.
     """
     token = Tokens.from_file(settings.api.token_file, "api.token_file")
+    await _require_finished_adoption(settings, dcs)
     server, version = _create_server(settings)
     instance = server.instance
     collector = CaptureCollector(instance, settings.capture)
@@ -204,6 +207,27 @@ def _require_adopted(data_dir: Path, state_dir: Path) -> None:
             f"a server that Holdfast does not manage is running in {data_dir}: run `holdfast adopt` before you start "
             "the agent, or correct postgres.data_dir"
         )
+
+
+async def _require_finished_adoption(settings: NodeSettings, dcs: Dcs) -> None:
+    """Refuse to start during an adoption, because the agent would stop the server, at the latest when it exits.
+
+    Only the DCS tells a standby that the last run has ended, so the first start after an adoption waits for it.
+    """
+    marker = InstanceLayout(settings.postgres.data_dir, settings.postgres.socket_dir, None).adoption_marker
+    while await asyncio.to_thread(os.path.exists, marker):
+        try:
+            entry = await dcs.get(DcsKeys(settings.cluster.name).cluster_state)
+        except DcsUnavailableError as error:
+            log.warning("dcs.unresponsive", reason=str(error))
+            await asyncio.sleep(settings.timeouts.min_retry_delay_ms / 1000)
+            continue
+        if entry is None:
+            raise ConfigurationError(
+                f"the adoption is not complete ({marker} exists, and the DCS has no cluster state): run "
+                "`holdfast adopt` on every node, and then on the primary again, before you start the agent"
+            )
+        remove_durably(marker)
 
 
 async def run_witness(

@@ -83,6 +83,11 @@ class InstanceLayout:
         return self.agent_dir / "half-done"
 
     @property
+    def adoption_marker(self) -> Path:
+        """A file that exists from the first change by `holdfast adopt` until an agent has seen the adopted cluster."""
+        return self.agent_dir / "adopting"
+
+    @property
     def standby_record(self) -> Path:
         return self.agent_dir / "standby-record"
 

@@ -112,6 +112,8 @@ async def test_interrupted_adoption_continues_and_unrelated_server_is_left_alone
         await hosts.fetch(standby, "ALTER SYSTEM SET max_standby_streaming_delay = '1min'")
         for node in (primary, standby):
             await adopt_with_interruptions(hosts, node)
+            agent = await hosts.start_command(node, "agent")
+            assert b"the adoption is not complete" in (await agent.communicate())[1]
         for node in (primary, standby):
             for name, value in source.settings.items():
                 assert await hosts.fetch(node, f"SHOW {name}") == [value]

@@ -22,6 +22,7 @@ from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError
 from holdfast.postgres import installation
+from holdfast.postgres.layout import InstanceLayout
 from tests.unit.postgres.test_installation import make_fake_installation
 
 OWNER = "daemon"
@@ -53,6 +54,19 @@ async def version_used(open_path: Path, **postgres: object) -> str:
     with capture_logs() as logs, pytest.raises(ConfigurationError, match="read_token_file"):
         await run_node(build_settings(open_path, **postgres), MemoryDcs("main"), bootstrap=False)
     return next(str(entry["postgresql"]) for entry in logs if entry["event"] == "agent.started")
+
+
+async def test_agent_starts_only_after_the_last_run_of_an_adoption(open_path: Path) -> None:
+    settings = build_settings(open_path, bin_dir=make_fake_installation(open_path / "programs", "17.2"))
+    dcs, layout = MemoryDcs("main"), InstanceLayout(open_path / "data", open_path / "run", None)
+    layout.prepare()
+    layout.adoption_marker.touch()
+    with pytest.raises(ConfigurationError, match="the adoption is not complete"):
+        await run_node(settings, dcs, bootstrap=False)
+    await dcs.put(DcsKeys("main").cluster_state, b"{}")
+    with pytest.raises(ConfigurationError, match="read_token_file"):
+        await run_node(settings, dcs, bootstrap=False)
+    assert await version_used(open_path, bin_dir=open_path / "programs") == "17.2"  # also after a loss of the DCS
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs PostgreSQL as another user")
