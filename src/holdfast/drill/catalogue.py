@@ -261,6 +261,7 @@ PLANNED_DRILLS = (
         expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000, allow_errors=False),
         # As in a switchover, a transaction that outlasts the drain timeout would be terminated.
         load=WorkloadSpec(long_writers=0),
+        has_phases=False,
     ),
     Drill(
         "switchover-under-long-transaction",

@@ -279,6 +279,8 @@ class Evaluator:
             ]
 
     def _compute_phases(self, events: Sequence[Event], acknowledged_at_ms: Sequence[float]) -> PhaseDurations:
+        if not self._drill.has_phases:
+            return PhaseDurations()
         durations = compute_phase_durations(
             events, began_at_ms=self.fault_at_ms, epoch_before=self.epoch_before, acknowledged_at_ms=acknowledged_at_ms
         )

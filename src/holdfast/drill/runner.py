@@ -300,7 +300,7 @@ class DrillRunner:
 
     def _report_first_write(self) -> None:
         serving_ms = find_phase_end_times(self._events, epoch_before=self._evaluator.epoch_before).get("barrier")
-        if self._first_write_reported or serving_ms is None:
+        if self._first_write_reported or serving_ms is None or not self._drill.has_phases:
             return
         if (at_ms := self._workload.history.first_acknowledged_from(serving_ms)) is not None:
             self._first_write_reported = True
@@ -315,7 +315,7 @@ class DrillRunner:
         for event in self._events:
             key = (event.at_ms, event.source, event.kind)
             after = event.epoch > self._evaluator.epoch_before or event.at_ms >= self._evaluator.fault_at_ms
-            if after and key not in self._reported_events:
+            if after and self._drill.has_phases and key not in self._reported_events:
                 self._reported_events.add(key)
                 self._observer.on_event(event)
 

@@ -191,6 +191,8 @@ class Drill:
     tls: bool = False
     """Use TLS on every link."""
     nodes: int = 3
+    has_phases: bool = True
+    """False if the first step does other work before it changes the primary, which would count as detection time."""
 
     @property
     def fault(self) -> str:

@@ -108,7 +108,7 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
     consistent = [node for node, same in result.standbys_consistent.items() if same]
     rows = [
         ("longest write stall", format_duration(result.rto_ms)),
-        ("failover phases", phases),
+        ("failover phases", phases if any(ms for _, ms in result.phases_ms.in_order()) else "none"),
         ("writes acknowledged", format_count(writes.acknowledged)),
         ("  lost / duplicated", f"{known(writes.lost)} / {known(writes.duplicated)}"),
         ("writes failed / unknown", f"{format_count(writes.errors)} / {format_count(writes.unknown)}{resolved}"),
