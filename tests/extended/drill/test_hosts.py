@@ -98,6 +98,23 @@ def test_asynchronous_crash_drill_reports_and_restores_lost_rows(tmp_path: Path)
     assert "all of them reported and restored by the salvage script" in output
 
 
+@pytest.mark.live
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", ["parameter-change", "membership", "zone-loss", "certificate-rotation"])
+def test_operational_drill_passes(name: str, tmp_path: Path) -> None:
+    result_file = tmp_path / "found.json"
+    drill = start(tmp_path, name, "--seed", "5", "--output", str(result_file))
+    try:
+        output, errors = drill.communicate(timeout=850)
+    finally:
+        drill.kill()
+    assert drill.returncode == 0, output + errors
+    result = json.loads(result_file.read_text())
+    assert (result["drill"], result["passed"], result["injected"]) == (name, True, True)
+    assert (result["writes"]["lost"], result["writes"]["duplicated"], result["split_brain_writes"]) == (0, 0, 0)
+    assert any(result["phases_ms"].values()) is (name in ("membership", "zone-loss"))
+
+
 HOLDER = """
 import fcntl, sys, time
 lock = open(sys.argv[1], "w")
