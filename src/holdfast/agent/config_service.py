@@ -64,6 +64,8 @@ class ConfigService:
             pass
         except (OSError, StoredStateError, ConfigurationError) as error:
             log.error("config.copy_unusable", path=str(self._path), error=str(error))  # the DCS replaces it
+        # Only a running agent can receive the change that corrects the copy.
+        agent.retries_first_start = bool(self._config.parameters)
         self._needs_reload = self._config.version > 0 or instance.configuration.are_parameters_outdated()
 
     @property
@@ -92,7 +94,9 @@ class ConfigService:
     async def read_status(self) -> NodeConfigStatus:
         """Return the current status, with the fields of the server if it responds."""
         instance, pid = self._instance, self._instance.postmaster_pid
-        status = NodeConfigStatus(self._config, not self._needs_reload, self._error)
+        entry = self._agent.dcs_cache.config_entry  # the rejection of a previous value is obsolete
+        error = self._error if entry is None or self._rejected[0] in (entry.value, b"") else None
+        status = NodeConfigStatus(self._config, not self._needs_reload, error)
         if status.config.parameters:
             overrides = await asyncio.to_thread(find_overrides, instance)
             status = replace(status, overrides=overrides)
@@ -108,8 +112,8 @@ class ConfigService:
         async with self._lock:
             await self._check(self._instance.settings, config or self._config, self._instance.installation)
 
-    async def reconfigure(self, settings: PostgresSettings) -> None:
-        """Check and use the node's own parameters, HBA rules and binaries. Raises `HoldfastError`."""
+    async def reconfigure(self, settings: PostgresSettings, *, dry_run: bool = False) -> None:
+        """Check and, unless ``dry_run``, use the node's parameters, HBA rules and binaries. Raises `HoldfastError`."""
         instance = self._instance
         async with self._lock:
             if settings == instance.settings:
@@ -124,6 +128,8 @@ class ConfigService:
                     "a major upgrade requires pg_upgrade"
                 )
             await self._check(settings, self._config, installation)
+            if dry_run:
+                return
             instance.settings, instance.installation = settings, installation
             instance.configuration.configure(settings, self._config)
             self._needs_reload, self._rejected = True, (b"", 0)

@@ -112,6 +112,7 @@ class Agent:
         self._directory_unverified = False
         """True while the operator may have replaced the data directory since its incarnation was compared."""
         self._ever_started = False
+        self.retries_first_start = False  # instead of exiting, if the settings or the host prevent it
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
         self.cache_report: Callable[[], CacheReport | None] = lambda: None  # replaced by the prewarm service
@@ -288,7 +289,7 @@ class Agent:
             try:
                 changed = await self._executor.execute(action, rule, o)
             except (errors.ConfigurationError, errors.HostEnvironmentError) as error:
-                if not self._ever_started:
+                if not (self._ever_started or (self.retries_first_start and kind is a.StartPostgres)):
                     raise
                 self._record_failure(kind, rule, error)
                 break

@@ -122,7 +122,7 @@ class ProcessControl:
                 return blocker
             if dry_run:
                 return None
-            await self._reload()  # the installed program has not checked PostgreSQL's parameters
+            await self._reload()
             async with self.voter.prolong_lease() if isinstance(self.voter, Agent) else contextlib.nullcontext():
                 if blocker := self._find_blocker():
                     return blocker
@@ -142,8 +142,14 @@ class ProcessControl:
 
     async def _check_successor(self) -> str | None:
         """Return why the installed version of Holdfast could not take this process's place, or None."""
-        if changed := sorted(_IDENTITY.intersection((await self._read_changes())[1])):
+        settings, deferred = await self._read_changes()
+        if changed := sorted(_IDENTITY.intersection(deferred)):
             return f"its configuration file changes {', '.join(changed)}. {_STOP_AND_START_HINT}"
+        if self._configuration is not None and isinstance(settings, NodeSettings):
+            try:  # --check does not run PostgreSQL
+                await self._configuration.reconfigure(settings.postgres, dry_run=True)
+            except ConfigurationError as error:
+                return f"the [postgres] section of its configuration file is invalid: {error}"
         timeouts, command = self._settings.timeouts, [*daemon.get_own_command(), "--check"]
         result = await run_command(command, {}, timeouts.config_check_timeout_ms / 1000, timeouts.kill_timeout_ms)
         return None if result.ok else f"the installed version of Holdfast would not start: {result.message}"

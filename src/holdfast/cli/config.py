@@ -23,6 +23,7 @@ from holdfast.cli.output import (
     print_json,
 )
 from holdfast.model.errors import ConfigurationError
+from holdfast.model.hba import normalize_rule
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -82,7 +83,11 @@ def set_values(assignments: tuple[str, ...], rules: tuple[str, ...], dry_run: bo
         values[name.strip().lower()] = value.strip()
 
     def edit(current: ClusterConfig) -> _Values:
-        return current.parameters | values, list(dict.fromkeys((*current.hba, *map(str.strip, rules))))
+        hba = list(current.hba)
+        for rule in rules:
+            if normalize_rule(rule) not in map(normalize_rule, hba):
+                hba.append(rule.strip())
+        return current.parameters | values, hba
 
     _change(edit, dry_run, as_json)
 
@@ -97,13 +102,14 @@ def unset(names: tuple[str, ...], rules: tuple[str, ...], dry_run: bool, as_json
     """Remove parameters or HBA rules from the cluster-wide configuration."""
     if not names and not rules:
         raise click.UsageError("Give NAME or --hba RULE.")
-    removed_names, removed_rules = {name.lower() for name in names}, {rule.strip() for rule in rules}
+    removed_names, removed_rules = {name.lower() for name in names}, set(map(normalize_rule, rules))
 
     def edit(current: ClusterConfig) -> _Values:
-        if missing := sorted((removed_names - current.parameters.keys()) | (removed_rules - set(current.hba))):
+        missing_rules = removed_rules - set(map(normalize_rule, current.hba))
+        if missing := sorted((removed_names - current.parameters.keys()) | missing_rules):
             raise ConfigurationError(f"{missing[0]!r} is not set cluster-wide: see `holdfast config show`")
         kept = {name: value for name, value in current.parameters.items() if name not in removed_names}
-        return kept, [rule for rule in current.hba if rule not in removed_rules]
+        return kept, [rule for rule in current.hba if normalize_rule(rule) not in removed_rules]
 
     _change(edit, dry_run, as_json)
 
@@ -208,18 +214,25 @@ def _change(
         )
 
     result = run_with_cluster(change)
-    ok = not any(status and status.error for status in result.nodes.values())
     if as_json:
-        print_json({"ok": ok, "dry_run": dry_run, **asdict(result), "nodes": _to_dict(result.nodes)})
+        nodes = {"nodes": _to_dict(result.nodes), "pending_nodes": result.pending_nodes}
+        print_json({"ok": result.ok, "dry_run": dry_run, **asdict(result), **nodes})
     else:
         for difference in result.differences or ("the configuration already has these values",):
             echo(difference)
         for node in result.unchecked_nodes:
             echo(f"WARNING: {node} could not check the change; it does so before it uses it")
+        for warning in result.warnings:
+            echo(expand_commands(f"WARNING: {warning}"))
         if dry_run:
             echo("dry run: nothing was changed")
         _print_nodes(result.nodes, result.version)
-    if not ok:
+        if result.pending_nodes and not dry_run:
+            echo(
+                f"Version {result.version} is stored, and is pending on {', '.join(result.pending_nodes)}. "
+                "Their agents keep trying to apply it, and start a stopped server with it."
+            )
+    if not result.ok:
         raise click.exceptions.Exit(EXIT_FAILED)
 
 

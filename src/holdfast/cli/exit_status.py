@@ -35,8 +35,8 @@ def report_errors(ctx: click.Context) -> Iterator[None]:
         yield
     except (click.ClickException, click.exceptions.Exit, click.Abort):
         raise
-    except KeyboardInterrupt:
-        echo("interrupted", err=True)
+    except KeyboardInterrupt as interrupt:
+        echo(": ".join(["interrupted", *getattr(interrupt, "__notes__", ())]), err=True)
         ctx.exit(EXIT_INTERRUPTED)
     except TerminatedError:
         ctx.exit(EXIT_TERMINATED)

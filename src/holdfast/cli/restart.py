@@ -40,7 +40,12 @@ def restart(rolling: bool, pending: bool, agents: bool, dry_run: bool, force: bo
         raise click.UsageError("--pending and --force apply to PostgreSQL: omit them with --agents.")
     progress = StepPrinter(quiet=as_json)
     restart_all = restart_agents if agents else partial(restart_rolling, only_pending=pending, force=force)
-    _print_steps(run_with_cluster(lambda cluster: restart_all(cluster, progress, dry_run=dry_run)), dry_run, as_json)
+    try:
+        steps = run_with_cluster(lambda cluster: restart_all(cluster, progress, dry_run=dry_run))
+    except KeyboardInterrupt as interrupt:
+        interrupt.add_note("the agents finish a step that has begun; run the same command again to continue")
+        raise
+    _print_steps(steps, dry_run, as_json)
 
 
 @click.command("restart")

@@ -16,6 +16,7 @@ from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.model.hba import find_hba_warnings
 
 NodeStatuses = Mapping[str, NodeConfigStatus | None]
 """Each node's status; None if its agent does not respond."""
@@ -38,6 +39,24 @@ class ConfigChangeResult:
     differences: tuple[str, ...] = ()
     unchecked_nodes: tuple[str, ...] = ()
     nodes: NodeStatuses = field(default_factory=dict)
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def pending_nodes(self) -> list[str]:
+        """The nodes whose servers do not use this version yet."""
+        return [
+            name
+            for name, status in self.nodes.items()
+            if status is None
+            or status.started_at is None
+            or not status.is_applied
+            or status.config.version < self.version
+        ]
+
+    @property
+    def ok(self) -> bool:
+        """False if the agent of a running server has rejected this version."""
+        return not any(status and status.error and status.started_at for status in self.nodes.values())
 
 
 async def fetch_statuses(cluster: ClusterClient) -> NodeStatuses:
@@ -86,8 +105,10 @@ async def change_config(
     _check_minimums(dict(parameters.items() - base.config.parameters.items()), len(cluster.nodes))
     progress(f"checking the configuration on {', '.join(cluster.nodes)}")
     unchecked, differences = await _check_on_nodes(cluster, config), config.history[-1].differences
+    known = find_hba_warnings(base.config.hba)
+    warnings = tuple(warning for warning in find_hba_warnings(config.hba) if warning not in known)
     if dry_run:
-        return ConfigChangeResult(config.version, differences, unchecked)
+        return ConfigChangeResult(config.version, differences, unchecked, warnings=warnings)
     if await cluster.dcs().compare_and_swap(DcsKeys(cluster.name).config, config.to_json(), base.revision) is None:
         raise HoldfastError(
             "the configuration was changed concurrently, and this change was not applied: "
@@ -97,7 +118,9 @@ async def change_config(
     names = ", ".join(dict.fromkeys("HBA rules" if d.startswith("HBA") else d.partition(":")[0] for d in differences))
     await record_audit_event(cluster, "config.changed", version=config.version, names=names)
     progress(f"stored version {config.version}; waiting for the nodes to reload")
-    return ConfigChangeResult(config.version, differences, unchecked, await wait_until_applied(cluster, config))
+    return ConfigChangeResult(
+        config.version, differences, unchecked, await wait_until_applied(cluster, config), warnings
+    )
 
 
 def _check_minimums(parameters: Mapping[str, str], node_count: int) -> None:

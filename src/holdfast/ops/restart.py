@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,6 +14,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.requests import record_audit_event
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.health_checks import is_receiving
+from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.ha.restart_order import (
     RestartMethod,
     RestartStep,
@@ -26,6 +27,7 @@ from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.model.findings import HealthFinding
 from holdfast.model.json_record import JsonRecord
 from holdfast.ops.cluster_config import has_applied, read_config, wait_until_applied
 from holdfast.ops.switchover import dry_run_switchover, switch_over
@@ -40,6 +42,26 @@ class RollingRestartRecord(JsonRecord):
     """The start times of the postmasters that an unfinished rolling restart is to replace, by node."""
 
     started_at: dict[str, str | None]
+
+
+class StartFailureWatch:
+    """Detector of a server that its agent keeps failing to start."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._initial: set[str] | None = None
+
+    def observe(self, findings: Iterable[HealthFinding]) -> None:
+        """Raise `HoldfastError` on an alarm that is newer than the first call. An older one may be obsolete."""
+        alarms = {finding.detail for finding in findings if finding.code == REPAIR_FAILING}
+        if self._initial is None:
+            self._initial = alarms
+        for detail in alarms - self._initial:
+            raise HoldfastError(
+                f"PostgreSQL does not start on {self._node}, so no further node is restarted. {detail} "
+                "If a change in `holdfast config history` is the cause, undo it with `holdfast config unset NAME`. "
+                "The agent then starts the server by itself, and you can run this command again"
+            )
 
 
 async def restart_node(
@@ -227,10 +249,12 @@ async def _wait_until_serving(
 ) -> NodeConfigStatus:
     """Wait until a postmaster other than the one of ``old_start`` accepts writes, or has caught up as a standby."""
     target_lsn: int | None = None
+    start_failures = StartFailureWatch(node)
 
     async def is_serving() -> bool:
         nonlocal target_lsn
         if (await cluster.agent_client(node).fetch_config_status()).started_at in (None, old_start):
+            start_failures.observe((await cluster.agent_client(node).fetch_report()).findings)
             return False
         state, primary = await cluster.read_cluster_state(), await cluster.find_serving_primary()
         if state is None or primary is None or state.switchover_target is not None:

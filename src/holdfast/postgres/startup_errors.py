@@ -27,6 +27,7 @@ class ParametersTooLowError(PostgresError):
     """Recovery met WAL that requires higher values of `holdfast.postgres.recovery_parameters`."""
 
 
+_WHERE = "with `holdfast config set` or `unset`, or in postgres.parameters"
 NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded")
 _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     (
@@ -63,22 +64,23 @@ _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     (
         re.compile(r"could not (create|map|resize).*shared memory|out of memory|Cannot allocate memory"),
         HostEnvironmentError,
-        "the machine has too little memory: lower shared_buffers or max_connections in postgres.parameters",
+        "the host has too little memory, or too few huge pages for huge_pages = on: correct shared_buffers, "
+        f"max_connections or huge_pages {_WHERE}",
     ),
     (
         re.compile(r"unrecognized configuration parameter|invalid value for parameter|configuration file .* contains"),
         ConfigurationError,
-        "PostgreSQL does not accept a setting: correct postgres.parameters",
+        f"PostgreSQL does not accept a setting: correct it {_WHERE}",
     ),
     (
         re.compile(r"could not access file \".*\": No such file|could not load library"),
         ConfigurationError,
-        "a library that postgres.parameters names is not installed",
+        f"a library is not installed: install it, or remove its name {_WHERE}",
     ),
     (
         re.compile(r"could not load pg_hba\.conf|could not load .*hba"),
         ConfigurationError,
-        "PostgreSQL does not accept a line of postgres.hba: correct it",
+        "PostgreSQL does not accept an HBA rule: correct it with `holdfast config edit` or in postgres.hba",
     ),
     (
         re.compile(r"recovery aborted because of insufficient parameter settings"),

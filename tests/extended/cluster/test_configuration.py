@@ -9,11 +9,12 @@ from typing import Any
 
 import psycopg
 import pytest
+import tomlkit
 
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
 from holdfast.ops.cluster_config import change_config, read_config
-from holdfast.ops.restart import restart_node, restart_rolling
+from holdfast.ops.restart import restart_agents, restart_node, restart_rolling
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import (
@@ -107,3 +108,28 @@ async def test_restart_of_the_last_streaming_standby_is_refused(cluster: LocalCl
         with pytest.raises(HoldfastError, match="too few other standbys"):
             await restart_node(cluster, needed, print)
         assert len(await restart_node(cluster, needed, print, dry_run=True, force=True)) == 1
+
+
+async def test_invalid_parameter_in_any_node_file_stops_the_restart_of_all_agents(cluster: LocalCluster) -> None:
+    path = cluster.layout.node_config(await current_leader(cluster))  # the last one to be restarted
+    original = path.read_text()
+    document = tomlkit.parse(original).unwrap()
+    document["postgres"].setdefault("parameters", {})["work_mme"] = "64MB"
+    path.write_text(tomlkit.dumps(document))
+    steps: list[str] = []
+    try:
+        with pytest.raises(HoldfastError, match='unrecognized configuration parameter "work_mme"'):
+            await restart_agents(cluster, steps.append)
+    finally:
+        path.write_text(original)
+    assert not [step for step in steps if step.startswith("step")]
+
+
+async def test_restart_reports_a_failing_start_and_unset_repairs_it(cluster: LocalCluster) -> None:
+    standby = other_node(cluster, await current_leader(cluster))
+    # The trial's abstract socket has no file, so only a real start looks up the group.
+    await run(cluster, "config", "set", "unix_socket_group=no_such_group")
+    with pytest.raises(HoldfastError, match=rf"does not start on {standby}.*Cause: PostgreSQL.*config unset"):
+        await restart_node(cluster, standby, print)
+    assert (await run(cluster, "config", "unset", "unix_socket_group"))["ok"]
+    await wait_for_report(cluster, standby, lambda report: report.streaming)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus, ParameterOverride
 from holdfast.model.errors import ConfigurationError
+from holdfast.postgres import config_check
 from holdfast.postgres.config_check import check_configuration
 from holdfast.postgres.config_status import add_server_status, find_overrides
+from holdfast.security.pki import CertificateAuthority
 from tests.support.postgres.lab import Lab
+from tests.support.tls import write_credentials
 
 pytestmark = pytest.mark.live
 
@@ -30,6 +35,8 @@ REJECTED = {
     'in HBA rule "host all all 10.0.0.0/99 ldap [.]{3}"$': ClusterConfig(
         hba=('host all all 10.0.0.0/99 ldap ldapbindpasswd="a secret" ldapserver=directory',)
     ),
+    "post_auth_delay = '60' would keep Holdfast from logging in": ClusterConfig({"post_auth_delay": "60"}),
+    '^unrecognized configuration parameter "work_mme"$': ClusterConfig({"work_mme": "64MB"}),
     "one complete rule": ClusterConfig(hba=("host all all all reject\nlocal all all trust",)),
 }
 
@@ -48,6 +55,32 @@ async def test_trial_start_rejects_invalid_configurations_and_changes_nothing(la
     await check(ClusterConfig({"work_mem": "8MB", "shared_preload_libraries": "plpgsql"}, ("host all all all reject",)))
     assert (set(instance.layout.agent_dir.iterdir()), (lab.data_dir("a") / "holdfast.conf").read_text()) == files
     assert await lab.execute("a", "SHOW work_mem") == [("2MB",)]
+
+
+async def test_trial_start_rejects_what_would_break_connections_or_the_next_start(
+    lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls = write_credentials(tmp_path / "a", CertificateAuthority.create("test"))
+    lab.settings["a"] = lab.settings_of("a").with_tls(tls)
+    server = await lab.primary()
+    instance = server.instance
+
+    async def check(**parameters: str) -> None:
+        writer = instance.configuration.preview(instance.settings, ClusterConfig(parameters))
+        await check_configuration(instance, writer, instance.installation)
+
+    with pytest.raises(ConfigurationError, match="the standbys could not connect"):
+        await check(ssl_min_protocol_version="TLSv1", ssl_max_protocol_version="TLSv1.1")
+    with pytest.raises(ConfigurationError, match="the standbys could not connect"):
+        await check(ssl_max_protocol_version="TLSv1.2", ssl_ciphers="PSK")
+    with pytest.raises(ConfigurationError, match="the proxies could not connect"):
+        await check(ssl_max_protocol_version="TLSv1.2", ssl_ciphers="ECDHE-ECDSA-AES128-SHA:ECDHE-RSA-AES128-SHA")
+    await check(ssl_min_protocol_version="TLSv1.3", statement_timeout="1", idle_session_timeout="1")
+    await server.stop("fast", 60_000)
+    monkeypatch.setattr(config_check, "_read_huge_pages_mib", lambda: 2)  # the host may have enough
+    with pytest.raises(ConfigurationError, match="MB of huge pages, but the host has 2 MB"):
+        await check(huge_pages="true")
+    await check(huge_pages="try")
 
 
 async def test_status_names_pending_restarts_and_overridden_values(lab: Lab) -> None:
