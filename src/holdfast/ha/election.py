@@ -19,7 +19,7 @@ from holdfast.ha.actions import (
 )
 from holdfast.ha.candidate_selection import CandidateChoice, SelectionCriteria, choose_candidate, is_within_loss_limit
 from holdfast.ha.durability import WalLossLimit, get_loss_limit, is_async, is_lease_revoked
-from holdfast.ha.failover_blockers import FailoverBlocker, explain_prevote_failure
+from holdfast.ha.failover_blockers import FailoverBlocker, explain_prevote_failure, is_rebuilding
 from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import ObservedState
@@ -150,15 +150,20 @@ def _try_open_epoch(o: Observation, state: ClusterState, reason: str, summary: s
 
 
 def _find_blocker(o: Observation, state: ClusterState, since_ms: int) -> FailoverBlocker:
-    responding: dict[str, Member | None] = {
-        name: p.report.member
+    reports = {
+        name: p.report
         for name, p in o.peers.items()
         if p.report is not None and p.responded_ms is not None and p.responded_ms >= since_ms
         and name in state.data_nodes
     }  # fmt: skip
+    responding = {name: report.member for name, report in reports.items()}
+    rebuilding = {name for name, report in reports.items() if is_rebuilding(report)}
     if o.node in state.data_nodes:
         responding[o.node] = o.member
-    return explain_prevote_failure(state.committed, find_available_members(o, state, since_ms), responding, o.policy)
+    if o.rebuilding:
+        rebuilding.add(o.node)
+    available = find_available_members(o, state, since_ms)
+    return explain_prevote_failure(state.committed, available, responding, rebuilding, o.policy)
 
 
 def _is_reconnecting(peer: PeerState, state: ClusterState) -> bool:

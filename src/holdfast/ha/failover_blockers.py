@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from holdfast.config.policy import Policy
@@ -10,8 +10,11 @@ from holdfast.ha.durability import is_async
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import LeaderConfiguration, Member
+from holdfast.model.findings import Severity
+from holdfast.model.node_report import NodeReport
 
 DEGRADE_HINT = "`holdfast policy set durability=degrading` allows writes without a standby"
+_REBUILDING = "is being rewound or cloned"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,13 +36,31 @@ RespondingNodes = Mapping[str, Member | None]
 """Nodes whose agents respond, each with its data directory (None if it has no usable one)."""
 
 
+def has_alarm(report: NodeReport) -> bool:
+    return report.alarm is not None or any(finding.severity is Severity.ALARM for finding in report.findings)
+
+
+def is_rebuilding(report: NodeReport) -> bool:
+    """Return whether a rewind or clone is running on the node, or is being prepared and no alarm stands in its way."""
+    return report.observed_state == "rebuilding" or (report.goal_state == "rejoin" and not has_alarm(report))
+
+
 def explain_prevote_failure(
-    committed: LeaderConfiguration, available: frozenset[Member], responding: RespondingNodes, policy: Policy
+    committed: LeaderConfiguration,
+    available: frozenset[Member],
+    responding: RespondingNodes,
+    rebuilding: Collection[str],
+    policy: Policy,
 ) -> FailoverBlocker:
-    """Explain a failed pre-vote. ``available`` are the members that would join the election."""
+    """Explain a failed pre-vote.
+
+    ``available`` are the members that would join the election, and ``rebuilding`` the nodes being rewound or cloned.
+    """
     quorum, leader = committed.quorum, committed.leader
     committed_members = quorum.members | {leader}
-    missing = {m.node: describe_missing_member(m, responding) for m in sorted(committed_members - available)}
+    missing = {
+        m.node: describe_missing_member(m, responding, rebuilding) for m in sorted(committed_members - available)
+    }
     # If a node is present with its current data directory, its former one cannot return.
     present = {m.node for m in available & committed_members}
     text, nodes = ", ".join(missing.values()), tuple(name for name in missing if name not in present)
@@ -49,7 +70,7 @@ def explain_prevote_failure(
                 f"replication was asynchronous, and no standby is known to be close enough to {leader.node}: {text}"
             )
             hint = "or accept more data loss with `holdfast policy set max_failover_lag_bytes=`"
-            return FailoverBlocker(message, nodes, f"{format_restore_hint([leader.node])}, {hint}")
+            return FailoverBlocker(message, nodes, f"{format_restore_hint([leader.node], rebuilding)}, {hint}")
         member_names = sorted({m.node for m in quorum.members})
         needed_count = quorum.participants_needed
         requirement = (
@@ -58,16 +79,23 @@ def explain_prevote_failure(
             else leader.node
         )
         message = f"to preserve every acknowledged commit, {requirement} must be available: {text}"
-        return FailoverBlocker(message, nodes, f"{format_restore_hint(nodes)} (as many as required)")
+        # A rebuilt data directory does not count here, so waiting is the advice only if no other node can return.
+        intact = [name for name in nodes if name not in rebuilding]
+        hint = format_restore_hint(intact, () if intact else rebuilding)
+        return FailoverBlocker(message, nodes, f"{hint} (as many as required)")
     if not any(policy.is_promotable(m.node) for m in available):
         available_names = ", ".join(sorted(m.node for m in available))
         return FailoverBlocker(
             f"no available node is promotable by policy ({available_names}): {text}",
             nodes,
-            f"{format_restore_hint(nodes)}, or `holdfast policy set NODE.promotable=true`",
+            f"{format_restore_hint(nodes, rebuilding)}, or `holdfast policy set NODE.promotable=true`",
         )
     others = [name for name in responding if name not in {m.node for m in available}]
-    ineligible = {**missing, **{name: f"{name} cannot follow" for name in others if name not in missing}}
+    ineligible = missing | {
+        name: f"{name} {_REBUILDING if name in rebuilding else 'cannot follow'}"
+        for name in others
+        if name not in missing
+    }
     text, nodes = (
         ", ".join(ineligible.values()) or "there is no other node",
         tuple(name for name in ineligible if name not in present),
@@ -76,14 +104,16 @@ def explain_prevote_failure(
     standby = "a node in another zone" if zones.applies_to(available) else "another node"
     message = f"{_format_node_names(available)} could be promoted, but {standby} must confirm the first commit: {text}"
     return FailoverBlocker(
-        message, nodes, f"{format_restore_hint(nodes)}, or: {DEGRADE_HINT}" if nodes else DEGRADE_HINT
+        message, nodes, f"{format_restore_hint(nodes, rebuilding)}, or: {DEGRADE_HINT}" if nodes else DEGRADE_HINT
     )
 
 
-def describe_missing_member(member: Member, responding: RespondingNodes) -> str:
+def describe_missing_member(member: Member, responding: RespondingNodes, rebuilding: Collection[str]) -> str:
     node = member.node
     if node not in responding:
         return f"{node} does not answer"
+    if node in rebuilding:
+        return f"{node} {_REBUILDING}"
     current = responding[node]
     if current is None:
         return f"{node} has lost its data directory"
@@ -92,8 +122,14 @@ def describe_missing_member(member: Member, responding: RespondingNodes) -> str:
     return f"{node} cannot join an election"
 
 
-def format_restore_hint(nodes: Iterable[str]) -> str:
-    return f"restart with its existing data: {', '.join(nodes)}"
+def format_restore_hint(nodes: Iterable[str], rebuilding: Collection[str] = ()) -> str:
+    """Return the advice to wait for the ``rebuilding`` nodes, and then to restart the rest of ``nodes``."""
+    others = ", ".join(name for name in nodes if name not in rebuilding)
+    restart = f"restart with its existing data: {others}"
+    if not rebuilding:
+        return restart
+    wait = f"wait for {', '.join(sorted(rebuilding))} to rejoin, which needs no action"
+    return f"{wait}, or {restart}" if others else wait
 
 
 def _format_node_names(available: frozenset[Member]) -> str:

@@ -11,6 +11,8 @@ from holdfast.ha.failover_blockers import (
     describe_missing_member,
     explain_prevote_failure,
     format_restore_hint,
+    has_alarm,
+    is_rebuilding,
 )
 from holdfast.ha.failover_forecast import ClusterSnapshot, simulate_prevote
 from holdfast.model.cluster_state import EpochPhase, Member
@@ -73,15 +75,21 @@ def _find_sync_commit_blocker(snapshot: ClusterSnapshot, leader_report: NodeRepo
     streaming = {r.member for r in leader_report.replicas if r.state == "streaming"}
     if snapshot.cluster_state.phase is not EpochPhase.SERVING or len(quorum.members & streaming) >= quorum.num_sync:
         return None
-    responding = _find_responding_nodes(snapshot)
-    missing = {
-        m.node: f"{m.node} does not stream" if responding.get(m.node) == m else describe_missing_member(m, responding)
-        for m in sorted(quorum.members - streaming)
-    }
+    responding, rebuilding = _find_responding_nodes(snapshot), _find_rebuilding_nodes(snapshot)
+    missing, rebuilt = {}, set()
+    for member in sorted(quorum.members - streaming):
+        node, report = member.node, snapshot.reports.get(member.node)
+        if report is None or report.member is None or node in rebuilding:
+            missing[node] = describe_missing_member(member, responding, rebuilding)
+        elif report.member in quorum.members or has_alarm(report):
+            missing[node] = f"{node} does not stream"
+        else:
+            missing[node] = f"{node} was rewound or cloned and is catching up"
+            rebuilt.add(node)
     member_names = ", ".join(sorted(m.node for m in quorum.members))
     required = f"{quorum.num_sync} of {member_names}" if len(quorum.members) > 1 else member_names
     message = f"writes are blocked: {required} must confirm each commit: {', '.join(missing.values())}"
-    hint = format_restore_hint(missing)
+    hint = format_restore_hint(missing, rebuilding | rebuilt)
     may_degrade = snapshot.policy.allows_async_commit
     return FailoverBlocker(message, tuple(missing), hint if may_degrade else f"{hint}, or: {DEGRADE_HINT}")
 
@@ -111,10 +119,12 @@ def _find_majority_blocker(snapshot: ClusterSnapshot, leader: Member) -> Failove
 
 def _format_voter_hint(snapshot: ClusterSnapshot, missing_nodes: Collection[str], needed: int) -> str:
     nodes = [name for name in missing_nodes if name not in snapshot.cluster_state.witnesses]
+    rebuilding = _find_rebuilding_nodes(snapshot).intersection(nodes)
     witnesses = ", ".join(name for name in missing_nodes if name in snapshot.cluster_state.witnesses)
     if nodes and witnesses:
-        return f"{format_restore_hint(nodes)}, {'or' if needed == 1 else 'and'} start the witness {witnesses} again"
-    hint = format_restore_hint(nodes) if nodes else f"start the witness {witnesses} again"
+        conjunction = "or" if needed == 1 else "and"
+        return f"{format_restore_hint(nodes, rebuilding)}, {conjunction} start the witness {witnesses} again"
+    hint = format_restore_hint(nodes, rebuilding) if nodes else f"start the witness {witnesses} again"
     return f"{hint} (at least {needed} of them)" if needed < len(missing_nodes) else hint
 
 
@@ -125,13 +135,10 @@ def _find_prevote_blocker(snapshot: ClusterSnapshot, restored_nodes: Collection[
         m.node: m for m in (*sorted(committed.quorum.members), committed.leader) if m.node in restored_nodes
     }
     available, passes = simulate_prevote(snapshot, frozenset(committed_members.values()))
-    return (
-        None
-        if passes
-        else explain_prevote_failure(
-            committed, available, {**_find_responding_nodes(snapshot), **committed_members}, snapshot.policy
-        )
-    )
+    if passes:
+        return None
+    responding = {**_find_responding_nodes(snapshot), **committed_members}
+    return explain_prevote_failure(committed, available, responding, _find_rebuilding_nodes(snapshot), snapshot.policy)
 
 
 def _merge_blockers(snapshot: ClusterSnapshot, first: FailoverBlocker, second: FailoverBlocker) -> FailoverBlocker:
@@ -149,3 +156,8 @@ def _find_responding_nodes(snapshot: ClusterSnapshot) -> dict[str, Member | None
         for name, report in snapshot.reports.items()
         if report is not None and name in snapshot.cluster_state.data_nodes
     }
+
+
+def _find_rebuilding_nodes(snapshot: ClusterSnapshot) -> set[str]:
+    reports = map(snapshot.reports.get, snapshot.cluster_state.data_nodes)
+    return {report.node for report in reports if report is not None and is_rebuilding(report)}

@@ -12,6 +12,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import ProxyResponse, query_proxies
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.ha.durability import is_async
+from holdfast.ha.failover_blockers import has_alarm
 from holdfast.ha.failover_forecast import ClusterForecast, ClusterSnapshot, NodeReports, build_forecast
 from holdfast.ha.health_checks import HealthCondition, find_finding, is_receiving
 from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
@@ -228,8 +229,7 @@ def is_healthy(forecast_input: ClusterSnapshot) -> bool:
 
 
 def _is_participating(report: NodeReport, cluster_state: ClusterState) -> bool:
-    alarmed = report.alarm is not None or any(finding.severity is Severity.ALARM for finding in report.findings)
-    if alarmed or not report.dcs_connected:
+    if has_alarm(report) or not report.dcs_connected:
         return False
     if report.node == cluster_state.committed.leader.node:
         return report.status is ServerStatus.PRIMARY

@@ -10,6 +10,7 @@ from holdfast.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy,
 from holdfast.ha.failover_blockers import FailoverBlocker
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
+from holdfast.ha.state_table import GoalState, ObservedState
 from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Member, Quorum
 from holdfast.model.node_report import HealthState, NodeReport, ReplicaReport
 from holdfast.model.server_view import ServerStatus
@@ -162,3 +163,41 @@ def test_bootstrap_blocker_names_missing_node() -> None:
     blocker = find_blocker({"n2": fresh, "n3": None}, make_initial_state())
     assert blocker is not None
     assert blocker.missing_nodes == ("n1",)
+
+
+def rebuilding(node: Member) -> NodeReport:
+    return replace(without_data(node), observed_state=ObservedState.REBUILDING.value)
+
+
+@pytest.mark.parametrize(
+    ("standby", "description"),
+    [
+        (rebuilding(N2), "n2 is being rewound or cloned"),
+        (report(N2, streaming=False, goal_state=GoalState.REJOIN.value), "n2 is being rewound or cloned"),
+        (report(replace(N2, incarnation="0000000a"), streaming=False), "n2 was rewound or cloned and is catching up"),
+    ],
+)
+def test_blocked_writes_advise_waiting_in_each_phase_of_a_rejoin(standby: NodeReport, description: str) -> None:
+    blocker = find_blocker({"n1": leading(), "n2": standby, "n3": rebuilding(N3)})
+    assert blocker is not None
+    assert blocker.message.endswith(f"{description}, n3 is being rewound or cloned")
+    assert blocker.hint.startswith("wait for n2, n3 to rejoin, which needs no action, or: `holdfast policy set")
+
+
+def test_node_with_an_alarm_is_not_waited_for() -> None:
+    stuck = report(N2, streaming=False, goal_state=GoalState.REJOIN.value, alarm="x")
+    blocker = find_blocker({"n1": leading(), "n2": stuck, "n3": rebuilding(N3)})
+    assert blocker is not None
+    assert blocker.hint.startswith(
+        "wait for n3 to rejoin, which needs no action, or restart with its existing data: n2"
+    )
+
+
+def test_blocked_failover_advises_waiting_only_if_the_rebuilt_node_can_end_it() -> None:
+    pair = replace(make_state(), voters=("n1", "n2"), committed=LeaderConfiguration(N1, 1, Quorum(frozenset({N2}), 1)))
+    follower = find_blocker({"n1": rebuilding(N1), "n2": STANDBYS["n2"]}, pair)
+    assert follower is not None
+    assert "n1 is being rewound or cloned; wait for n1 to rejoin" in str(follower)
+    participant = find_blocker({"n2": rebuilding(N2), "n3": STANDBYS["n3"]})
+    assert participant is not None
+    assert "n2 is being rewound or cloned; restart with its existing data: n1 (" in str(participant)
