@@ -16,7 +16,8 @@ _HELP = {
     "remove": """Remove the standby or witness NAME from the cluster, whether or not it is running.
 
     Its server is stopped and its data is kept. Its slots, address and policy entry are deleted. The request is refused
-    for the primary, and for a node that the quorum or a failover needs.
+    for the primary, and for a node that the quorum or a failover needs. A name that is not a member is an error,
+    unless the event log records its removal.
     """,
     "reinit": """Replace the data of the standby NAME with a new clone of the primary, after taking a capture.
 

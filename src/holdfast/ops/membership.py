@@ -14,7 +14,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
 from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.node_report import NodeReport
 
 _POLL_INTERVAL_S = 0.2
@@ -24,6 +24,7 @@ _QUORUM_WAIT_S = 5.0
 
 async def plan_node_change(cluster: ClusterClient, operation: NodeOperation, node: str) -> list[str]:
     """Return a summary followed by the steps, and change nothing. Raises `HoldfastError` if it would be refused."""
+    await _check_name(cluster, operation, node)
     if await _needs_local_node(cluster, operation, node):
         return [
             f"add the node {node}",
@@ -37,6 +38,7 @@ async def change_node(
     cluster: ClusterClient, operation: NodeOperation, node: str, progress: Callable[[str], None], *, wait: bool = True
 ) -> str:
     """Request a change, wait for it across failovers, and describe the result. Raises `HoldfastError`."""
+    await _check_name(cluster, operation, node)
     is_starting = await _needs_local_node(cluster, operation, node)
     if is_starting:
         progress(f"starting the agent of {node}")
@@ -52,13 +54,33 @@ async def change_node(
     if operation is NodeOperation.REMOVE:
         await _submit(cluster, operation, node)  # returns once its address and policy entry are deleted
         await cluster.release_node(node)
-        result = f"{node} is removed and its data is kept" if was_voter else f"{node} is not a member"
+        result = f"{node} is removed and its data is kept" if was_voter else f"{node} is no longer a member"
     elif node in state.witnesses:
         result = f"{node} is a witness"
     else:
         result = await _wait_for_streaming(cluster, node, change, progress)
     await cluster.discover()
     return f"{result}; the voters are {', '.join(state.voters)}"
+
+
+async def _check_name(cluster: ClusterClient, operation: NodeOperation, node: str) -> None:
+    """Raise `ConfigurationError` unless the node is a member or is to become one, or its removal is being repeated."""
+    if operation is NodeOperation.ADD:
+        return
+    state = await cluster.read_cluster_state()
+    if state is None:
+        raise HoldfastError(f"cannot {operation.value} {node}: etcd has no cluster state: see `holdfast status`")
+    if node in state.voters or (state.node_change is not None and state.node_change.node == node):
+        return
+    if operation is NodeOperation.REMOVE and any(
+        event.kind in ("membership.requested", "membership.changed")
+        and (event.detail.get("operation"), event.detail.get("node")) == (operation.value, node)
+        for event in await cluster.events()
+    ):
+        return
+    raise ConfigurationError(
+        f"cannot {operation.value} {node}: it is not a member: name one of {', '.join(state.voters)}"
+    )
 
 
 async def _needs_local_node(cluster: ClusterClient, operation: NodeOperation, node: str) -> bool:

@@ -58,7 +58,9 @@ async def test_node_is_added_reinitialized_and_removed(sandbox: LocalCluster) ->
     assert await sandbox.agent_client("n4").fetch_captures()
 
     await send_request(sandbox, "/policy", {"nodes": {"n4": {"priority": 1}}})
+    assert "name one of n1, n2, n3, n4" in await run_node(sandbox, "remove", "n44", "--json", status=2)
     assert "its data is kept" in await run_node(sandbox, "remove", "n4")
+    assert "no longer a member" in await run_node(sandbox, "remove", "n4")
     assert (await read_cluster_state(sandbox)).voters == sandbox.layout.load().nodes == ("n1", "n2", "n3")
     assert "n4" not in (await sandbox.read_policy()).nodes
     assert await sandbox.dcs().get(DcsKeys(sandbox.name).address("n4")) is None

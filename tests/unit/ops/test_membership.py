@@ -1,0 +1,40 @@
+"""The names that `holdfast node remove` and `reinit` accept."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import pytest
+
+from holdfast.api.client import ClusterClient
+from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
+from holdfast.model.errors import ConfigurationError
+from holdfast.model.event import Event
+from holdfast.ops.membership import _check_name, change_node, plan_node_change
+from tests.support.ha.builders import make_state
+
+
+class StoredCluster:
+    """A cluster from which n4 was removed, and to which n5 is being added."""
+
+    async def read_cluster_state(self) -> ClusterState:
+        return make_state().with_node_change(NodeChange(NodeOperation.ADD, "n5"))
+
+    async def events(self) -> tuple[Event, ...]:
+        return (Event(0, "n1", "membership.changed", 1, None, {"operation": "remove", "node": "n4"}),)
+
+
+CLUSTER = cast("ClusterClient", StoredCluster())
+
+
+@pytest.mark.parametrize(("operation", "node"), [(NodeOperation.REMOVE, "n44"), (NodeOperation.REINIT, "n4")])
+async def test_unknown_name_is_invalid_input(operation: NodeOperation, node: str) -> None:
+    with pytest.raises(ConfigurationError, match="not a member: name one of n1, n2, n3"):
+        await change_node(CLUSTER, operation, node, print, wait=False)
+    with pytest.raises(ConfigurationError, match="not a member: name one of n1, n2, n3"):
+        await plan_node_change(CLUSTER, operation, node)
+
+
+@pytest.mark.parametrize("node", ["n3", "n4", "n5"])
+async def test_current_former_and_pending_members_can_be_removed(node: str) -> None:
+    await _check_name(CLUSTER, NodeOperation.REMOVE, node)
