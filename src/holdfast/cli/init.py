@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.output import echo, json_option, print_json
+
+if TYPE_CHECKING:
+    from holdfast.provision.operations import OutputPlan
+    from holdfast.provision.types import Host
 
 _HOST = "NAME[=ADDRESS][@ZONE]"
 
@@ -74,12 +80,8 @@ def init(
         plan = plan_new_cluster(directory, name or "main", hosts, certificates, password_file)
     if not dry_run:
         write_output(plan)
-    if not add and plan.inventory.dcs_member_name is None:
-        echo(
-            "WARNING: every certificate from ca.crt can act as an etcd member, because the members' certificates share "
-            f"no DNS name. Add one to them, or open port {plan.inventory.dcs_port + 1} only to the etcd hosts.",
-            err=True,
-        )
+    for warning in _list_warnings(plan, hosts):
+        echo(f"WARNING: {warning}", err=True)
     first, config = None if add else plan.inventory.bootstrap_node, directory / OPERATOR / "holdfast.toml"
     if as_json:
         result = {"directory": str(directory), "dry_run": dry_run, "bootstrap_node": first, "files": plan.list_paths()}
@@ -97,4 +99,28 @@ def init(
         if len(plan.inventory.list_names("node")) == 2:
             echo(
                 "With two nodes, writes wait after either fails, unless you `holdfast policy set durability=degrading`."
+            )
+
+
+def _list_warnings(plan: OutputPlan, hosts: list[Host]) -> Iterator[str]:
+    inventory = plan.inventory
+    if plan.is_new:
+        if inventory.dcs_member_name is None:
+            yield (
+                "every certificate from ca.crt can act as an etcd member, because the members' certificates share "
+                f"no DNS name. Add one to them, or open port {inventory.dcs_port + 1} only to the etcd hosts."
+            )
+        return
+    source = f"/etc/holdfast/agent.toml on {inventory.list_names('node')[0]}"
+    for name in (host.name for host in hosts if host.kind == "node"):
+        target = plan.directory / "hosts" / name / "config" / "agent.toml"
+        if inventory.is_adopted:
+            yield (
+                f"{name} has no HBA rules of its own, so it would refuse applications, also after a failover. Before "
+                f"you install it, copy hba, and require_tls if it is set, from [postgres] in {source} to {target}."
+            )
+        else:
+            yield (
+                f"{name} accepts passwords over TLS from any address. If you have narrowed postgres.hba in {source}, "
+                f"copy it to {target} before you install it."
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, ValidationError
@@ -32,9 +32,12 @@ def _normalize_address(text: str) -> str:
         address = ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
     except ValueError:
         raise ValueError("should be an IP address or a DNS name, without a port") from None
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        address = address.ipv4_mapped
     if (
         address.is_unspecified
         or address.is_multicast
+        or str(address) == "255.255.255.255"
         or (address.version == 6 and address.is_link_local)
         or "%" in text
     ):
@@ -55,6 +58,13 @@ class Host(Section):
     @property
     def has_dns_name(self) -> bool:
         return _DNS_NAME.fullmatch(self.address) is not None
+
+    @property
+    def is_loopback(self) -> bool:
+        """True for a loopback address, and for a name that is reserved for one (RFC 6761, section 6.3)."""
+        if self.has_dns_name:
+            return self.address == "localhost.localdomain" or self.address.rpartition(".")[2] == "localhost"
+        return ip_address(self.address).is_loopback
 
     def build_url(self, port: int) -> str:
         return f"https://[{self.address}]:{port}" if ":" in self.address else f"https://{self.address}:{port}"
@@ -126,6 +136,12 @@ def _validate_hosts(hosts: Sequence[Host]) -> None:
     for value, count in Counter(value for host in hosts for value in dict.fromkeys((host.name, host.address))).items():
         if count > 1:
             raise ConfigurationError(f"two hosts use {value}: give each host its own name and address")
+    loopback = [f"{host.name}={host.address}" for host in hosts if host.is_loopback]
+    if 0 < len(loopback) < len(hosts):
+        raise ConfigurationError(
+            f"the other hosts cannot connect to a loopback address ({', '.join(loopback)}): give each host's network "
+            "address, also for the host on which you run this command"
+        )
     if len({":" in host.address for host in hosts if not host.has_dns_name}) > 1:
         # A host would connect from an address that is neither in its certificate nor in pg_hba.conf.
         raise ConfigurationError("the hosts have both IPv4 and IPv6 addresses: use one family for all of them")

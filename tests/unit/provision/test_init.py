@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings, parse_client_settings, parse_settings
+from holdfast.model.errors import ConfigurationError
 from holdfast.provision.types import parse_host, plan_cluster
 from holdfast.security.pki import CertificateAuthority
 from tests.support.cli.runner import assert_refused, holdfast
@@ -54,11 +55,14 @@ def test_files_for_an_adoption_describe_the_existing_servers_and_start_no_agent(
     (tmp_path / "password").write_text("current\n")
     options = ("--adopt", "/srv/pg", "--superuser-password-file", tmp_path / "password")
     assert holdfast("init", tmp_path / "out", *HOSTS, *options).returncode == 0
-    assert holdfast("init", tmp_path / "out", "--add", "--node", "pg-3=10.0.4.10@a").returncode == 0
+    done = holdfast("init", tmp_path / "out", "--add", "--node", "pg-3=10.0.4.10@a", "--json")
+    assert done.returncode == 0
+    assert f"/etc/holdfast/agent.toml on pg-1 to {tmp_path}/out/hosts/pg-3/config/agent.toml" in done.stderr
     files = read_tree(tmp_path / "out" / "hosts")
     adopted, added = (parse_settings(files[f"{n}/config/agent.toml"], NodeSettings, "") for n in ("pg-1", "pg-3"))
     assert adopted.postgres.data_dir == Path("/srv/pg") != added.postgres.data_dir
     assert "hba" not in adopted.postgres.model_fields_set
+    assert added.postgres.hba == ()
     assert adopted.dcs.endpoints[0] == "https://10.0.1.10:12379"
     assert ":2379" not in files["pg-1/config/etcd.env"]
     assert files["pg-1/config/superuser"] == files["pg-3/config/superuser"] == "current\n"
@@ -140,3 +144,16 @@ def test_supplied_certificates_are_verified_and_used(tmp_path: Path) -> None:
     assert (done.returncode, "can act as an etcd member" in done.stderr) == (0, True)
     assert (tmp_path / "out/hosts/w/config/tls.crt").read_text() == (tmp_path / "w.crt").read_text()
     assert not (tmp_path / "out/ca").exists()
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["127.0.0.1", "127.0.1.1", "::1", "::ffff:127.0.0.1", "localhost", "0.0.0.0", "::", "224.0.0.1", "255.255.255.255"],
+)
+def test_address_that_the_other_hosts_cannot_reach_is_refused(address: str) -> None:
+    with pytest.raises(ConfigurationError, match="other hosts cannot connect"):
+        plan_cluster("main", [parse_host(text, "node") for text in ("b=10.0.0.2", "c=c.example.com", f"a={address}")])
+
+
+def test_all_hosts_may_use_loopback_addresses() -> None:
+    assert len(plan_cluster("main", [parse_host(f"n{i}=127.0.0.{i}", "node") for i in (1, 2, 3)]).hosts) == 3
