@@ -144,6 +144,8 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
             yield f"ISOLATED {node.name}: {node.isolated}", "yellow"
     for name, findings in (*((node.name, node.findings) for node in snapshot.nodes), *snapshot.findings.items()):
         for finding in findings:
+            if any(problem.startswith(f"{name}: ") and str(finding) in problem for problem in snapshot.problems):
+                continue  # the problem also names the log file
             style = "bold red" if finding.severity is Severity.ALARM else "yellow"
             yield f"{finding.severity.name} {name}: {finding}", style
     for text in sorted(

@@ -16,6 +16,7 @@ from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.ha.zone_forecast import ZoneLossForecast
+from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.node_report import CacheReport
 from holdfast.ops.status import ClusterStatus, NodeStatus
 
@@ -109,6 +110,14 @@ def test_problems_and_alarms_are_shown_once() -> None:
     lines = render(replace(STATUS, problems=(dead, alarm), nodes=nodes))
     assert dead in lines
     assert sum("ALARM" in line for line in lines) == 1
+
+
+def test_finding_that_is_also_a_problem_is_shown_once_for_each_node() -> None:
+    finding = HealthFinding("repair_failing", Severity.ALARM, "PostgreSQL fails to start", "No memory.", "Fix it.")
+    problem = f"n2: ALARM: {finding}; see /data/log"
+    nodes = tuple(replace(node, findings=(finding,)) for node in STATUS.nodes)
+    lines = render(replace(STATUS, problems=(problem,), nodes=nodes))
+    assert [line for line in lines if "ALARM" in line] == [f"ALARM n1: {finding}", problem]
 
 
 def test_proxy_restrictions_are_shown() -> None:
