@@ -42,6 +42,7 @@ class OmissionReason(StrEnum):
     SIZE_LIMIT = "size_limit"
     NO_SPACE = "no_space"
     TIMEOUT = "timeout"
+    NODE_NEEDED = "node_needed"
     VANISHED = "vanished"
     UNREADABLE = "unreadable"
     CHANGED = "changed"
@@ -62,7 +63,8 @@ _REASON_DESCRIPTIONS = {
     OmissionReason.SECRET: "excluded because it may contain a key or a password",
     OmissionReason.SIZE_LIMIT: "size limit exceeded (capture.max_bytes)",
     OmissionReason.NO_SPACE: "not enough free space (capture.directory)",
-    OmissionReason.TIMEOUT: "timed out (policy capture_timeout_s)",
+    OmissionReason.TIMEOUT: "could not be copied in the time left (policy capture_timeout_s)",
+    OmissionReason.NODE_NEEDED: "skipped because the cluster was waiting for this node",
     OmissionReason.VANISHED: "removed before it was copied",
     OmissionReason.UNREADABLE: "could not be read",
     OmissionReason.CHANGED: "changed while it was read",

@@ -385,6 +385,9 @@ def test_size_and_time_limits_are_enforced_and_reported(stopped: CaptureJob) -> 
     hurried = run_job(replace(stopped, identity="hurried", request=replace(stopped.request, timeout_s=0.0)))
     assert hurried.files == ()
     assert {one.reason for one in hurried.missing_items} == {OmissionReason.TIMEOUT}
+    request = replace(stopped.request, timeout_s=0.0, essentials_only=True)
+    urgent = run_job(replace(stopped, identity="urgent", request=request))
+    assert {one.reason for one in urgent.missing_items} == {OmissionReason.NODE_NEEDED}
 
 
 def test_include_data_files_copies_all_relations(stopped: CaptureJob) -> None:

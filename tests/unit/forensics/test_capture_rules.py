@@ -124,6 +124,8 @@ def test_omission_reason_names_exceeded_limit() -> None:
     log = CaptureCandidate("data/pg_wal/1", CaptureFileKind.DIVERGENT_WAL, 16 * MEBIBYTE)
     assert plan_capture([log], replace(UNLIMITED, max_bytes=MEBIBYTE)).omitted[0].reason is OmissionReason.SIZE_LIMIT
     assert plan_capture([log], replace(UNLIMITED, free_bytes=MEBIBYTE)).omitted[0].reason is OmissionReason.NO_SPACE
+    server_log = CaptureCandidate("server-log/a.log", CaptureFileKind.SERVER_LOG, MEBIBYTE)
+    assert plan_capture([server_log], UNLIMITED, essentials_only=True).omitted[0].reason is OmissionReason.NODE_NEEDED
     assert "capture.max_bytes" in OmissionReason.SIZE_LIMIT.description
     assert "capture.directory" in OmissionReason.NO_SPACE.description
     assert "capture_timeout_s" in OmissionReason.TIMEOUT.description

@@ -108,7 +108,7 @@ def _find_exclusion_reason(candidate: CaptureCandidate, *, essentials_only: bool
         return OmissionReason.SECRET
     if not candidate.requested:
         return OmissionReason.NOT_REQUESTED
-    return OmissionReason.TIMEOUT if essentials_only and candidate.kind not in ESSENTIAL_KINDS else None
+    return OmissionReason.NODE_NEEDED if essentials_only and candidate.kind not in ESSENTIAL_KINDS else None
 
 
 def _compute_remaining_space(limits: CaptureLimits, planned_bytes: int) -> tuple[int, OmissionReason]:

@@ -200,7 +200,8 @@ class CaptureWorker:
     ) -> bool:
         elapsed_s = time.monotonic() - self._started_s
         if not rules.fits_in_time(item, elapsed_s, self._read_bytes, self._job.request.timeout_s):
-            self._omit(item, OmissionReason.TIMEOUT)
+            is_urgent = self._job.request.essentials_only  # its time limit is not the policy's
+            self._omit(item, OmissionReason.NODE_NEEDED if is_urgent else OmissionReason.TIMEOUT)
             return False
         if item.kind is CaptureFileKind.DIAGNOSTICS and item.path.endswith(ENCRYPTED_SUFFIX):
             destination = replace(destination, encryptor=None)  # already encrypted
