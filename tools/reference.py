@@ -194,6 +194,9 @@ def render_commands_page() -> str:
         "# Commands",
         "",
         "In a clone of the repository, run them as `./holdfast`. `./holdfast test [pytest arguments]` runs the tests.",
+        "",
+        "Errors are text on standard error, also with `--json`: check the "
+        "[exit status](../admin/operations.md#exit-status).",
     ]
     for path, command in walk("holdfast", group):
         lines += command_lines(path, command)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from holdfast.cli import main
 from tests.support.cli.runner import holdfast
@@ -46,3 +47,10 @@ def test_sim_run_prints_json_and_writes_same_result_to_output(tmp_path: Path, se
     done = holdfast("sim", "run", *seeds, "--json", "--output", tmp_path / "result.json")
     assert json.loads(done.stdout)["seeds"] == 1
     assert (tmp_path / "result.json").read_text() == done.stdout
+
+
+@pytest.mark.parametrize("command", ["config set work_mem=1MB", "node remove n4", "policy show", "restart"])
+def test_error_is_text_on_standard_error_and_leaves_standard_output_empty(tmp_path: Path, command: str) -> None:
+    done = CliRunner().invoke(main, [*command.split(), "--config", str(tmp_path / "missing.toml"), "--json"])
+    assert (done.exit_code, done.stdout) == (2, "")
+    assert done.stderr.splitlines()[-1].startswith("Error: ")
