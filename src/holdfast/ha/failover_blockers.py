@@ -56,8 +56,7 @@ def explain_prevote_failure(
 
     ``available`` are the members that would join the election, and ``rebuilding`` the nodes being rewound or cloned.
     """
-    quorum, leader = committed.quorum, committed.leader
-    committed_members = quorum.members | {leader}
+    committed_members = committed.quorum.members | {committed.leader}
     missing = {
         m.node: describe_missing_member(m, responding, rebuilding) for m in sorted(committed_members - available)
     }
@@ -65,24 +64,7 @@ def explain_prevote_failure(
     present = {m.node for m in available & committed_members}
     text, nodes = ", ".join(missing.values()), tuple(name for name in missing if name not in present)
     if not has_enough_participants(committed, available):
-        if is_async(quorum):
-            message = (
-                f"replication was asynchronous, and no standby is known to be close enough to {leader.node}: {text}"
-            )
-            hint = "or accept more data loss with `holdfast policy set max_failover_lag_bytes=`"
-            return FailoverBlocker(message, nodes, f"{format_restore_hint([leader.node], rebuilding)}, {hint}")
-        member_names = sorted({m.node for m in quorum.members})
-        needed_count = quorum.participants_needed
-        requirement = (
-            f"{leader.node}, or {needed_count} of {', '.join(member_names)}"
-            if needed_count <= len(member_names)
-            else leader.node
-        )
-        message = f"to preserve every acknowledged commit, {requirement} must be available: {text}"
-        # A rebuilt data directory does not count here, so waiting is the advice only if no other node can return.
-        intact = [name for name in nodes if name not in rebuilding]
-        hint = format_restore_hint(intact, () if intact else rebuilding)
-        return FailoverBlocker(message, nodes, f"{hint} (as many as required)")
+        return _explain_missing_participants(committed, text, nodes, rebuilding)
     if not any(policy.is_promotable(m.node) for m in available):
         available_names = ", ".join(sorted(m.node for m in available))
         return FailoverBlocker(
@@ -106,6 +88,26 @@ def explain_prevote_failure(
     return FailoverBlocker(
         message, nodes, f"{format_restore_hint(nodes, rebuilding)}, or: {DEGRADE_HINT}" if nodes else DEGRADE_HINT
     )
+
+
+def _explain_missing_participants(
+    committed: LeaderConfiguration, text: str, nodes: tuple[str, ...], rebuilding: Collection[str]
+) -> FailoverBlocker:
+    # A rebuilt data directory is no participant, so waiting is the advice only if no other node can return.
+    quorum, leader = committed.quorum, committed.leader.node
+    intact = [name for name in ((leader,) if is_async(quorum) else nodes) if name not in rebuilding]
+    restore_hint = format_restore_hint(intact, () if intact else rebuilding)
+    if is_async(quorum):
+        message = f"replication was asynchronous, and no standby is known to be close enough to {leader}: {text}"
+        hint = "or accept more data loss with `holdfast policy set max_failover_lag_bytes=`"
+        return FailoverBlocker(message, nodes, f"{restore_hint}, {hint}")
+    member_names = sorted({m.node for m in quorum.members})
+    needed_count = quorum.participants_needed
+    requirement = (
+        f"{leader}, or {needed_count} of {', '.join(member_names)}" if needed_count <= len(member_names) else leader
+    )
+    message = f"to preserve every acknowledged commit, {requirement} must be available: {text}"
+    return FailoverBlocker(message, nodes, f"{restore_hint} (as many as required)")
 
 
 def describe_missing_member(member: Member, responding: RespondingNodes, rebuilding: Collection[str]) -> str:
