@@ -10,7 +10,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.ha import actions as a
 from holdfast.ha.discard_wal import is_removal_blocked
 from holdfast.ha.observation import Observation
-from holdfast.ha.state_table import NodeDecision, ObservedState
+from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.server_view import RESTART_REQUESTED
@@ -57,6 +57,8 @@ class ActionBackoff:
         if phase != self._phase:
             self._phase = phase
             self._attempts = {kind: entry for kind, entry in self._attempts.items() if kind not in _REPAIRS}
+        if decision.goal_state is GoalState.REINIT and not self._attempts.get(a.Clone, _Attempts()).failed:
+            self._attempts.pop(a.Clone, None)  # a requested clone does not mean that the previous one had no effect
         if not _is_steady(o, decision):
             self._steady_since_ms = None
         elif self._steady_since_ms is None:

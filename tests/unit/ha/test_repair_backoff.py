@@ -9,7 +9,7 @@ from holdfast.ha import actions as a
 from holdfast.ha.election import find_available_members
 from holdfast.ha.observation import Observation
 from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, ActionBackoff, ActionType, find_blocked_rebuild
-from holdfast.ha.state_table import decide
+from holdfast.ha.state_table import GoalState, decide
 from holdfast.model.cluster_state import EpochPhase, Quorum
 from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import N1, N2, NOW_MS, TIMEOUTS, at, make_state, observation, peer, standby
@@ -44,6 +44,17 @@ def test_second_clone_waits_and_raises_the_alarm() -> None:
     backoff = ActionBackoff(TIMEOUTS)
     assert repeat(backoff, a.Clone, 3) == [0, TIMEOUTS.rejoin_timeout_ms, 2 * TIMEOUTS.rejoin_timeout_ms]
     assert backoff.alarm == (a.Clone, 2)
+
+
+def test_requested_clone_is_delayed_only_by_a_failure() -> None:
+    backoff, requested = ActionBackoff(TIMEOUTS), replace(decide(STOPPED), goal_state=GoalState.REINIT)
+    backoff.observe(STOPPED, decide(STOPPED))
+    backoff.record_success(a.Clone)
+    backoff.observe(STOPPED, requested)
+    assert (backoff.admit(a.Clone, NOW_MS), backoff.alarm) == (True, None)
+    backoff.record_failure(a.Clone, NOW_MS, "disk full")
+    backoff.observe(STOPPED, requested)
+    assert not backoff.admit(a.Clone, NOW_MS)
 
 
 def test_other_actions_are_never_delayed_by_their_success() -> None:
