@@ -13,14 +13,16 @@ from aiohttp import web
 
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
-from holdfast.model.role_lookup import ROLE_PATH, HbaRule, RoleLookup
+from holdfast.model.role_lookup import ROLE_PATH, HbaRule, RoleAccess, RoleLookup
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 
 _ROLE_QUERY: Final = """
 WITH RECURSIVE wanted AS (SELECT * FROM pg_authid WHERE rolname = %s::text AND rolcanlogin),
      groups (id) AS (SELECT oid FROM wanted UNION SELECT roleid FROM pg_auth_members JOIN groups ON member = id)
-SELECT rolpassword, extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_get_userbyid(id)::text FROM groups)
+SELECT rolpassword, extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_get_userbyid(id)::text FROM groups),
+       ARRAY(SELECT datname::text FROM pg_database d WHERE NOT has_database_privilege(wanted.oid, d.oid, 'CONNECT')),
+       ARRAY(SELECT datname::text FROM pg_database WHERE NOT datallowconn)
   FROM wanted
 """
 """Unlike pg_has_role(), HBA rules do not take a superuser for a member of every role."""
@@ -47,9 +49,11 @@ class RoleReader:
                 self._rows, self._rules = rows, _build_rules(rows)
         elif self._rows is None:  # otherwise keep the last valid rules, as the server does
             raise PostgresError("pg_hba.conf has an invalid line: see the column error of pg_hba_file_rules")
-        ((secret, until_s, member_of),) = await session.fetch(_ROLE_QUERY, (name,)) or [(None, None, ())]
+        roles = await session.fetch(_ROLE_QUERY, (name,))
+        secret, until_s, member_of, denied, closed = roles[0] if roles else (None, None, (), (), ())
+        access = RoleAccess(member_of=member_of, denied_databases=denied, closed_databases=closed)
         until_s = None if until_s in (None, math.inf) else max(until_s, 0)  # JSON has no infinity
-        return RoleLookup(secret=secret, valid_until_s=until_s, member_of=member_of, hba_rules=self._rules)
+        return RoleLookup(secret=secret, valid_until_s=until_s, access=access, hba_rules=self._rules)
 
 
 def build_role_route(instance: Instance | None) -> ServiceRoute:

@@ -31,12 +31,23 @@ class HbaRule(BaseModel, frozen=True):
     options: tuple[str, ...] = ()
 
 
+class RoleAccess(BaseModel, frozen=True):
+    """What a login checks besides the password. PostgreSQL cannot check it for a client of a pooled connection."""
+
+    member_of: frozenset[str] = frozenset()
+    """The role itself and the roles of which it is a direct or indirect member."""
+    denied_databases: frozenset[str] = frozenset()
+    """The databases on which the role lacks the CONNECT privilege."""
+    closed_databases: frozenset[str] = frozenset()
+    """The databases with ``ALLOW_CONNECTIONS false``."""
+
+
 class RoleLookup(BaseModel, frozen=True):
     """A role's credentials and the server's HBA rules. ``secret`` is null if the role cannot log in with a password."""
 
     secret: str | None = Field(repr=False)
     valid_until_s: float | None
-    member_of: frozenset[str]
+    access: RoleAccess
     hba_rules: tuple[HbaRule, ...]
 
 
@@ -50,6 +61,11 @@ class LoginAttempt:
     member_of: frozenset[str]
     is_encrypted: bool
     has_verified_certificate: bool = False
+
+
+def truncate_name(name: str) -> str:
+    """Return a name from a startup message as PostgreSQL interprets it."""
+    return name.encode()[:NAME_BYTES_MAX].decode(errors="replace")
 
 
 def find_hba_refusal(rules: tuple[HbaRule, ...], attempt: LoginAttempt) -> str | None:
@@ -97,7 +113,7 @@ def _match_any(results: set[bool | None]) -> bool | None:
 
 
 def _match_database(entry: str, attempt: LoginAttempt) -> bool | None:
-    database = attempt.database.encode()[:NAME_BYTES_MAX].decode(errors="replace")
+    database = truncate_name(attempt.database)
     if entry.startswith("/") or entry == database == "replication":  # the view omits the quotes of "replication"
         return None
     if entry == "sameuser":

@@ -18,7 +18,7 @@ from holdfast.config.policy import ReadRoute
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.role_lookup import LoginAttempt, find_hba_refusal
+from holdfast.model.role_lookup import LoginAttempt, RoleAccess, find_hba_refusal, truncate_name
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.scram import AuthenticationError, ChannelBindingError, ScramServer
 from holdfast.pgwire.startup import (
@@ -397,7 +397,7 @@ class ProxyClient(asyncio.Protocol):
         if self._endpoint.routing.auth_token is None:
             return users
         tls = self._transport and self._transport.get_extra_info("ssl_object")
-        host, member_of = parse_host(self._address), users.get_memberships(login.user) or frozenset()
+        host, member_of = parse_host(self._address), (users.get_access(login.user) or RoleAccess()).member_of
         attempt = LoginAttempt(host, login.user, login.database, member_of, bool(tls), bool(tls and tls.getpeercert()))
         if (reason := find_hba_refusal(users.hba_rules, attempt)) is None:
             return users
@@ -410,6 +410,15 @@ class ProxyClient(asyncio.Protocol):
         )
         hint = "The proxy applies the server's rules to the client's address. Its log names the line."
         raise _LoginRejectedError(m.fatal("28000", text, hint=hint))
+
+    def _check_database_access(self, login: StartupMessage) -> None:
+        """Refuse what PostgreSQL refuses after authentication, because the client may get a pooled connection."""
+        access, database = self._context.users.get_access(login.user) or RoleAccess(), truncate_name(login.database)
+        if database in access.closed_databases:
+            raise _LoginRejectedError(m.fatal("55000", f'database "{database}" is not currently accepting connections'))
+        if database in access.denied_databases:
+            text = f'permission denied for database "{database}"'
+            raise _LoginRejectedError(m.fatal("42501", text, detail="User does not have CONNECT privilege."))
 
     async def _authenticate(self, login: StartupMessage) -> None:
         self._check_client_limit(login)
@@ -468,6 +477,7 @@ class ProxyClient(asyncio.Protocol):
             return
         if not self._endpoint.databases.accepts_logins(login.database):
             raise _LoginRejectedError(m.fatal("57P03", f'database "{login.database}" is disabled', hint=_ENABLE_HINT))
+        self._check_database_access(login)
         session = create_session(self, self._endpoint, login, process_id, secret)
         key_parameters = {name: value for name, value in login.parameters.items() if name != _APPLICATION_NAME}
         key = (self._endpoint.kind, tuple(sorted(key_parameters.items())))

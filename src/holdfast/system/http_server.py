@@ -317,8 +317,8 @@ def _not_found() -> web.Response:
 
 def _forbidden(route: HttpRoute) -> web.Response:
     message = (
-        f"permission denied: {route.method} {API_PREFIX}{route.path} needs the operator right, but the token is "
-        "read-only. Use the token in the agents' api.token_file"
+        f"permission denied: {route.method} {API_PREFIX}{route.path} needs the operator right, which the token "
+        "lacks. Use the token in the agents' api.token_file"
     )
     return web.json_response({"ok": False, "message": message}, status=403)
 

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from holdfast.agent.role_lookup import RoleReader
 from holdfast.model.cluster_state import NodeRecord, NodeState
-from holdfast.model.role_lookup import ROLE_PATH
+from holdfast.model.role_lookup import ROLE_PATH, RoleAccess
 from holdfast.postgres.session import SuperuserSession
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
@@ -94,6 +94,23 @@ async def test_role_changes_apply_to_the_next_login(agent: AgentRoute, cluster: 
     assert REFUSED in await login_error(cluster, user="ü&" * 3000)
 
 
+async def test_database_privileges_apply_despite_pooled_connections(agent: AgentRoute, cluster: Cluster) -> None:
+    await agent.start_proxy(pool_mode="transaction")
+    tenant = NEWCOMER | {"dbname": "tenant"}
+    agent.server.query("create database tenant")
+    try:
+        await log_in(cluster, **tenant)
+        agent.server.query("revoke connect on database tenant from public")
+        assert 'permission denied for database "tenant"' in await login_error(cluster, **tenant)
+        assert REFUSED in await login_error(cluster, **tenant | {"password": "wrong"})
+        agent.server.query("grant connect on database tenant to staff")
+        await log_in(cluster, **tenant)
+        agent.server.query("alter database tenant allow_connections false")
+        assert "not currently accepting connections" in await login_error(cluster, **tenant)
+    finally:
+        agent.server.query("drop database tenant with (force)")
+
+
 async def test_rules_apply_to_the_forwarded_address(agent: AgentRoute, cluster: Cluster) -> None:
     await agent.start_proxy(users_file=None, proxy_protocol_networks=("127.0.0.1",), **tls_settings(cluster))
     async with load_balancer(cluster.write_port, V1) as port:
@@ -135,7 +152,8 @@ async def test_logins_during_a_failover(agent: AgentRoute, cluster: Cluster) -> 
         assert REFUSED in await login_error(cluster, password=PASSWORD + "x")
     assert not first_login.done()
     await agent.publish("standby", NodeState.STANDBY)
-    await until(lambda: proxy.users.get_memberships("newcomer") == frozenset({"newcomer", "team", "staff"}))
+    await until(lambda: proxy.users.get_access("newcomer") is not None)
+    assert (proxy.users.get_access("newcomer") or RoleAccess()).member_of == {"newcomer", "team", "staff"}
     first_login.cancel()
     await asyncio.gather(first_login, return_exceptions=True)
 

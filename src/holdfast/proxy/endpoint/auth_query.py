@@ -153,7 +153,7 @@ class AuthQueryRunner:
         task.add_done_callback(finish)
 
     def _is_cached(self, name: str) -> bool:
-        if self._endpoint.routing.auth_token is not None and self._endpoint.users.get_memberships(name) is None:
+        if self._endpoint.routing.auth_token is not None and self._endpoint.users.get_access(name) is None:
             return False  # keys from an online restart are not enough to apply HBA rules
         return self._endpoint.users.get_cache_age_s(name) <= self._endpoint.settings.proxy.auth_cache_ttl_s
 
@@ -165,7 +165,7 @@ class AuthQueryRunner:
     async def _run_query(self, name: str, query: _PendingAuthQuery, login_throttle: LoginThrottle) -> None:
         await login_throttle.wait()  # lets simultaneous logins join this query
         is_cached, timeouts = self._is_cached(name), self._endpoint.settings.timeouts
-        token, member_of = self._endpoint.routing.auth_token, None
+        token, access = self._endpoint.routing.auth_token, None
         # A second agent must get its turn after the first one has timed out.
         cached_timeout_ms = timeouts.server_connect_timeout_ms * (1 if token is None else 2)
         try:
@@ -178,7 +178,7 @@ class AuthQueryRunner:
                         self._mark_sent(name, query)
                         timeout_ms = timeouts.server_connect_timeout_ms
                         role = await self._agents.fetch(name, token, timeout_ms, retry=not is_cached)
-                        secret, member_of = role.secret, role.member_of
+                        secret, access = role.secret, role.access
                         valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
                         self._endpoint.users.hba_rules = role.hba_rules
         except (HoldFailedError, TimeoutError) as ended:
@@ -196,7 +196,7 @@ class AuthQueryRunner:
             return
         self._last_error = ""
         try:
-            self._endpoint.users.update_queried_user(name, secret, valid_until_s, member_of)
+            self._endpoint.users.update_queried_user(name, secret, valid_until_s, access)
         except ConfigurationError as error:
             self._log_limit.write(
                 log.warning, "auth_query.unusable_secret", port=self._endpoint.kind, reason=str(error)

@@ -17,7 +17,7 @@ import structlog
 
 from holdfast.config.settings import ListenerSettings
 from holdfast.model.errors import ConfigurationError
-from holdfast.model.role_lookup import HbaRule
+from holdfast.model.role_lookup import HbaRule, RoleAccess
 from holdfast.pgwire.scram import ITERATIONS, ScramKeys, ScramSecret, derive_keys
 from holdfast.proxy.net.limits import CACHED_USERS_MAX, KEYS_PER_CACHED_USER_MAX
 
@@ -42,8 +42,8 @@ class UserCredentials:
     """Expiry of the password, as a Unix time."""
     fetched_s: float = 0.0
     """Monotonic time of the authentication query that returned these credentials."""
-    member_of: frozenset[str] | None = None
-    """The roles that HBA rules count the user in, if an agent has reported them."""
+    access: RoleAccess | None = None
+    """The user's memberships and privileges, if an agent has reported them."""
 
 
 class UserRegistry:
@@ -165,7 +165,7 @@ class UserRegistry:
                 yield name, list(user.keys.values())
 
     def update_queried_user(
-        self, name: str, text: str | None, valid_until_s: float = math.inf, member_of: frozenset[str] | None = None
+        self, name: str, text: str | None, valid_until_s: float = math.inf, access: RoleAccess | None = None
     ) -> None:
         """Store the result of an authentication query. ``text`` is None if the user or the password does not exist.
 
@@ -180,7 +180,7 @@ class UserRegistry:
             user = self._queried_users[name] = fetched
         elif fetched.password is None or fetched.password != user.password:  # otherwise keep the derived secret
             user.password, user.secret = fetched.password, fetched.secret
-        user.valid_until_s, user.fetched_s, user.member_of = valid_until_s, time.monotonic(), member_of
+        user.valid_until_s, user.fetched_s, user.access = valid_until_s, time.monotonic(), access
         self._cache_user(name, user)
 
     def import_keys(self, name: str, keys: ScramKeys) -> None:
@@ -206,10 +206,10 @@ class UserRegistry:
         user = self._cached_users.get(name)
         return time.monotonic() - user.fetched_s if user is not None else math.inf
 
-    def get_memberships(self, name: str) -> frozenset[str] | None:
-        """Return the `UserCredentials.member_of` of a cached user, even if the password has expired."""
+    def get_access(self, name: str) -> RoleAccess | None:
+        """Return the `UserCredentials.access` of a cached user, even if the password has expired."""
         user = self._cached_users.get(name)
-        return user.member_of if user is not None else None
+        return user.access if user is not None else None
 
     def clear_cache(self) -> None:
         self._cached_users.clear()
