@@ -134,7 +134,7 @@ async def test_samenet_stands_for_the_networks_of_the_server(agent: AgentRoute, 
 
 async def test_standby_agent_answers_while_the_primary_agent_is_down(agent: AgentRoute, cluster: Cluster) -> None:
     await cluster.record(agent.server, NodeState.PRIMARY, 1)  # with an agent URL that refuses connections
-    await agent.publish("standby", NodeState.STANDBY)
+    await agent.publish("n2", NodeState.STANDBY)
     await agent.start_proxy()
     await log_in(cluster, **NEWCOMER)
     agent.server.query("alter role newcomer nologin")
@@ -151,7 +151,7 @@ async def test_logins_during_a_failover(agent: AgentRoute, cluster: Cluster) -> 
     async with await cluster.connect(), await cluster.connect(user="operator", password="secret", dbname="pgbouncer"):
         assert REFUSED in await login_error(cluster, password=PASSWORD + "x")
     assert not first_login.done()
-    await agent.publish("standby", NodeState.STANDBY)
+    await agent.publish("n2", NodeState.STANDBY)
     await until(lambda: proxy.users.get_access("newcomer") is not None)
     assert (proxy.users.get_access("newcomer") or RoleAccess()).member_of == {"newcomer", "team", "staff"}
     first_login.cancel()
