@@ -61,7 +61,7 @@ def init(
     commands, and DIRECTORY/reader those that change nothing.
     """
     from holdfast.provision.operations import plan_added_hosts, plan_new_cluster, write_output
-    from holdfast.provision.types import OPERATOR, parse_host
+    from holdfast.provision.types import parse_host
 
     hosts = [*(parse_host(text, "node") for text in nodes), *(parse_host(text, "witness") for text in witnesses)]
     if not hosts:
@@ -82,7 +82,7 @@ def init(
         write_output(plan)
     for warning in _list_warnings(plan, hosts):
         echo(f"WARNING: {warning}", err=True)
-    first, config = None if add else plan.inventory.bootstrap_node, directory / OPERATOR / "holdfast.toml"
+    first = None if add else plan.inventory.bootstrap_node
     if as_json:
         result = {"directory": str(directory), "dry_run": dry_run, "bootstrap_node": first, "files": plan.list_paths()}
         print_json(plan.inventory.model_dump(mode="json") | result)
@@ -90,16 +90,22 @@ def init(
         for path in plan.list_paths():
             echo(f"would write {directory / path}")
     else:
-        echo(f"Wrote {directory}. It contains the cluster's secrets; keep it to add hosts later.")
-        for host in hosts:
-            script = "install.sh --bootstrap" if host.name == first else "install.sh"
-            echo(f"  Copy {directory / 'hosts' / host.name} to {host.address}, and run {script} there as root.")
-        command = f"{'node add NAME' if add else 'status'} --config {config}"
-        echo(f"Then: holdfast {'adopt --dry-run, on the primary' if data_dir else command}")
-        if len(plan.inventory.list_names("node")) == 2:
-            echo(
-                "With two nodes, writes wait after either fails, unless you `holdfast policy set durability=degrading`."
-            )
+        _print_next_steps(directory, plan, hosts, first, is_adoption=data_dir is not None)
+
+
+def _print_next_steps(
+    directory: Path, plan: OutputPlan, hosts: list[Host], first: str | None, *, is_adoption: bool
+) -> None:
+    from holdfast.provision.types import OPERATOR
+
+    echo(f"Wrote {directory}. It contains the cluster's secrets; keep it to add hosts later.")
+    for host in hosts:
+        script = "install.sh --bootstrap" if host.name == first else "install.sh"
+        echo(f"  Copy {directory / 'hosts' / host.name} to {host.address}, and run {script} there as root.")
+    command = f"{'status' if plan.is_new else 'node add NAME'} --config {directory / OPERATOR / 'holdfast.toml'}"
+    echo(f"Then: holdfast {'adopt --dry-run, on the primary' if is_adoption else command}")
+    if len(plan.inventory.list_names("node")) == 2:
+        echo("With two nodes, writes wait after either fails, unless you `holdfast policy set durability=degrading`.")
 
 
 def _list_warnings(plan: OutputPlan, hosts: list[Host]) -> Iterator[str]:
