@@ -95,20 +95,23 @@ async def test_paused_standby_is_reported_and_refused_as_switchover_target(clust
     try:
         await wait_for_findings(cluster, (standby, "replay_paused"))
         assert (await get(cluster, standby, "/replica"))[0] == 503
-        with pytest.raises(HoldfastError, match="WAL replay is paused"):
-            await rehearse_until_refused(cluster, standby)
+        await wait_for_switchover_refusal(cluster, standby, "WAL replay is paused")
     finally:
         await execute(cluster, standby, "SELECT pg_wal_replay_resume()")
     await wait_for_findings(cluster)
     assert (await get(cluster, standby, "/replica"))[0] == 200
 
 
-async def rehearse_until_refused(cluster: LocalCluster, target: str) -> None:
-    """Repeat the dry run, because the primary's agent sees a finding only at its next poll."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
+async def wait_for_switchover_refusal(cluster: LocalCluster, target: str, reason: str) -> None:
+    """Repeat the dry run, because the primary's agent sees a finding begin or end only at its next poll."""
+    deadline, refusal = asyncio.get_running_loop().time() + DEADLINE_S, ""
+    while reason not in refusal:
+        assert asyncio.get_running_loop().time() < deadline, refusal
+        await asyncio.sleep(0.1)
+        try:
             await dry_run_switchover(cluster, target)
-            await asyncio.sleep(0.1)
+        except HoldfastError as error:
+            refusal = str(error)
 
 
 async def test_frozen_receiver_frozen_replay_and_failing_archiver_are_reported(cluster: LocalCluster) -> None:
