@@ -119,7 +119,8 @@ class Cluster:
         await self.record(server, NodeState.PRIMARY, epoch)
         leader = LeaderConfiguration(member(server.name), epoch, NO_QUORUM)
         if self.state is None:
-            await self.write(ClusterState("main", "c" * 32, "1", epoch, EpochPhase.SERVING, None, ("n1", "n2"), leader))
+            nodes = ("n1", "n2", "n3")
+            await self.write(ClusterState("main", "c" * 32, "1", epoch, EpochPhase.SERVING, None, nodes, leader))
         else:
             cluster_state = replace(self.state, epoch=epoch, phase=EpochPhase.ELECTING, candidate=None)
             await self.write(cluster_state.with_leader(member(server.name), NO_QUORUM))
