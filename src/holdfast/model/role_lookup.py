@@ -32,7 +32,7 @@ class HbaRule(BaseModel, frozen=True):
 
 
 class RoleAccess(BaseModel, frozen=True):
-    """What a login checks besides the password. PostgreSQL cannot check it for a client of a pooled connection."""
+    """The memberships and privileges that a login needs. PostgreSQL does not check them for a pooled connection."""
 
     member_of: frozenset[str] = frozenset()
     """The role itself and the roles of which it is a direct or indirect member."""
