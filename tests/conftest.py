@@ -11,8 +11,10 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
+import structlog
 from hypothesis import settings
 
 from tools.launcher import build_cache
@@ -110,6 +112,20 @@ def _freeze_heap(request: pytest.FixtureRequest) -> None:
     if request.path.relative_to(_TESTS).parts[0] in _FAST_TIERS:
         gc.collect()
         gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _restore_logging() -> Iterator[None]:
+    """Undo the log configuration of a command that ran in this process, which would hide messages from later tests."""
+    configure, saved = structlog.configure, structlog.get_config()
+
+    def configure_without_cache(**options: Any) -> None:
+        options["cache_logger_on_first_use"] = False  # a cached logger would keep its level
+        configure(**options)
+
+    with mock.patch.object(structlog, "configure", configure_without_cache):
+        yield
+    configure(**saved)
 
 
 @pytest.fixture
