@@ -115,9 +115,11 @@ async def test_workload_counts_errors_and_reports_setup_failures(open_path: Path
         with pytest.raises(HoldfastError, match="did not appear on the read-only port"):
             await nowhere.setup()
         oversized = workload_on(server.dsn, idle=300)
+        tasks_before = asyncio.all_tasks()
         with pytest.raises(HoldfastError, match="max_connections"):
             await oversized.start()
         await oversized.close()
+        assert asyncio.all_tasks() <= tasks_before
     finally:
         await workload.close()
         server.kill()

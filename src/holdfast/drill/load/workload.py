@@ -179,19 +179,25 @@ class Workload:
         self._tasks += [
             asyncio.create_task(c.run()) for c in (*self._readers, *self._primary_readers, *self.ledger_clients)
         ]
-        slots = asyncio.Semaphore(MAX_CONCURRENT_IDLE_CONNECTS)
+        sessions = iter(self._idle)
+        errors: list[psycopg.Error] = []
 
-        async def open_one(session: IdleSession) -> None:
-            async with slots:
-                await session.open()
+        async def open_sessions() -> None:
+            while not errors and (session := next(sessions, None)) is not None:
+                try:
+                    await session.open()
+                except psycopg.Error as error:
+                    errors.append(error)
 
-        try:
-            await asyncio.gather(*(open_one(session) for session in self._idle))
-        except psycopg.Error as error:
+        # No login may outlive this call: closing a connection that another task is using crashes psycopg's C code.
+        async with asyncio.TaskGroup() as logins:
+            for _ in range(MAX_CONCURRENT_IDLE_CONNECTS):
+                logins.create_task(open_sessions())
+        if errors:
             raise HoldfastError(
-                f"one of {len(self._idle)} idle sessions could not be opened: {str(error).strip()}. "
+                f"one of {len(self._idle)} idle sessions could not be opened: {str(errors[0]).strip()}. "
                 "Lower the number of idle sessions, or raise max_connections and the proxy's max_client_conn"
-            ) from error
+            ) from errors[0]
 
     def add_writer(self, dsn: str, first: int, interval_ms: float = 50.0) -> None:
         """Start another writer, using the lowest free number from `first`."""
