@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import tomllib
 from ipaddress import ip_network
 from pathlib import Path
@@ -333,6 +334,43 @@ class CaptureSettings(Section):
         return value
 
 
+class BackupSettings(Section):
+    """``[backup]``: the repository for backups and archived WAL. Use the same repository and key on every node."""
+
+    repository: str | None = None
+    """An absolute path that all nodes share, such as an NFS mount, or `s3://BUCKET[/PREFIX]`. Default: no backups."""
+    engine: Literal["auto", "pgbackrest", "barman"] = "auto"
+    """Program that writes a new repository. `auto` is pgBackRest if it supports the server, and otherwise Barman."""
+    key_file: Path | None = None
+    """File with the passphrase that encrypts the repository. Keep a copy outside the cluster."""
+    key_command: tuple[str, ...] = ()
+    """Command that prints the passphrase, such as the client of a key service; an alternative to `key_file`."""
+    s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
+    """S3 endpoint, such as https://s3.eu-central-1.amazonaws.com."""
+    s3_region: str = Field("us-east-1", min_length=1)
+    """Region for which requests are signed."""
+    s3_key_file: Path | None = None
+    """File with the access key ID and the secret key, separated by white space."""
+    s3_ca_file: Path | None = None
+    """CA certificate for an https endpoint."""
+    processes: int = Field(2, ge=1, le=64)
+    """Number of files that are compressed and transferred in parallel."""
+
+    @property
+    def is_s3(self) -> bool:
+        return (self.repository or "").startswith("s3://")
+
+    @model_validator(mode="after")
+    def _validate_repository(self) -> Self:
+        if self.repository is not None and not re.fullmatch(r"/.+|s3://[^/]+(/.*)?", self.repository):
+            raise ValueError(f"repository {self.repository!r} is invalid: write an absolute path or s3://BUCKET/PREFIX")
+        if self.is_s3 and (self.s3_endpoint is None or self.s3_key_file is None):
+            raise ValueError("an s3:// repository requires s3_endpoint and s3_key_file")
+        if self.key_file is not None and self.key_command:
+            raise ValueError("key_file and key_command exclude each other: remove one of them")
+        return self
+
+
 class WebhookSettings(Section):
     """Receiver of role change notifications."""
 
@@ -370,6 +408,7 @@ class NodeSettings(ProcessSettings):
     isolation: IsolationSettings = IsolationSettings()
     hooks: HookSettings = HookSettings()
     capture: CaptureSettings = CaptureSettings()
+    backup: BackupSettings = BackupSettings()
     thresholds: Thresholds = Thresholds()
     timeouts: Timeouts = Timeouts()
 

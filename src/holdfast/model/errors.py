@@ -31,5 +31,9 @@ class PostgresError(HoldfastError):
     """Failure of an operation on a PostgreSQL server."""
 
 
+class BackupError(HoldfastError):
+    """A backup repository that is unreachable, incomplete or damaged, or a failure of the backup engine."""
+
+
 class ProtocolViolationError(HoldfastError):
     """A state that no rule covers, or a message out of order."""

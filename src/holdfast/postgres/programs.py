@@ -8,7 +8,7 @@ import os
 import re
 import signal
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -62,24 +62,37 @@ async def run_program(
     on_line: Callable[[str], None] | None = None,
     working_dir: Path | None = None,
 ) -> ProgramResult:
-    """Run a program of the installation. On cancellation, kill its process group.
+    """Run a program of the installation; see `run_executable`."""
+    command = [installation.get_program_path(arguments[0]), *arguments[1:]]
+    return await run_executable(command, user, stdin=stdin, on_line=on_line, working_dir=working_dir)
+
+
+async def run_executable(
+    arguments: Sequence[str],
+    user: OsUser | None,
+    *,
+    stdin: str | None = None,
+    on_line: Callable[[str], None] | None = None,
+    working_dir: Path | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> ProgramResult:
+    """Run a program with only the environment ``variables``. On cancellation, kill its process group.
 
     `on_line` receives each line of standard error. Raises `HostEnvironmentError` if the program cannot be started.
     """
     try:
         process = await asyncio.create_subprocess_exec(
-            installation.get_program_path(arguments[0]),
-            *arguments[1:],
+            *arguments,
             stdin=subprocess.DEVNULL if stdin is None else subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             cwd=working_dir or "/",
-            env=build_environment(),
+            env=build_environment(**(variables or {})),
             start_new_session=True,
             **build_user_arguments(user),
         )
     except OSError as error:
-        raise HostEnvironmentError(f"cannot run {installation.get_program_path(arguments[0])}: {error}") from error
+        raise HostEnvironmentError(f"cannot run {arguments[0]}: {error}") from error
     try:
         assert process.stdout is not None
         assert process.stderr is not None

@@ -1,4 +1,4 @@
-"""Public-key encryption of captures with age (https://age-encryption.org/v1). The node cannot decrypt them."""
+"""Public-key encryption with age (https://age-encryption.org/v1). A node cannot decrypt its captures."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Encryptor:
 
     def __init__(self, recipients: Sequence[str]) -> None:
         self.recipients = tuple(recipients)
-        self._age = pyrage = _import_pyrage("capture.recipients")
+        self._age = pyrage = import_pyrage("capture.recipients")
         self._keys = []
         for key in recipients:
             try:
@@ -56,7 +56,7 @@ class Decryptor:
         except (OSError, UnicodeDecodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "not a text file"
             raise ConfigurationError(f"--identity {identity_file}: {reason}") from error
-        self._age = pyrage = _import_pyrage("--identity")
+        self._age = pyrage = import_pyrage("--identity")
         self._keys = []
         for number, line in enumerate((line.strip() for line in lines), 1):
             if not line or line.startswith("#"):
@@ -78,7 +78,8 @@ class Decryptor:
             raise HostEnvironmentError(f"could not decrypt {name}: {error}. Check --identity") from error
 
 
-def _import_pyrage(required_by: str) -> ModuleType:
+def import_pyrage(required_by: str) -> ModuleType:
+    """Return the optional module. Raises `ConfigurationError`, which names ``required_by``, if it is missing."""
     try:
         return importlib.import_module("pyrage")
     except ImportError as error:

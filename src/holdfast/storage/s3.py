@@ -1,4 +1,4 @@
-"""Upload of files to S3-compatible storage, using the optional obstore package."""
+"""Access to S3-compatible storage, using the optional obstore package."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 if TYPE_CHECKING:
-    from obstore.store import ClientConfig
+    from obstore.store import ClientConfig, S3Store
 
 PART_BYTES = 16 * 1024 * 1024
 """Largest request body. Larger files are sent as multipart uploads, which bounds memory use."""
@@ -31,16 +31,57 @@ class S3Credentials:
     secret: str
 
     @classmethod
-    def read(cls, path: Path) -> S3Credentials:
+    def read(cls, path: Path, section: str = "capture") -> S3Credentials:
         """Read the key ID and the secret, separated by white space. Raises `ConfigurationError`."""
         try:
             fields = path.read_text().split()
         except (OSError, UnicodeDecodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "not a text file"
-            raise ConfigurationError(f"capture.s3_key_file {path}: {reason}") from error
+            raise ConfigurationError(f"{section}.s3_key_file {path}: {reason}") from error
         if len(fields) != 2:
-            raise ConfigurationError(f"capture.s3_key_file {path} must hold two words: the key ID and its secret")
+            raise ConfigurationError(f"{section}.s3_key_file {path} must hold two words: the key ID and its secret")
         return cls(fields[0], fields[1])
+
+
+def open_bucket(
+    section: str,
+    endpoint: str,
+    bucket: str,
+    region: str,
+    credentials: S3Credentials,
+    ca_file: Path | None,
+    *,
+    max_retries: int,
+) -> S3Store:
+    """Return a client with path-style addressing. Raises `ConfigurationError`, which names ``section``."""
+    try:
+        from obstore.store import S3Store
+    except ImportError as error:
+        raise ConfigurationError(
+            f"S3 storage in [{section}] requires obstore, which is not installed. Run: pip install 'pg-holdfast[s3]'"
+        ) from error
+    options: ClientConfig = {"allow_http": True, "connect_timeout": _CONNECT_TIMEOUT, "timeout": _REQUEST_TIMEOUT}
+    if ca_file is not None:
+        try:
+            ssl.create_default_context(cafile=ca_file)  # rejects a file without certificates
+            options["root_certificate"] = ca_file.read_bytes()
+        except OSError as error:
+            raise ConfigurationError(f"{section}.s3_ca_file {ca_file}: {error}") from error
+    return S3Store(
+        bucket,
+        endpoint=endpoint.rstrip("/"),
+        region=region,
+        access_key_id=credentials.access_key_id,
+        secret_access_key=credentials.secret,
+        virtual_hosted_style_request=False,
+        checksum_algorithm="SHA256",
+        client_options=options,
+        retry_config={"max_retries": max_retries},
+    )
+
+
+def describe_s3_error(error: Exception) -> str:
+    return " ".join(str(error).partition("Debug source:")[0].split())[:_MAX_ERROR_CHARS]
 
 
 class S3Bucket:
@@ -49,32 +90,9 @@ class S3Bucket:
     def __init__(
         self, endpoint: str, bucket: str, region: str, credentials: S3Credentials, ca_file: Path | None
     ) -> None:
-        try:
-            from obstore.store import S3Store
-        except ImportError as error:
-            raise ConfigurationError(
-                "an s3:// capture.upload_url requires obstore, which is not installed. "
-                "Run: pip install 'pg-holdfast[s3]'"
-            ) from error
-        options: ClientConfig = {"allow_http": True, "connect_timeout": _CONNECT_TIMEOUT, "timeout": _REQUEST_TIMEOUT}
-        if ca_file is not None:
-            try:
-                ssl.create_default_context(cafile=ca_file)  # rejects a file without certificates
-                options["root_certificate"] = ca_file.read_bytes()
-            except OSError as error:
-                raise ConfigurationError(f"capture.s3_ca_file {ca_file}: {error}") from error
         self._endpoint = endpoint.rstrip("/")
-        self._store = S3Store(
-            bucket,
-            endpoint=self._endpoint,
-            region=region,
-            access_key_id=credentials.access_key_id,
-            secret_access_key=credentials.secret,
-            virtual_hosted_style_request=False,
-            checksum_algorithm="SHA256",
-            client_options=options,
-            retry_config={"max_retries": 0},  # the caller retries within its own deadline
-        )
+        # No retries: the caller retries within its own deadline.
+        self._store = open_bucket("capture", self._endpoint, bucket, region, credentials, ca_file, max_retries=0)
 
     async def put(self, key: str, path: Path, sha256: str) -> None:
         """Create or replace an object. Raises `HostEnvironmentError`, or `OSError` if the file is missing.
@@ -89,7 +107,7 @@ class S3Bucket:
         try:
             await self._store.put_async(key, body, use_multipart=is_large, chunk_size=PART_BYTES, max_concurrency=1)
         except (BaseError, OSError, ValueError) as error:
-            detail = " ".join(str(error).partition("Debug source:")[0].split())[:_MAX_ERROR_CHARS]
+            detail = describe_s3_error(error)
             raise HostEnvironmentError(f"could not upload {key} to {self._endpoint}: {detail}") from error
 
 

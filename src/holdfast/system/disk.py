@@ -106,6 +106,11 @@ class DiskExecutor:
         return future.result()
 
 
+async def run_on_disk_thread(function: Callable[[], T]) -> T:
+    """Run ``function`` on a thread without a timeout. If the caller is cancelled, the call continues unobserved."""
+    return await DiskExecutor().call("storage", function, None)
+
+
 def _discard_result(future: asyncio.Future[T]) -> None:
     if not future.cancelled():
         future.exception()

@@ -1,0 +1,1 @@
+"""WAL archiving, backups, point-in-time recovery and restore tests (docs/admin/backup.md)."""

@@ -1,0 +1,88 @@
+"""The passphrase of a repository, and the data key that it protects.
+
+pgBackRest encrypts its files with the passphrase. All other objects are age files (https://age-encryption.org/v1) for
+a random data key, which is stored in the repository as a Fernet token under a key derived from the passphrase.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import os
+from collections.abc import Callable
+from typing import Any
+
+from cryptography.fernet import Fernet, InvalidToken
+
+from holdfast.config.settings import BackupSettings
+from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.postgres.programs import run_executable
+from holdfast.storage.encryption import Readable, Writable, import_pyrage
+from holdfast.system.files import read_secret
+
+_KEY_COMMAND_TIMEOUT_S = 60
+_PBKDF2_ITERATIONS = 600_000
+"""For HMAC-SHA256 (OWASP Password Storage Cheat Sheet). scrypt would add hundreds of megabytes to the agent."""
+_REQUIRED_BY = "an encrypted backup repository"
+
+
+async def read_passphrase(settings: BackupSettings) -> str | None:
+    """Return the passphrase, or None if none is configured. Raises `ConfigurationError` and `BackupError`."""
+    if settings.key_file is not None:
+        setting, passphrase = "backup.key_file", await asyncio.to_thread(read_secret, settings.key_file)
+    elif settings.key_command:
+        setting = "backup.key_command"
+        try:
+            async with asyncio.timeout(_KEY_COMMAND_TIMEOUT_S):
+                result = await run_executable(settings.key_command, None, variables=os.environ)
+        except TimeoutError:
+            raise BackupError(f"{setting} timed out after {_KEY_COMMAND_TIMEOUT_S} s: check the key service") from None
+        if result.status != 0:
+            raise BackupError(f"{setting} failed: {result.last_error}. Check the key service")
+        passphrase = result.stdout.strip()
+    else:
+        return None
+    if not passphrase or not passphrase.isprintable():
+        raise ConfigurationError(f"{setting} must provide one line of text, such as from `openssl rand -base64 48`")
+    return passphrase
+
+
+class DataKey:
+    """An age identity. The methods block, and raise `OSError` if a stream fails or the data is damaged."""
+
+    def __init__(self, identity: str) -> None:
+        self._age = import_pyrage(_REQUIRED_BY)
+        self._identity = self._age.x25519.Identity.from_str(identity)
+
+    def encrypt(self, source: Readable, target: Writable) -> None:
+        self._run(self._age.encrypt_io, source, target, self._identity.to_public())
+
+    def decrypt(self, source: Readable, target: Writable) -> None:
+        self._run(self._age.decrypt_io, source, target, self._identity)
+
+    def _run(self, function: Callable[..., None], source: Readable, target: Writable, key: Any) -> None:
+        try:
+            function(source, target, [key])
+        except (self._age.EncryptError, self._age.DecryptError) as error:
+            raise OSError(str(error)) from error
+
+
+def generate_wrapped_key(passphrase: str) -> str:
+    """Return a new data key, encrypted with ``passphrase``. Takes about 0.2 s."""
+    salt, identity = os.urandom(16), import_pyrage(_REQUIRED_BY).x25519.Identity.generate()
+    return f"{salt.hex()}:{_derive_cipher(passphrase, salt).encrypt(str(identity).encode()).decode()}"
+
+
+def unwrap_key(wrapped_key: str, passphrase: str) -> DataKey | None:
+    """Return the data key, or None if the passphrase is wrong. Takes about 0.2 s."""
+    salt, _, token = wrapped_key.partition(":")
+    try:
+        return DataKey(_derive_cipher(passphrase, bytes.fromhex(salt)).decrypt(token).decode())
+    except (InvalidToken, ValueError):
+        return None
+
+
+def _derive_cipher(passphrase: str, salt: bytes) -> Fernet:
+    key = hashlib.pbkdf2_hmac("sha256", passphrase.encode(), salt, _PBKDF2_ITERATIONS)
+    return Fernet(base64.urlsafe_b64encode(key))

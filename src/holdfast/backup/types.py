@@ -1,0 +1,76 @@
+"""Records that are stored in a backup repository. Times are in Unix milliseconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from holdfast.model.json_record import JsonRecord
+from holdfast.model.lsn import Lsn
+
+REPOSITORY_FORMAT = 1
+
+
+class BackupKind(StrEnum):
+    """What a backup contains."""
+
+    FULL = "full"
+    DIFFERENTIAL = "differential"
+    """Files that have changed since the last full backup."""
+    INCREMENTAL = "incremental"
+    """Files that have changed since the last physical backup of any kind."""
+    LOGICAL = "logical"
+    """Output of pg_dump, which cannot be combined with WAL."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterIdentity:
+    """The cluster whose backups a repository holds. A restored cluster has a new ``cluster_id``."""
+
+    name: str
+    cluster_id: str
+    system_identifier: str
+    major: int
+    wal_segment_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class RepositoryRecord(JsonRecord):
+    """Description of one cluster's part of a repository; the only object that is never encrypted."""
+
+    cluster: ClusterIdentity
+    engine: str
+    created_ms: int
+    wrapped_key: str | None = field(default=None, repr=False)
+    """The data key, encrypted with the passphrase; None if the repository is not encrypted."""
+    format: int = REPOSITORY_FORMAT
+
+
+@dataclass(frozen=True, slots=True)
+class BackupRecord(JsonRecord):
+    """A backup. It is stored only once all WAL that the backup needs is archived."""
+
+    label: str
+    kind: BackupKind
+    started_ms: int
+    finished_ms: int
+    timeline: int
+    start_lsn: Lsn
+    stop_lsn: Lsn
+    """The earliest LSN to which the backup can be restored."""
+    size_bytes: int
+    stored_bytes: int
+    """Space that this backup alone takes in the repository."""
+    parent: str | None = None
+    """Label of the backup that a differential or incremental backup is based on."""
+
+
+@dataclass(frozen=True, slots=True)
+class VerificationRecord(JsonRecord):
+    """The result of the most recent test restore of a backup."""
+
+    label: str
+    finished_ms: int
+    duration_ms: int
+    error: str | None = None
+    """None if the restore and all checks succeeded."""
