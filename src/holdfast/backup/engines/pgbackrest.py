@@ -17,12 +17,15 @@ from holdfast.model.errors import BackupError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.programs import ProgramResult, run_executable
 from holdfast.storage.s3 import S3Credentials
+from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.files import write_atomically
 
 STANZA = "holdfast"
 _FIRST_RELEASE = {14: (2, 45), 15: (2, 45), 16: (2, 46), 17: (2, 52), 18: (2, 55)}
 """The oldest usable release for each PostgreSQL version (release notes); 2.45 is the oldest that is tested."""
 _FIRST_RELEASE_WITH_HTTP = (2, 58)
 _TYPES = {BackupKind.FULL: "full", BackupKind.DIFFERENTIAL: "diff", BackupKind.INCREMENTAL: "incr"}
+_CONTROL_FILE = "pg_control"
 _KEEP_ALL = 9_999_999
 _NOT_IN_ARCHIVE_STATUS = 1
 _PROGRESS = re.compile(r", (\d+(?:\.\d+)?)%\)")
@@ -58,13 +61,14 @@ class PgBackRest:
 
     async def initialize(self, source: BackupSource) -> None:
         await self._run("create the repository", ["stanza-create"], source=source)
+        control_file = await run_on_disk_thread((source.data_dir / "global" / _CONTROL_FILE).read_bytes)
+        await self._context.store.put(_CONTROL_FILE, control_file)
 
     async def push_wal(self, path: Path) -> None:
         await self._run(f"archive {path.name}", ["archive-push", str(path)])
 
     async def fetch_wal(self, name: str, target: Path) -> bool:
-        # archive-get compares the repository with a data directory, which a restore may not have yet.
-        arguments = ["archive-get", f"--pg1-path={target.parent}", name, str(target)]
+        arguments = ["archive-get", f"--pg1-path={await self._provide_control_file()}", name, str(target)]
         return (await self._run(f"fetch {name}", arguments, allowed_status=_NOT_IN_ARCHIVE_STATUS)).status == 0
 
     async def list_wal(self) -> set[str]:
@@ -106,6 +110,21 @@ class PgBackRest:
             await self._run(f"remove backup {label}", ["expire", f"--set={label}"])
         if full_count := sum(entry["type"] == "full" for entry in await self._read_info()):
             await self._run("remove expired WAL", ["expire", f"--repo1-retention-full={full_count}"])
+
+    async def _provide_control_file(self) -> Path:
+        """Return a directory with only the cluster's control file, from which archive-get takes the system ID."""
+        context = self._context
+        directory = context.work_dir / f"control-{context.cluster.system_identifier}"
+        path = directory / "global" / _CONTROL_FILE
+        if not path.exists():
+            content = await context.store.get(_CONTROL_FILE)
+            if content is None:
+                raise BackupError(
+                    f"{context.store.url}/{_CONTROL_FILE} is missing: restore it from a copy of the repository"
+                )
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(path, content, None)
+        return directory
 
     async def _read_info(self) -> list[dict[str, Any]]:
         """Return the backups, oldest first."""
