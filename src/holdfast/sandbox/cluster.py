@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
+from pydantic import JsonValue
+
 from holdfast.api.client import ClusterClient
 from holdfast.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.model.node_report import NodeReport
@@ -76,6 +78,7 @@ class LocalCluster(ClusterClient):
         parameters: Mapping[str, str] | None = None,
         witness: bool = False,
         tls: bool = False,
+        backup: Mapping[str, JsonValue] | None = None,
     ) -> LocalCluster:
         """Create the directory of a new cluster without starting it.
 
@@ -92,7 +95,7 @@ class LocalCluster(ClusterClient):
             ports = allocate_ports(names, port, any_port=temporary, witness=witness)
             postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
             file = ClusterFile("main", names, ports, postgresql, etcd, os_user, parameters=dict(parameters or {}))
-            file = replace(file, witness=WITNESS_NAME if witness else None, tls=tls)
+            file = replace(file, witness=WITNESS_NAME if witness else None, tls=tls, backup=dict(backup or {}))
             file = make_directories(layout, file, prerequisites.get_owner_ids(os_user))
             write_configs(layout, file)
         return cls(layout, file)

@@ -9,10 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 from holdfast.config.settings import (
     ApiSettings,
+    BackupSettings,
     ClientApiSettings,
     ClientSettings,
     ClusterSettings,
@@ -27,6 +28,7 @@ from holdfast.config.settings import (
     WitnessSettings,
 )
 from holdfast.config.toml_writer import to_toml
+from holdfast.model.errors import ConfigurationError
 from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.sandbox.layout import LOOPBACK, OPERATOR_NAME, PROXY_NAME, ClusterFile, ClusterLayout
 from holdfast.system.files import write_atomically
@@ -42,7 +44,7 @@ _HOST_SPECIFIC_KEYS = {
     "read_port",
     "api_port",
 }
-_HOST_SPECIFIC_KEYS |= {"endpoints", "host", "name", "nodes", "witnesses"}
+_HOST_SPECIFIC_KEYS |= {"endpoints", "host", "name", "nodes", "witnesses", "repository", "s3_endpoint"}
 HOSTS_NETWORK = "10.77.0.0/16"
 """The private network of clusters that run in network namespaces."""
 
@@ -105,7 +107,18 @@ def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
         api=_build_api_settings(layout, ports.api, **host),
         dcs=build_dcs_settings(layout, file, nearest=name),
         tls=_build_tls_settings(layout, file, name),
+        backup=_build_backup_settings(layout, file),
     )
+
+
+def _build_backup_settings(layout: ClusterLayout, file: ClusterFile) -> BackupSettings:
+    values = {"repository": str(layout.backups), "scheduled": False, **file.backup}
+    try:
+        return BackupSettings.model_validate_json(json.dumps(values))
+    except ValidationError as error:
+        problem = error.errors()[0]
+        name = ".".join(map(str, ("backup", *problem["loc"])))
+        raise ConfigurationError(f"{layout.cluster_file}: {name}: {problem['msg']}: correct the file") from error
 
 
 def build_witness_settings(layout: ClusterLayout, file: ClusterFile, name: str, api_port: int) -> WitnessSettings:
@@ -159,6 +172,7 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
 
 def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
     """Regenerate every configuration file from cluster.json, and issue the certificates that are missing."""
+    layout.backups.mkdir(mode=0o700, exist_ok=True)
     if file.etcd_tls:
         from holdfast.sandbox.certificates import issue_missing_certificates
 

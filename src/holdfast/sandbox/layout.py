@@ -7,6 +7,7 @@ secrets/ca, secrets/tls/  the CA and the certificates
 etcd/data, etcd/etcd.log
 n1/data, state, socket, log
 proxy/proxy.log
+backups/                  the backup repository
 run/                      the supervisor's lock, plan and state
 """
 
@@ -23,7 +24,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, ClassVar
 
-from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
+from pydantic import ConfigDict, Field, JsonValue, TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
 
 from holdfast.config.settings import ClusterName, PoolMode, TlsSettings
@@ -124,6 +125,8 @@ class ClusterFile:
     witness: NodeName | None = None
     pool_mode: PoolMode = "session"
     tls: bool = False
+    backup: dict[str, JsonValue] = field(default_factory=dict)
+    """Settings of ``[backup]`` that replace the defaults: the directory `ClusterLayout.backups`, and no schedule."""
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
 
     def address(self, name: str) -> str:
@@ -239,6 +242,10 @@ class ClusterLayout:
     @property
     def run_dir(self) -> Path:
         return self.root / "run"
+
+    @property
+    def backups(self) -> Path:
+        return self.root / "backups"
 
     @property
     def etcd_data(self) -> Path:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+
+from pydantic import JsonValue
 
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.sandbox import prerequisites
@@ -145,6 +147,7 @@ async def temporary_cluster(
     parameters: dict[str, str] | None = None,
     on_primary_ready: Callable[[], None] | None = None,
     tls: bool = False,
+    backup: Mapping[str, JsonValue] | None = None,
 ) -> AsyncIterator[LocalCluster]:
     """Yield a running cluster, then remove its processes and files unless `LocalCluster.detach` was called.
 
@@ -155,7 +158,7 @@ async def temporary_cluster(
     root = directory or prerequisites.make_temporary_root(nodes, os_user)
     layout = ClusterLayout.from_directory(root)
     try:
-        cluster = LocalCluster.create(root, nodes=nodes, temporary=True, parameters=parameters, tls=tls)
+        cluster = LocalCluster.create(root, nodes=nodes, temporary=True, parameters=parameters, tls=tls, backup=backup)
     except BaseException:
         if directory is None:
             remove_cluster(layout)
