@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from holdfast.api.openapi import Operation
+from holdfast.backup.types import JobStatus
 from holdfast.config.policy import Policy
 from holdfast.doctor.types import HostFacts
 from holdfast.model.capture import CaptureManifest
@@ -68,6 +69,14 @@ OPERATIONS: Final = {
         },
         response=OutcomeResult,
     ),
+    "POST /job": Operation(
+        "Start a backup or another long job, or return the job that prevents it. Internal to the commands.",
+        {"kind": "Kind of the job."},
+        request=dict[str, Any],
+        response=JobStatus,
+    ),
+    "GET /job": Operation("Return a job's progress or result.", {"id": "ID of the job."}, response=JobStatus),
+    "DELETE /job": Operation("Cancel a job.", {"id": "ID of the job."}, response=JobStatus),
     "POST /outcomes": Operation("Resolve commit tokens. Internal to the proxies."),
     "POST /switchover": _describe_request("Switch over. Optional keys: `target`, `dry_run`, `at_ms`, `cancel`."),
     "POST /policy": _describe_request("Change the policy settings that the body names."),

@@ -32,6 +32,7 @@ from holdfast.agent.witness import Witness
 from holdfast.agent.worker_service import WorkerService
 from holdfast.agent.zones import ZoneService
 from holdfast.api.service import ServiceRoute, WorkerEnvironment
+from holdfast.backup import jobs
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
@@ -88,7 +89,9 @@ async def run_node(
     advisor = IndexAdvisor(agent, instance)
     warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token, tls=settings.tls))
     agent.cache_report = lambda: warmer.report
+    job_runner = jobs.JobRunner(agent)
     services = (
+        job_runner,
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
         DeadlockMonitor(agent, instance),
@@ -103,8 +106,9 @@ async def run_node(
         CrashReporter(agent, server.crashes),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
-    captures_dir = collector.directory
-    routes = build_service_routes(settings, agent, process, instance, captures_dir, outcomes, warmer, configuration)
+    routes = build_service_routes(
+        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, job_runner
+    )
     try:
         api = AgentApi(
             settings.api,
@@ -150,6 +154,7 @@ def build_service_routes(
     outcomes: outcome.OutcomeService | None = None,
     warmer: prewarm.PrewarmService | None = None,
     configuration: config_service.ConfigService | None = None,
+    job_runner: jobs.JobRunner | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     if isinstance(settings, NodeSettings):
@@ -180,6 +185,7 @@ def build_service_routes(
         *prewarm.build_routes(warmer),
         *config_service.build_routes(configuration),
         *outcome.build_routes(outcomes),
+        *jobs.build_routes(job_runner),
     ]
 
 

@@ -186,6 +186,26 @@ class AgentClient:
         """Return the parsed response of a route whose type is defined in a higher layer."""
         return await self._get(path, parse, timeout_ms)
 
+    async def call(
+        self,
+        method: str,
+        path: str,
+        parse: Callable[[bytes], T],
+        refusal: type[HoldfastError],
+        timeout_ms: int,
+        query: Mapping[str, str] | None = None,
+        body: object = None,
+    ) -> T:
+        """Return the parsed response of a service's route. Raises ``refusal`` with the error that the route reports."""
+        status, raw = await self._request(method, path, timeout_ms, params=query, json=body)
+        try:
+            if status in (HTTPStatus.BAD_REQUEST, HTTPStatus.MISDIRECTED_REQUEST, HTTPStatus.SERVICE_UNAVAILABLE):
+                raise refusal(json.loads(raw)["message"])
+            self._check_status(path, status)
+            return parse(raw)
+        except (ValueError, KeyError, StoredStateError) as error:
+            raise AgentUnavailableError(f"invalid response to {path}: {error}") from error
+
     async def _get(self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
         status, body = await self._request("GET", path, timeout_ms)
         self._check_status(path, status)

@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from pydantic import JsonValue
+
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn
 
 REPOSITORY_FORMAT = 1
+JOB_PATH = "/job"
 
 
 class BackupKind(StrEnum):
@@ -74,3 +77,36 @@ class VerificationRecord(JsonRecord):
     duration_ms: int
     error: str | None = None
     """None if the restore and all checks succeeded."""
+
+
+class JobAccess(StrEnum):
+    """What a job does with the repository, which decides the jobs that can run beside it."""
+
+    READ = "read"
+    """Restores for another purpose than a test. It waits only for an expiry."""
+    WRITE = "write"
+    """Adds a backup or tests one. Only one such job runs in a cluster."""
+    REMOVE = "remove"
+    """Runs alone."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobStatus(JsonRecord):
+    """A job of an agent (`holdfast.backup.jobs`). ``fraction`` is the completed part of ``phase``, if it is known."""
+
+    id: str
+    kind: str
+    parameters: JsonValue
+    access: JobAccess
+    node: str
+    started_ms: int
+    phase: str = "starting"
+    fraction: float | None = None
+    is_finished: bool = False
+    error: str | None = None
+    result: JsonValue = None
+
+    def conflicts_with(self, other: JobStatus) -> bool:
+        accesses = {self.access, other.access}
+        is_identical = (self.kind, self.parameters) == (other.kind, other.parameters)
+        return is_identical or JobAccess.REMOVE in accesses or accesses == {JobAccess.WRITE}

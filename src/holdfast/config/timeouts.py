@@ -24,6 +24,10 @@ WORKER_KEEPALIVE_S = 5.0
 """Interval at which an agent signals a command whose worker has no output."""
 WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
+JOB_LEASE_S = 15
+"""Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
+JOB_POLL_INTERVAL_S = 0.2
+JOB_REQUEST_TIMEOUT_MS = 15_000
 DOCTOR_TIMEOUT_S = 10
 """Time for one connection attempt or query of `holdfast doctor`."""
 STREAM_IDLE_TIMEOUT_S = 60.0

@@ -35,6 +35,8 @@ class DcsKeys:
         self.network_fences = f"{self.prefix}cut-off/"
         self.write_probe = f"{self.prefix}write-probe"
         """Never exists; the target of the health check's failing compare-and-swap."""
+        self.backup_jobs = f"{self.prefix}backup-jobs/"
+        self.backup_summary = f"{self.prefix}backup-summary"
         self.ramp_request = f"{self.prefix}ramp-request"
 
     def node(self, name: str) -> str:
