@@ -124,6 +124,12 @@ def _round(data: bytes) -> list[Event]:
     return [("send", (data, 0)), ("answer", (100,))]
 
 
+def _reset_and_lose(sql: bytes) -> list[Event]:
+    """Return the events for a statement that resets application_name on a connection that never returns to the pool."""
+    request = _parse_and_execute(b"", sql, b"", bytes(4))
+    return [("send", (request, 0)), ("queue_server_output", (SYNC_REP_WARNING,)), ("answer", (100,))]
+
+
 MADE_BESIDE: list[Event] = [
     *_round(_parse_and_execute(b"s2", b"select 3", b"p", bytes(4))),
     *_round(m.message(m.PARSE, b"s1\0select 1\0\0\0") + _prepared(b"s2", b"p", bytes(4))),
@@ -149,6 +155,14 @@ REFUSED_IN_EITHER_LINE: list[Event] = [
     *_round(m.query("select 1")),
 ]
 """All server connections are lost, and admission is closed."""
+ADMITTED_AFTER_LOST_RESET: list[Event] = [
+    *_reset_and_lose(b"discard all"),
+    ("close_admission", ()),
+    ("send", (m.query("select 1"), 0)),
+    ("open_admission", ()),
+    ("answer", (100,)),
+]
+"""Only the general path acquires and releases a connection before it waits for admission."""
 _REFUSED = re.compile(rb"E....SERROR\0VERROR\0C53[34]00\0.*?\0\0", re.DOTALL)
 _REFUSALS_COUNTED = ("statements_shed", "holds_failed")
 
@@ -276,8 +290,15 @@ async def _compare(pooling: str, events: list[Event], *, tracking: bool = False)
     return seen
 
 
-@pytest.mark.parametrize("tracking", [False, True], ids=["", "tracked"])
-@pytest.mark.parametrize("pooling", ["session", "transaction"])
+@pytest.mark.parametrize(
+    ("pooling", "tracking"),
+    [
+        pytest.param("session", False, id="session"),
+        pytest.param("session", True, id="session-tracked"),
+        pytest.param("transaction", False, id="transaction"),
+        pytest.param("transaction", True, id="transaction-tracked", marks=pytest.mark.extended),
+    ],
+)
 def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
     seen: Counter[str] = Counter()
 
@@ -327,6 +348,7 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
     @example([("send", (m.query("select 1; set y = 2"), 0)), ("answer", (50,)), ("answer", (100,))])
     @example(MADE_BESIDE)
     @example(MADE_TWICE)
+    @example(ADMITTED_AFTER_LOST_RESET)
     @example(REFUSED_IN_EITHER_LINE)
     @example([("set_lease_valid", (False,)), ("send", (m.query("select 1"), 0)), ("answer", (100,)), ("cancel", ())])
     def play(events: list[Event]) -> None:
@@ -345,3 +367,10 @@ def test_both_paths_discard_leftovers_of_a_failed_batch() -> None:
     asyncio.run(_compare("transaction", [*begin, *_round(parse), *_round(m.query("select 1")), *told]))
     refused = [("close_admission", ()), ("send", (parse, 0)), ("time_out_wait", ())]
     asyncio.run(_compare("transaction", [*refused, ("send", (failed, 0)), ("send", (m.query("select 1"), 0))]))
+
+
+@pytest.mark.parametrize("fast", [False, True], ids=["general-path", "fast-path"])
+@pytest.mark.parametrize("sql", [b"discard all", b"reset all", b"reset application_name"])
+async def test_reset_on_lost_connection_does_not_affect_the_next_one(sql: bytes, fast: bool) -> None:
+    _, state, _ = _play("transaction", [*_reset_and_lose(sql), *_round(m.query("select 1"))], fast=fast)
+    assert state["held"] == [("test", {}, [])] * 2

@@ -68,6 +68,7 @@ class PoolHandle:
     def on_attached(self, state: SessionState, server: ServerConnection) -> None:
         """Record that the session holds ``server`` and that its state has been restored there."""
         self.names.on_attach()
+        state.has_reset_application_name = False  # a RESET on a connection that was lost does not affect this one
         self._record_backend_state(state, server)
 
     @staticmethod

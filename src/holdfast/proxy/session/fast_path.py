@@ -474,6 +474,7 @@ class FastPath(QueuedSession):
 
     def _attach_server_fast(self, pool_handle: PoolHandle, server: ServerConnection) -> None:
         pool_handle.names.on_attach()
+        self.state.has_reset_application_name = False  # as in `PoolHandle.on_attached`
         server.on_hold = False
         self.server = server
         server.attach_handler(self)
