@@ -28,6 +28,7 @@ from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 from holdfast.model.cluster_state import EpochPhase
+from holdfast.postgres.session import ClosableConnection
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.startup import temporary_cluster
 
@@ -64,7 +65,7 @@ async def run_transaction(connection: psycopg.AsyncConnection, mode: str, number
     await connection.execute("COMMIT")
 
 
-async def measure_throughput(connections: list[psycopg.AsyncConnection], mode: str, seconds: float) -> float:
+async def measure_throughput(connections: list[ClosableConnection], mode: str, seconds: float) -> float:
     """Return transactions per second."""
     done, until = 0, time.monotonic() + seconds
 
@@ -81,7 +82,7 @@ async def measure_throughput(connections: list[psycopg.AsyncConnection], mode: s
 
 async def measure(cluster: LocalCluster, rounds: int, seconds: float, clients: int, console: Console) -> dict[str, Any]:
     connections = [
-        await psycopg.AsyncConnection.connect(cluster.write_dsn, autocommit=True, prepare_threshold=None)
+        await ClosableConnection.connect(cluster.write_dsn, autocommit=True, prepare_threshold=None)
         for _ in range(clients)
     ]
     try:

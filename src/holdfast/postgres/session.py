@@ -90,7 +90,24 @@ class _LenientTextLoader(Loader):
         return bytes(data).decode(errors="replace")
 
 
-class _AbortingConnection(psycopg.AsyncConnection[tuple[Any, ...]]):
+class ClosableConnection(psycopg.AsyncConnection[tuple[Any, ...]]):
+    """A connection that may be closed while another task is waiting for it.
+
+    With a plain connection, psycopg's C code uses freed memory when that task resumes.
+    """
+
+    async def close(self) -> None:
+        """Close the connection. A statement that another task is running fails first."""
+        try:
+            if self.lock.locked():
+                _shutdown_socket(self)  # that task would keep waiting on a closed descriptor
+                async with self.lock:
+                    pass
+        finally:
+            await super().close()
+
+
+class _AbortingConnection(ClosableConnection):
     """A connection that is closed when the task that waits for it is cancelled.
 
     psycopg would send a cancel request and wait for the statement to end, which takes 10 s or more if the server is
@@ -103,16 +120,6 @@ class _AbortingConnection(psycopg.AsyncConnection[tuple[Any, ...]]):
         except asyncio.CancelledError:
             self.pgconn.finish()
             raise
-
-    async def close(self) -> None:
-        """Close the connection. A statement that another task is running fails first."""
-        try:
-            if self.lock.locked():
-                _shutdown_socket(self)  # that task would keep waiting on a closed descriptor
-                async with self.lock:
-                    pass
-        finally:
-            await super().close()
 
 
 async def connect(
@@ -132,7 +139,7 @@ async def connect(
     # PGCLIENTENCODING would take precedence over the options.
     keywords.setdefault("client_encoding", (settings or {}).get("client_encoding", "UTF8"))
     options = build_options(settings, major=major)
-    connection_class = _AbortingConnection if close_on_cancel else psycopg.AsyncConnection
+    connection_class = _AbortingConnection if close_on_cancel else ClosableConnection
     connection = await connection_class.connect(conninfo, autocommit=True, options=options, **keywords)
     for text_type in ("text", "name", "varchar"):
         connection.adapters.register_loader(text_type, _LenientTextLoader)

@@ -18,6 +18,7 @@ from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.event import Event
 from holdfast.postgres.installation import Installation
+from holdfast.postgres.session import ClosableConnection
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
@@ -125,7 +126,7 @@ def other_node(cluster: LocalCluster, *excluded: str) -> str:
 
 
 async def connect(dsn: str) -> psycopg.AsyncConnection[tuple[object, ...]]:
-    return await psycopg.AsyncConnection.connect(dsn, autocommit=True)
+    return await ClosableConnection.connect(dsn, autocommit=True)
 
 
 async def watch(cluster: LocalCluster, prefix: str) -> AsyncGenerator[WatchEvent, None]:

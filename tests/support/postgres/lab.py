@@ -24,6 +24,7 @@ from holdfast.model.server_view import ServerStatus, ServerView, Upstream
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
+from holdfast.postgres.session import ClosableConnection
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 from tests.support.ports import free_port
 
@@ -175,7 +176,7 @@ class Lab:
         """Open a client session over TCP."""
         settings = self.settings_of(node)
         login = {"user": "postgres", "password": PASSWORD, "dbname": "postgres"}
-        connection = await psycopg.AsyncConnection.connect(
+        connection = await ClosableConnection.connect(
             host=settings.host, port=settings.port, autocommit=True, **{**login, **options}
         )
         self._connections.append(connection)

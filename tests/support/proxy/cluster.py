@@ -24,6 +24,7 @@ from holdfast.model.cluster_state import (
 )
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.event import Event
+from holdfast.postgres.session import ClosableConnection
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
@@ -143,7 +144,7 @@ class Cluster:
 
     async def connect(self, *, read: bool = False, **more: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
         """Connect to the proxy in autocommit mode."""
-        return await psycopg.AsyncConnection.connect(self.dsn(read=read, **more), autocommit=True)
+        return await ClosableConnection.connect(self.dsn(read=read, **more), autocommit=True)
 
 
 async def fetch(connection: psycopg.AsyncConnection[tuple[Any, ...]], sql: str, *values: object) -> Any:

@@ -18,6 +18,7 @@ from psycopg import AsyncConnection, sql
 
 from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.load.history import ClientHistory, PrimaryRead, ServerIdentity, WriteAttempt, WriteOutcome
+from holdfast.postgres.session import ClosableConnection
 
 Connection = AsyncConnection[tuple[object, ...]]
 
@@ -87,7 +88,7 @@ async def connect(dsn: str, application_name: str, timeouts: DrillTimeouts) -> C
 
     Named prepared statements are disabled, because the server behind the connection changes in a failover.
     """
-    return await AsyncConnection.connect(
+    return await ClosableConnection.connect(
         dsn,
         autocommit=True,
         prepare_threshold=None,

@@ -32,6 +32,7 @@ from holdfast.drill.load.client import (
 from holdfast.drill.load.history import ClientHistory, WrittenRow
 from holdfast.drill.load.ledger import LedgerClient
 from holdfast.model.errors import HoldfastError
+from holdfast.system.tasks import cancel_and_wait
 
 RATE_PER_S = 400.0
 """Total write rate.
@@ -222,11 +223,10 @@ class Workload:
         tasks, self._tasks = self._tasks, []
         if not tasks:
             return
-        done, pending = await asyncio.wait(tasks, timeout=grace_s)
-        for task in pending:
-            task.cancel()
-        if pending:
-            await asyncio.wait(pending)
+        try:
+            done, _ = await asyncio.wait(tasks, timeout=grace_s)
+        finally:
+            await cancel_and_wait(*tasks)  # also after an interrupt, because their connections are closed next
         for task in done:
             task.result()
 
