@@ -41,7 +41,7 @@ class FrameDecoder:
 
     @property
     def inside_frame(self) -> bool:
-        """True if a streamed message is incomplete."""
+        """True if `feed` has returned the first part of a message and the remaining bytes have not arrived yet."""
         return self._remaining_bytes > 0
 
     @property

@@ -70,7 +70,7 @@ class PowerOff(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class PowerOn(DrillAction):
-    """Boot of the host that failed most recently."""
+    """Power on the host that an earlier action of the drill powered off."""
 
     description = "boot of the failed host"
 

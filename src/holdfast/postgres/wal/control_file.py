@@ -116,7 +116,11 @@ class WalEndFinder:
         )
 
     def _find_clean_end(self) -> WalPosition | None:
-        """Return the end of WAL after a clean shutdown, unless newer timelines need to be examined."""
+        """Sync the shutdown checkpoint record to disk, and return the position at which it ends.
+
+        Return None if the server was not shut down cleanly, or if pg_wal has a later timeline, on which the WAL may
+        continue.
+        """
         shutdown = read_clean_shutdown(self._data_dir)
         if shutdown is None or max(list_timelines(self._wal_dir), default=0) > shutdown.timeline:
             return None
