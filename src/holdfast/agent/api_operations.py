@@ -81,7 +81,9 @@ OPERATIONS: Final = {
     "POST /switchover": _describe_request("Switch over. Optional keys: `target`, `dry_run`, `at_ms`, `cancel`."),
     "POST /policy": _describe_request("Change the policy settings that the body names."),
     "POST /authorize": _describe_request("Confirm that the token has the operator right, and change nothing."),
-    "POST /membership": _describe_request("Start the `operation` `add`, `remove` or `reinit` for `node`."),
+    "POST /membership": _describe_request(
+        "Start the `operation` `add`, `remove` or `reinit` for `node`. Removing a non-member needs `if_exists`."
+    ),
     "GET /config": Operation("Return the node's configuration and pending restart.", response=NodeConfigStatus),
     "POST /config/check": _describe_request("Check cluster-wide `parameters` and `hba` without storing them."),
     "POST /restart": _describe_request("Restart the server if it has `role`, or only check that with `dry_run`."),

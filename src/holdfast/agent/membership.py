@@ -54,10 +54,13 @@ async def request_node_change(
 
     The message is a summary followed by one line for each step. Raises ConfigurationError for a malformed ``body``.
     """
-    operation, node, dry_run = _parse_request(body)
+    operation, node, dry_run, if_exists = _parse_request(body)
     state = o.cluster_state if o is not None and o.state_problem is None else None
     if o is None or state is None or o.member is None or state.leader != o.member:
         return False, RETRY_MESSAGE
+    is_pending = state.node_change is not None and state.node_change.node == node
+    if operation is NodeOperation.REMOVE and not (node in state.voters or is_pending or if_exists):
+        return False, f'{node} is not a member: name one of {", ".join(state.voters)}, or add "if_exists": true'
     record = dcs_cache.nodes.get(node)
     try:
         plan = plan_node_change(o, state, operation, node, is_witness=record is not None and not record.postgres_port)
@@ -81,14 +84,15 @@ async def request_node_change(
     return True, "\n".join((plan.summary, *plan.steps))
 
 
-def _parse_request(body: dict[str, Any]) -> tuple[NodeOperation, str, bool]:
-    operation, node, dry_run = body.get("operation"), body.get("node"), body.get("dry_run", False)
-    is_known = operation in list(NodeOperation) and set(body) <= {"operation", "node", "dry_run"}
-    if not (is_known and isinstance(node, str) and isinstance(dry_run, bool)):
+def _parse_request(body: dict[str, Any]) -> tuple[NodeOperation, str, bool, bool]:
+    operation, node = body.get("operation"), body.get("node")
+    dry_run, if_exists = body.get("dry_run", False), body.get("if_exists", False)
+    is_known = operation in list(NodeOperation) and set(body) <= {"operation", "node", "dry_run", "if_exists"}
+    if not (is_known and isinstance(node, str) and isinstance(dry_run, bool) and isinstance(if_exists, bool)):
         raise ConfigurationError(
-            'the body must be JSON such as {"operation": "add", "node": "n4"}, optionally with "dry_run": true; '
-            f"the operations are {', '.join(NodeOperation)}"
+            'the body must be JSON such as {"operation": "add", "node": "n4"}, optionally with "dry_run": true or '
+            f'"if_exists": true; the operations are {", ".join(NodeOperation)}'
         )
     if not NODE_NAME.match(node):
         raise ConfigurationError(f"{node!r} is not a valid node name: use the node.name or witness.name of its file")
-    return NodeOperation(str(operation)), node, dry_run
+    return NodeOperation(str(operation)), node, dry_run, if_exists

@@ -101,6 +101,8 @@ async def _submit(
 ) -> list[str]:
     """Send the request to the primary's agent, and repeat it during a failover or while the node ``is_starting``."""
     body = {"operation": operation.value, "node": node, "dry_run": dry_run}
+    if operation is NodeOperation.REMOVE:
+        body["if_exists"] = True  # `_check_name` has accepted the name, and the removal may be complete
     patience_ms = cluster.timeouts.local_start_timeout_ms if is_starting else 3 * Timeouts().promotion_timeout_ms
     deadline = time.monotonic() + patience_ms / 1000
     while True:
