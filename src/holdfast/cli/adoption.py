@@ -68,6 +68,7 @@ def _run(
     from holdfast.adoption.queries import open_server
     from holdfast.api.client import ClusterClient
     from holdfast.config.settings import NodeSettings, parse_client_settings, parse_settings
+    from holdfast.dcs.etcd import build_dry_run_settings
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
@@ -75,10 +76,15 @@ def _run(
     settings = parse_settings(text, NodeSettings, str(config))
 
     async def run() -> Plan:
-        cluster, report = ClusterClient(parse_client_settings(text, config)), StepPrinter(quiet=as_json)
+        client = parse_client_settings(text, config)
+        if dry_run:
+            client = client.model_copy(update={"dcs": await build_dry_run_settings(client.dcs, client.cluster.name)})
+        cluster, report = ClusterClient(client), StepPrinter(quiet=as_json)
         try:
             async with open_server(settings) as server:
                 plan = await build_plan(settings, server, cluster.dcs())
+                if settings.dcs.enable_auth and client.dcs.user is None:
+                    plan.notes.append("etcd's authentication is disabled, and will be enabled (dcs.enable_auth)")
                 for step in () if dry_run or plan.refusals else plan.steps:
                     report(step.description)
                     await step.apply()

@@ -17,6 +17,7 @@ from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.etcd_gateway import (
     NOT_FOUND,
     RESOURCE_EXHAUSTED,
+    AuthDisabledError,
     EtcdGateway,
     EtcdRejectedError,
     EtcdResponse,
@@ -43,6 +44,24 @@ _TRIM_BATCH = 60
 """Deletions per transaction. etcd allows 128 operations, and each deletion may need a chain base update."""
 
 _log = structlog.get_logger(__name__)
+
+
+async def build_dry_run_settings(settings: DcsSettings, cluster: str) -> DcsSettings:
+    """Return settings with which a client reads etcd without acting on ``dcs.enable_auth``.
+
+    They have no user if authentication is yet to be enabled. Raises the errors of `EtcdDcs.get`.
+    """
+    if not settings.enable_auth:
+        return settings
+    settings = settings.model_copy(update={"enable_auth": False, "reader_password_file": None})
+    dcs = EtcdDcs(settings, cluster, Timeouts())
+    try:
+        await dcs.get(DcsKeys(cluster).cluster_state)
+    except AuthDisabledError:
+        return settings.model_copy(update={"user": None, "password_file": None})
+    finally:
+        await dcs.close()
+    return settings
 
 
 class EtcdDcs:

@@ -53,6 +53,10 @@ _AUTH_REQUIRED = "user name is empty"
 _log = structlog.get_logger(__name__)
 
 
+class AuthDisabledError(ConfigurationError):
+    """A login to an etcd whose authentication is disabled."""
+
+
 class EtcdRejectedError(Exception):
     """A request that etcd rejected without effect. Internal to this package."""
 
@@ -284,7 +288,7 @@ class EtcdGateway:
         if _AUTH_REQUIRED in rejection.message:
             return ConfigurationError("etcd requires authentication: set dcs.user and dcs.password_file")
         if _AUTH_DISABLED in rejection.message:
-            return ConfigurationError(
+            return AuthDisabledError(
                 "dcs.user is set but etcd has no authentication: "
                 "remove dcs.user and dcs.password_file, or run `etcdctl auth enable`"
             )

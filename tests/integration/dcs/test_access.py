@@ -14,7 +14,7 @@ import trustme
 
 from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.etcd import EtcdDcs
+from holdfast.dcs.etcd import EtcdDcs, build_dry_run_settings
 from holdfast.dcs.interface import WatchEvent, WatchResync
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError
@@ -285,6 +285,26 @@ async def test_user_is_rejected_if_etcd_authentication_is_disabled(
     settings = DcsSettings(endpoints=(shared_etcd.url,), user="agent", password_file=password_file)
     with pytest.raises(ConfigurationError, match=r"remove dcs\.user"):
         await etcd_client(settings).get(keys.cluster_state)
+
+
+@pytest.mark.live
+async def test_dry_run_reads_without_enabling_authentication(
+    installation: EtcdInstallation, tmp_path: Path, keys: DcsKeys, etcd_client: MakeClient
+) -> None:
+    process = EtcdProcess(installation, tmp_path, extra=("--bcrypt-cost=4",))
+    (tmp_path / "root").write_text("secret of root")
+    settings = settings_of((process.url,), user="root", password_file=tmp_path / "root", enable_auth=True)
+    patient = Timeouts(dcs_request_timeout_ms=30_000)
+    try:
+        process.start()
+        anonymous = etcd_client(process.settings(), patient)
+        await wait_until_available(anonymous)
+        assert await etcd_client(await build_dry_run_settings(settings, "main"), patient).get(keys.policy) is None
+        await anonymous.put(keys.policy, b"1")
+        await etcd_client(settings, patient).get(keys.policy)  # enables authentication
+        assert await etcd_client(await build_dry_run_settings(settings, "main"), patient).get(keys.policy) is not None
+    finally:
+        process.stop()
 
 
 @pytest.mark.live
