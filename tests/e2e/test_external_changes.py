@@ -90,6 +90,7 @@ async def test_primary_restarted_in_a_pause_is_adopted_and_standbys_take_its_par
         assert await fetch(cluster.superuser_dsn(node, "app"), "SELECT count(*) FROM after_restart") == 0
 
 
+@pytest.mark.extended
 async def test_asynchronous_primary_restarted_in_a_pause_keeps_its_lease(
     policy_cluster: LocalCluster, installation: Installation
 ) -> None:
@@ -103,6 +104,7 @@ async def test_asynchronous_primary_restarted_in_a_pause_keeps_its_lease(
         await fetch(policy_cluster.write_dsn, "CREATE TABLE under_lease ()")
 
 
+# The later tests need this one: it copies the raised max_connections to a standby, which pg_ctl can then start.
 async def test_externally_promoted_standby_is_not_elected_over_acknowledged_commits(
     cluster: LocalCluster, installation: Installation
 ) -> None:

@@ -71,6 +71,7 @@ async def set_nospace_alarm(cluster: LocalCluster, action: str) -> None:
         assert answer.status == 200
 
 
+@pytest.mark.extended
 async def test_full_etcd_is_reported_while_writes_continue(cluster: LocalCluster) -> None:
     await wait_for_findings(cluster)
     await set_nospace_alarm(cluster, "ACTIVATE")
@@ -114,6 +115,7 @@ async def wait_for_switchover_refusal(cluster: LocalCluster, target: str, reason
             refusal = str(error)
 
 
+@pytest.mark.extended
 async def test_frozen_receiver_frozen_replay_and_failing_archiver_are_reported(cluster: LocalCluster) -> None:
     primary = await current_leader(cluster)
     first, second = (name for name in cluster.nodes if name != primary)

@@ -67,6 +67,7 @@ def nonzero(counts: dict[str, int]) -> dict[str, int]:
     return {name: count for name, count in counts.items() if count}
 
 
+@pytest.mark.extended
 async def test_script_reapplies_ledger_entries_and_leaves_none_unresolved(
     policy_cluster: LocalCluster, tmp_path: Path
 ) -> None:

@@ -87,6 +87,7 @@ async def _freeze_host_until_failover(cluster: LocalCluster, node: str) -> None:
             assert await cursor.fetchone() == (2,)
 
 
+@pytest.mark.extended
 async def test_standby_is_not_promoted_without_witness_vote(witness_cluster: Path) -> None:
     cluster = LocalCluster.open(witness_cluster)
     async with contextlib.AsyncExitStack() as stack:

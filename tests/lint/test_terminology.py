@@ -61,6 +61,8 @@ RETIRED = {
     r"retrospectives?": "incident report",
 }
 _PATTERN = re.compile("|".join(rf"\b(?P<w{i}>{words})\b" for i, words in enumerate(RETIRED)), re.IGNORECASE)
+_PREFILTER = re.compile(rf"\b(?:{'|'.join(RETIRED)})\b")
+"""Matches the lower-case form of the same lines as `_PATTERN`, several times faster."""
 _FIXED_NAMES = re.compile(
     r"""structlog\.processors|\bprocessors=|(["'`])(nobody|fork_lsn)\1|\}journal"""
     r"""|"handover":null|"parity","""
@@ -75,7 +77,8 @@ def find_retired_words(text: str) -> Iterator[tuple[int, str]]:
     """Yield the line number and a message for each retired word, also inside identifiers."""
     advice = list(RETIRED.values())
     for number, line in enumerate(text.splitlines(), 1):
-        for match in _PATTERN.finditer(_WORD_BOUNDARY.sub(" ", _FIXED_NAMES.sub("", line))):
+        words = _WORD_BOUNDARY.sub(" ", _FIXED_NAMES.sub("", line))
+        for match in _PATTERN.finditer(words) if _PREFILTER.search(words.lower()) else ():
             yield number, f"{match[0]!r}: {advice[int(str(match.lastgroup)[1:])]}"
 
 

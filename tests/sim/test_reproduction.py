@@ -41,7 +41,7 @@ def test_source_does_not_use_asyncio_wait_for() -> None:
     assert [str(file) for file in files if "asyncio.wait_for(" in file.read_text()] == []
 
 
-@pytest.mark.parametrize("seed", [3, 4, 200012])
+@pytest.mark.parametrize("seed", [pytest.param(3, marks=pytest.mark.extended), 4, 200012])
 def test_run_is_independent_of_hash_seed(seed: int) -> None:
     assert digest(seed, "1") == digest(seed, "2") == run_simulation(generate_plan(seed)).digest
 

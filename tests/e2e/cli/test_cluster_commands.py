@@ -501,6 +501,7 @@ def test_json_option_prints_only_json_on_stdout(running: Running, command: str) 
     assert isinstance(json.loads(done.stdout), dict | list)
 
 
+@pytest.mark.extended
 def test_read_only_token_permits_exactly_the_commands_that_only_read(running: Running) -> None:
     running.wait_until_healthy()
     file = running.client_file.with_name("read-only.toml")
@@ -548,6 +549,7 @@ def test_one_agent_reveals_the_cluster_while_etcd_is_unreachable(running: Runnin
     assert {event["source"] for event in run_json("events", "--config", file)} > {"n3"}
 
 
+@pytest.mark.extended
 def test_second_proxy_is_discovered_and_named_after_it_is_killed(running: Running) -> None:
     (first,) = running.wait_until_healthy()["proxies"]
     ports, text = running.cluster.file.ports, running.cluster.layout.proxy_config().read_text()
@@ -622,6 +624,7 @@ def test_crashing_node_is_reported_while_others_serve(running: Running) -> None:
     )
 
 
+@pytest.mark.extended
 async def test_cluster_handle_stops_supervisor_started_by_another_process(running: Running) -> None:
     running.wait_until_healthy()
     handle = LocalCluster.open(running.root)
@@ -640,6 +643,7 @@ async def test_cluster_handle_stops_supervisor_started_by_another_process(runnin
     running.wait_until_healthy()
 
 
+@pytest.mark.extended
 def test_up_recovers_cluster_after_all_processes_are_killed(running: Running) -> None:
     running.write("before the crash")
     running.wait_until_healthy()

@@ -73,6 +73,7 @@ async def test_killed_primary_is_captured_before_rewind(policy_cluster: LocalClu
     assert (copy.files, problems) == (capture.files, [])
 
 
+@pytest.mark.extended
 async def test_killed_primary_without_divergent_wal_is_captured_before_start(policy_cluster: LocalCluster) -> None:
     """The agent resumes after the failover, so the capture does not delay recovery."""
     old = await current_leader(policy_cluster)
@@ -87,6 +88,7 @@ async def test_killed_primary_without_divergent_wal_is_captured_before_start(pol
     assert verify_capture(Path(capture.directory)) == (capture, [])
 
 
+@pytest.mark.extended
 async def test_zero_capture_timeout_disables_captures(policy_cluster: LocalCluster) -> None:
     await send_request(policy_cluster, "/policy", {"capture_timeout_s": 0})
     old = await current_leader(policy_cluster)

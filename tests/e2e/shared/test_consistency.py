@@ -57,6 +57,7 @@ async def load(cluster: LocalCluster) -> AsyncIterator[None]:
                 await connection.execute("DELETE FROM busy WHERE id = %s", (rng.randrange(2000),))
 
     async with await connect(cluster.write_dsn) as connection:
+        await connection.execute("DROP TABLE IF EXISTS busy")
         await connection.execute("CREATE TABLE busy (id int PRIMARY KEY, v text)")
         await connection.execute("INSERT INTO busy SELECT i, repeat('y', 200) FROM generate_series(0, 1999, 2) AS i")
     writers = [asyncio.create_task(write(number)) for number in range(4)]
@@ -69,10 +70,11 @@ async def load(cluster: LocalCluster) -> AsyncIterator[None]:
     assert all(isinstance(e, asyncio.CancelledError) for e in ended), ended
 
 
-async def test_no_mismatch_under_concurrent_writes(cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("rounds", [1, pytest.param(3, marks=pytest.mark.extended)])
+async def test_no_mismatch_under_concurrent_writes(cluster: LocalCluster, rounds: int) -> None:
     seen: list[ComparisonProgress] = []
     async with load(cluster):
-        for _ in range(3):
+        for _ in range(rounds):
             results = await compare_standbys(cluster, (), (), FAST, check_indexes=False, progress=seen.append)
             assert [report.node for report in results] == [
                 n for n in cluster.nodes if n != await current_leader(cluster)
@@ -163,6 +165,7 @@ async def test_missing_row_is_detected_and_standby_is_excluded_from_reads(
     assert status == 0, "the other tables are consistent"
 
 
+@pytest.mark.extended
 async def test_unreadable_page_is_reported_as_corruption(cluster: LocalCluster, installation: Installation) -> None:
     victim = cluster.nodes[-1] if await current_leader(cluster) != cluster.nodes[-1] else cluster.nodes[0]
     block = await create_corrupt_table(cluster, installation, "damaged", victim, fix_checksum=False)

@@ -87,6 +87,7 @@ async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(clu
     assert result >= set(acknowledged)
 
 
+@pytest.mark.extended
 async def test_outdated_cluster_state_raises_alarms_and_is_replaced(cluster: LocalCluster) -> None:
     keys, old = DcsKeys(cluster.name), await read_cluster_state(cluster)
     leader = await current_leader(cluster)

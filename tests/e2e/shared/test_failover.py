@@ -44,6 +44,7 @@ async def wait_until_epoch_serves(cluster: LocalCluster, epoch: int) -> None:
                 return
 
 
+@pytest.mark.extended
 async def test_primary_crash_drill_passes(cluster: LocalCluster) -> None:
     options = DrillOptions(seed=7)
     result = await run_primary_crash(cluster, options, NullObserver(), WorkloadSpec(idle=20))
@@ -100,6 +101,7 @@ async def test_no_write_is_acknowledged_before_epoch_is_serving(cluster: LocalCl
             await session.close()
 
 
+@pytest.mark.extended
 async def test_changed_role_passwords_are_restored_and_failover_succeeds(cluster: LocalCluster) -> None:
     """Open sessions keep working, so a changed password would otherwise go unnoticed until a failover."""
     leader, before = await current_leader(cluster), await read_cluster_state(cluster)

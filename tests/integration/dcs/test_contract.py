@@ -132,6 +132,7 @@ async def test_revoking_lease_deletes_keys_immediately(harness: DcsHarness, keys
     assert not await dcs.keep_alive(lease)
 
 
+@pytest.mark.extended
 async def test_renewed_lease_does_not_expire(harness: DcsHarness, keys: DcsKeys) -> None:
     dcs = harness.connect()
     kept, left = await dcs.grant_lease(3), await dcs.grant_lease(5)  # without renewal, `kept` expires first

@@ -158,6 +158,7 @@ async def test_watch_detects_frozen_etcd_and_resumes(
     assert watcher.count(WatchResync) == 1
 
 
+@pytest.mark.extended
 async def test_idle_watch_stays_connected(
     shared_etcd: EtcdProcess, keys: DcsKeys, etcd_client: MakeClient, watching: Watching
 ) -> None:

@@ -390,6 +390,7 @@ def test_size_and_time_limits_are_enforced_and_reported(stopped: CaptureJob) -> 
     assert {one.reason for one in urgent.missing_items} == {OmissionReason.NODE_NEEDED}
 
 
+@pytest.mark.extended
 def test_include_data_files_copies_all_relations(stopped: CaptureJob) -> None:
     capture = run_job(replace(stopped, settings=CaptureSettings(include_data_files=True)))
     assert capture.state is CaptureState.COMPLETE

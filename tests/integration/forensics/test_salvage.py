@@ -220,6 +220,7 @@ async def lose_and_vacuum(lab: Lab, lost: str) -> LostTransactionReport:
     return await lose_transactions(lab, shared=f"{SMALL}; CHECKPOINT", lost=f"{lost}; {evict}", shared_buffers="1MB")
 
 
+@pytest.mark.extended
 async def test_before_image_is_salvaged_after_vacuum_and_eviction(lab: Lab) -> None:
     """The page on disk is newer than the state being read, but its full-page image in the WAL restores it."""
     lost = await lose_and_vacuum(lab, LOSSES)
@@ -229,6 +230,7 @@ async def test_before_image_is_salvaged_after_vacuum_and_eviction(lab: Lab) -> N
     assert delete["before"] == {"id": "2", "words": "two"}
 
 
+@pytest.mark.extended
 async def test_table_lock_loses_only_before_image(lab: Lab) -> None:
     """The before image is visible only while the transaction is open, and its lock blocks readers then."""
     lost = await lose_and_vacuum(lab, "BEGIN; LOCK t; UPDATE t SET words = 'uno' WHERE id = 1; COMMIT")
@@ -238,6 +240,7 @@ async def test_table_lock_loses_only_before_image(lab: Lab) -> None:
     assert lost.salvage.rows == 39902
 
 
+@pytest.mark.extended
 async def test_row_is_salvaged_before_prepared_transaction_locks_table(lab: Lab) -> None:
     lost = await lose_transactions(
         lab,
@@ -248,6 +251,7 @@ async def test_row_is_salvaged_before_prepared_transaction_locks_table(lab: Lab)
     assert rows_in(lost)[0]["after"] == {"id": "3", "words": "three"}
 
 
+@pytest.mark.extended
 async def test_before_images_lost_to_checkpoint_are_reported(lab: Lab) -> None:
     lost = await lose_transactions(lab, lost=f"{LOSSES}; CHECKPOINT; INSERT INTO t VALUES (4, 'four')")
     afters = [r["after"] for r in rows_in(lost)]
@@ -315,6 +319,7 @@ async def test_script_suggests_commit_prepared_for_in_doubt_transaction(lab: Lab
     assert await lab.execute("b", "SELECT words FROM t WHERE id = 1") == [("decided",)]
 
 
+@pytest.mark.extended
 async def test_rows_are_salvaged_with_table_definition_at_commit(lab: Lab) -> None:
     """The script does not contain DDL, so it rolls back transactions that changed the catalog."""
     ddl = (
@@ -339,6 +344,7 @@ async def test_salvage_timeout_does_not_prevent_rewind(lab: Lab) -> None:
     assert not list(lab.root.rglob("salvage"))
 
 
+@pytest.mark.extended
 async def test_salvage_stops_at_size_limit(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "MAX_ROWS_BYTES", 600)
     lost = await lose_transactions(lab)
@@ -346,6 +352,7 @@ async def test_salvage_stops_at_size_limit(lab: Lab, monkeypatch: pytest.MonkeyP
     assert 0 < len(rows_in(lost)) < 3
 
 
+@pytest.mark.extended
 async def test_rows_above_tracking_limit_are_counted_but_not_salvaged(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -355,6 +362,7 @@ async def test_rows_above_tracking_limit_are_counted_but_not_salvaged(
     assert [t.relations for t in lost.client_transactions] == [{T: TupleCounts(inserted=98)}]
 
 
+@pytest.mark.extended
 async def test_unusable_salvage_dir_is_reported_and_does_not_prevent_rewind(lab: Lab) -> None:
     file = lab.root / "no-directory"
     file.write_bytes(b"")
@@ -363,6 +371,7 @@ async def test_unusable_salvage_dir_is_reported_and_does_not_prevent_rewind(lab:
     assert len(lost.client_transactions) == 3
 
 
+@pytest.mark.extended
 async def test_salvage_can_be_disabled(lab: Lab) -> None:
     lost = await lose_transactions(lab, salvage=False)
     assert (lost.salvage, len(lost.client_transactions)) == (None, 3)

@@ -64,6 +64,7 @@ async def assert_commits(server: Server, epoch: int) -> None:
     await server.sample_activity()
 
 
+@pytest.mark.extended
 async def test_failover_rewind_and_clone_ignore_defaults_and_hardening(lab: Lab) -> None:
     for node in "ab":  # the superuser cannot stand in for the replication role
         lab.settings_of(node, hba=("local all all scram-sha-256",))
@@ -172,6 +173,7 @@ async def test_new_cluster_has_no_objects_with_system_oids(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("installation", oldest_and_newest()[:1], indirect=True, ids=["oldest"], scope="session")
+@pytest.mark.extended
 async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,6 +206,7 @@ async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
     assert await lab.execute("new", "TABLE holdfast.epochs") == rows
 
 
+@pytest.mark.extended
 async def test_promoted_clone_keeps_archiving_and_overwrites_no_history_file(lab: Lab) -> None:
     archive = lab.root / "archive"
     command = f"test ! -f {archive}/%f && cp %p {archive}/%f"

@@ -333,6 +333,7 @@ async def make_equal_standbys(lab: Lab) -> tuple[Server, Server]:
     return one, other
 
 
+@pytest.mark.extended
 async def test_independent_promotions_reuse_timeline_and_mislead_pg_rewind(lab: Lab) -> None:
     """By default both servers choose the same timeline, and pg_rewind detects no divergence."""
     one, other = await make_equal_standbys(lab)
@@ -356,6 +357,7 @@ async def test_independent_promotions_reuse_timeline_and_mislead_pg_rewind(lab: 
         await one.rewind(lab.upstream("c"), await one.find_end_of_wal(), lambda step, fraction: None)
 
 
+@pytest.mark.extended
 async def test_promotions_in_different_epochs_can_be_rewound(lab: Lab) -> None:
     """The rule: the timeline is the epoch, so pg_rewind detects the divergence and removes the old primary's row."""
     one, other = await make_equal_standbys(lab)

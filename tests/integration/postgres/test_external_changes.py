@@ -37,6 +37,7 @@ async def restart(lab: Lab, primary: Server) -> None:
     await primary.set_quorum(NO_QUORUM)
 
 
+@pytest.mark.extended
 async def test_standby_follows_raised_and_lowered_recovery_parameters(lab: Lab) -> None:
     primary = await lab.primary("a")
     standby, member = await lab.standby("b")
@@ -60,6 +61,7 @@ async def test_standby_follows_raised_and_lowered_recovery_parameters(lab: Lab) 
     assert await standby.repairs.check_parameters() == []
 
 
+@pytest.mark.extended
 async def test_rewind_and_salvage_work_across_parameter_changes(lab: Lab) -> None:
     old = await lab.primary("a")
     await lab.execute("a", "CREATE TABLE t (i int PRIMARY KEY)")

@@ -79,6 +79,7 @@ async def test_diverged_primary_is_rewound_immediately_after_promotion(lab: Lab)
     assert [r.member for r in (await new.poll()).replicas] == [member]
 
 
+@pytest.mark.extended
 async def test_primary_killed_before_first_checkpoint_is_rewound_after_standby_start(lab: Lab) -> None:
     """The control file still names the timeline before the promotion, which pg_rewind trusts up to PostgreSQL 15."""
     old = await lab.primary("a")
@@ -402,6 +403,7 @@ async def test_evidence_has_neither_recycled_segments_nor_passwords(lab: Lab) ->
     assert max((evidence / "pg_wal").glob("?" * 24)).name == format_segment_name(1, end.lsn, segment_bytes)
 
 
+@pytest.mark.extended
 async def test_lost_transactions_are_listed_despite_very_long_waldump_line(lab: Lab) -> None:
     """pg_waldump prints three characters for each byte of a logical message."""
     old = await lab.primary("a")

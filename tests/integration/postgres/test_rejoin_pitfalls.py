@@ -82,6 +82,7 @@ async def test_diverged_standby_stalls_and_returns_lost_rows_until_rewound(lab: 
     await assert_rejoins(lab, old, new)
 
 
+@pytest.mark.extended
 async def test_preserved_wal_is_copied_because_recovery_modifies_hard_links(lab: Lab) -> None:
     old, new = await diverged_pair(lab)
     end = await old.find_end_of_wal()
@@ -99,6 +100,7 @@ async def test_preserved_wal_is_copied_because_recovery_modifies_hard_links(lab:
     await assert_rejoins(lab, old, new)
 
 
+@pytest.mark.extended
 async def test_directory_without_checksums_or_hint_logging_needs_clone(lab: Lab) -> None:
     """An adopted server may have neither. Crash recovery with Holdfast's settings must not hide this from pg_rewind."""
     old, new = await diverged_pair(lab)
@@ -122,6 +124,7 @@ async def test_directory_without_checksums_or_hint_logging_needs_clone(lab: Lab)
     await assert_rejoins(lab, old, new)
 
 
+@pytest.mark.extended
 async def test_rewind_handles_leftover_standby_signal(lab: Lab) -> None:
     old, new = await diverged_pair(lab)
     (lab.data_dir("a") / "standby.signal").touch()
@@ -150,6 +153,7 @@ async def promoted_without_a_checkpoint(lab: Lab) -> tuple[Server, Server]:
     return old, new
 
 
+@pytest.mark.extended
 async def test_rewind_requests_checkpoint_on_newly_promoted_source(lab: Lab) -> None:
     old, new = await promoted_without_a_checkpoint(lab)
     assert (await read_node_control(lab, "b")).timeline == 1, "the control file must predate the promotion"
@@ -204,12 +208,14 @@ async def diverge_with_checkpoints(lab: Lab, *, retain_wal: bool) -> tuple[Serve
 FILLER = "INSERT INTO filler SELECT repeat('x', 1000) FROM generate_series(1, 9000)"
 
 
+@pytest.mark.extended
 async def test_rewind_fails_without_wal_retention_slot(lab: Lab) -> None:
     old, _ = await diverge_with_checkpoints(lab, retain_wal=False)
     with pytest.raises(PostgresError, match=r"could not find previous WAL record|could not open file"):
         await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
 
 
+@pytest.mark.extended
 async def test_retention_slot_keeps_wal_needed_for_rewind(lab: Lab) -> None:
     old, new = await diverge_with_checkpoints(lab, retain_wal=True)
     await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
@@ -227,6 +233,7 @@ async def test_pg_rewind_retry_without_standby_signal_runs_crash_recovery(lab: L
     assert not (lab.data_dir("a") / "backup_label").exists(), "the retry runs recovery as a primary"
 
 
+@pytest.mark.extended
 async def test_rewind_writes_standby_signal_to_prevent_crash_recovery(lab: Lab) -> None:
     old, new = await diverged_pair(lab)
     await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)

@@ -166,6 +166,7 @@ async def half_open(lab: Lab) -> AsyncIterator[HalfOpenConnection]:
         yield HalfOpenConnection(primary, standby, member)
 
 
+@pytest.mark.extended
 async def test_half_open_connection_times_out(lab: Lab, half_open: HalfOpenConnection) -> None:
     """The standby's own walsender timeout applies, regardless of the primary's setting."""
     assert await lab.execute("a", "SHOW wal_sender_timeout") == [("10s",)]
@@ -243,6 +244,7 @@ async def stop_walsender(primary: Server) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.extended
 async def test_hung_walsender_is_killed_only_when_commits_are_stalled(lab: Lab, half_open: HalfOpenConnection) -> None:
     """Killing a walsender crashes the server, which is justified only if it cannot acknowledge commits anyway."""
     await stop_walsender(half_open.primary)

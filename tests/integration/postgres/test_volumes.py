@@ -78,6 +78,7 @@ async def test_clone_keeps_links_and_foreign_files_after_interruption_and_data_l
         operator_files.protect_from_rewind(standby.instance.layout, lab.installation.major)
 
 
+@pytest.mark.extended
 async def test_rewind_keeps_links_and_foreign_files_despite_permissions_and_connection_limit(lab: Lab) -> None:
     primary, standby, oid = await start_pair(lab)
     await clone(lab, standby)

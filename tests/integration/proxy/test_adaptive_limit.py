@@ -36,6 +36,7 @@ async def load(made: list[Connection], sql: list[str]) -> None:
     await asyncio.gather(*(one(connection) for connection in made))
 
 
+@pytest.mark.extended
 async def test_limit_rises_without_contention_and_falls_with_it(running_cluster: Cluster) -> None:
     await set_policy(running_cluster, adaptive_concurrency=True, max_concurrent_statements=32)
     assert get_base_limit(running_cluster) == MIN_CONCURRENCY  # no baseline yet

@@ -362,6 +362,7 @@ def allowed(limiter: ConcurrencyLimiter) -> int:
 ACTIVE = "select count(*) from pg_stat_activity where state = 'active' and query = 'select pg_sleep(0.02)'"
 
 
+@pytest.mark.extended
 async def test_ramp_admits_backlog_gradually_after_failover(pair: Pair) -> None:
     cluster, stop = pair.cluster, asyncio.Event()
     await set_policy(
@@ -404,6 +405,7 @@ async def test_server_counts_as_unavailable_until_primary_serves(cluster: Cluste
     await until(lambda: not admission(cluster).is_server_unavailable())
 
 
+@pytest.mark.extended
 async def test_operator_can_hold_and_end_ramp(pair: Pair) -> None:
     cluster, stop = pair.cluster, asyncio.Event()
     await set_policy(cluster, long_ms=LONG_RUNNING_MS, ramp_start_percent=1)  # many steps leave time for the request

@@ -121,6 +121,7 @@ async def test_pool_wait_uses_queue_timeout_of_class(small_pools: Cluster, begin
         assert await fetch(other, "select 1") == 1
 
 
+@pytest.mark.extended
 async def test_time_without_primary_does_not_count_toward_queue_timeout(pair: Pair) -> None:
     cluster = pair.cluster
     pair.proxy.configure(cluster.settings(pool_mode="transaction", default_pool_size=1))

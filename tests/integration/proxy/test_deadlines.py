@@ -90,6 +90,7 @@ async def test_idle_transaction_timeout_applies_only_to_its_class(pair: Pair, po
             await forgetful.execute("commit")
 
 
+@pytest.mark.extended
 async def test_consecutive_short_statements_do_not_time_out(pair: Pair) -> None:
     await limit(pair, statement_timeout_ms=2000, idle_in_transaction_timeout_ms=2000)
 
@@ -104,6 +105,7 @@ async def test_consecutive_short_statements_do_not_time_out(pair: Pair) -> None:
     await asyncio.gather(work("select"), work("begin"), work("select", in_one_batch=True))
 
 
+@pytest.mark.extended
 async def test_changing_application_name_lifts_limit_of_former_class(pair: Pair) -> None:
     await limit(pair, statement_timeout_ms=100)
     async with await pair.cluster.connect(application_name="reports") as session:
@@ -112,6 +114,7 @@ async def test_changing_application_name_lifts_limit_of_former_class(pair: Pair)
         await session.execute("select set_config(%s, 'etl', false), pg_sleep(1.5)", ("application_name",))
 
 
+@pytest.mark.extended
 async def test_timeout_applies_to_read_routed_to_standby(pair: Pair) -> None:
     async with await pair.cluster.connect(application_name="reports", options=AUTO) as session:
         await wait_for_standby_read(pair, session)

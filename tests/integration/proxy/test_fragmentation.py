@@ -87,6 +87,7 @@ async def test_session_results_do_not_depend_on_fragmentation(
         assert client_side.at > 150
 
 
+@pytest.mark.extended
 async def test_login_succeeds_with_any_fragmentation(cluster: Cluster, shared_primary: Server) -> None:
     client_side, server_side = (
         SplittingRelay(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, shared_primary.port)

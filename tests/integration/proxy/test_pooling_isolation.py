@@ -400,6 +400,7 @@ async def test_deallocated_and_failed_statements_leave_no_state(pooled: Pooled, 
     raw.writer.close()
 
 
+@pytest.mark.extended
 async def test_busy_server_that_does_not_read_is_not_considered_dead(
     pooled: Pooled, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,6 +20,7 @@ def warning_text(proxy: Proxy) -> str:
     return "\n".join(describe_restrictions(proxy.status()))
 
 
+@pytest.mark.extended
 async def test_nearly_full_pool_is_reported_until_it_recovers(cluster: Cluster, shared_primary: Server) -> None:
     await cluster.serve(shared_primary, 1)
     policy = DEFAULT_POLICY.with_changes({"classes": {"normal": {"queue_timeout_ms": 60_000}}})

@@ -213,6 +213,7 @@ async def test_harmless_query_passes_probation_and_is_released(
         await connection.close()
 
 
+@pytest.mark.extended
 async def test_admission_wait_does_not_count_against_probation(cluster: Cluster, shared_primary: Server) -> None:
     """Probation typically follows a promotion, when all statements wait for admission."""
     await cluster.serve(shared_primary, 1)

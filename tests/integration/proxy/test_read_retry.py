@@ -188,6 +188,7 @@ async def test_long_read_is_retried_on_primary_after_standby_exclusion(pair: Pai
             await running
 
 
+@pytest.mark.extended
 async def test_read_lost_on_two_standbys_is_not_retried_again(pair: Pair, make_server: Any) -> None:
     """The connection to the second standby exists before the first standby is lost."""
     pair.proxy.configure(pair.cluster.settings(pool_mode="transaction"))

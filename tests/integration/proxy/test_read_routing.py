@@ -338,6 +338,7 @@ async def test_lagging_standby_is_excluded_and_readmitted(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("bytes_written", [10, 20_000])
+@pytest.mark.extended
 async def test_unflushed_wal_of_open_transaction_does_not_exclude_standby(pair: Pair, bytes_written: int) -> None:
     """The WAL is unflushed, or flushed to the middle of a record. Real lag must still exclude the standby."""
     replicas = pair.proxy.replicas

@@ -126,6 +126,7 @@ async def test_literals_do_not_appear_in_errors_or_server_log(lab: Lab) -> None:
     assert "my password" not in lab.server_log("a")
 
 
+@pytest.mark.extended
 async def test_suggestion_is_verified_when_hypopg_is_installed(lab: Lab) -> None:
     primary = await start_shop(lab)
     if not await lab.execute("a", "SELECT 1 FROM pg_available_extensions WHERE name = 'hypopg'"):

@@ -134,6 +134,7 @@ asyncio.run(build())
 """
 
 
+@pytest.mark.extended
 async def test_server_aborts_build_when_builder_is_killed(shop: IndexBuilder, lab: Lab) -> None:
     async with await client(lab) as old:
         await old.execute("BEGIN")
