@@ -6,16 +6,19 @@
     python3 protocol_model.py --list              # list the rules that can be omitted
     python3 protocol_model.py --walks 20000 --writes 4 --elections 4 --faults 5 --changes 5
 
-A state is an immutable tuple, and `steps` yields every (label, next state). There are two violations: a serving primary
-lacks an acknowledged write, or WAL was discarded or a voter removed without which no election is possible.
+A state is an immutable tuple, and `steps` yields every (label, next state). There are three violations: a serving primary
+lacks an acknowledged write; it lacks WAL that has left the cluster, to an archive or a replication client; or WAL was
+discarded or a voter removed without which no election is possible.
 
 While the committed k is 0, replication is asynchronous and a candidate may be chosen without the former primary. The
-writes that it lacks at that moment are lost without a violation; writes acknowledged later must survive. The only
-assumption about time is that a wait for a lease lasts until its holder is fenced. The simulator checks liveness.
+WAL that it lacks at that moment is lost without a violation, even if it was acknowledged or has left the cluster; later
+WAL must survive. The only assumption about time is that a wait for a lease lasts until its holder is fenced. The
+simulator checks liveness.
 The last line of the output states whether the scope was exhausted or --limit was reached.
 
-The default scope finds counterexamples for intersect, revoke-first, best-log, successor and promise. log-kept needs
---faults 2, caught-up needs --changes 2 --faults 0, slot selects k = 2 itself, and the others need the walks above.
+The default scope finds counterexamples for intersect, revoke-first, best-log, successor, promise and quorum-lsn. log-kept
+needs --faults 2, caught-up needs --changes 2 --faults 0, slot and quorum-lsn-barrier select a scope themselves, and the
+others need the walks above.
 
 Changes of the voters and lease grants are explored with --members, for example `--members 1 --faults 0 --changes 2`, or
 `--members 1 --faults 0 --k 0 --spare`. The rules about voters select such a scope themselves.
@@ -82,6 +85,7 @@ class State(NamedTuple):
     stranded: bool = False            # WAL was discarded, and no election is possible without it
     requests: int = 0                 # remaining requests to add or remove a node
     extensions: int = 0               # remaining extensions of a lease by grants
+    released: frozenset[tuple[int, int]] = frozenset()  # the WAL that has left the cluster
 
 
 RULES = {
@@ -99,6 +103,8 @@ RULES = {
     "slot": "a member streams through its own slot, so that it is never counted twice",
     "lease": "with k = 0 a candidate without the primary's WAL waits until the leader lease has expired",
     "lease-first": "neither PostgreSQL nor the cluster state changes to k = 0 before the primary has the lease",
+    "quorum-lsn": "WAL leaves the cluster only up to the quorum LSN, not up to the primary's own flush LSN",
+    "quorum-lsn-barrier": "the quorum LSN does not advance behind the barrier",
     "quorum-first": "a node leaves the quorum before it leaves the voters",
     "voters-only": "a node that is not a voter joins no election",
     "ask-joining": "the primary admits a node, and asks it for lease grants before it does",
@@ -117,7 +123,7 @@ def initial(a: argparse.Namespace) -> State:
     cluster = ClusterState(1, "serving", None, (0, 0), 1, members, a.k, (), voters)
     nodes = (primary, standby, standby._replace(upstream=None) if a.spare else standby)
     return State(nodes, cluster, frozenset(), None, a.writes, a.elections, a.faults, a.changes,
-                 requests=a.members, extensions=min(a.members, 1))
+                 requests=a.members, extensions=min(a.members, 1), released=frozenset(boot))
 
 
 def put(s: State, i: int, **kw) -> tuple[Node, ...]:
@@ -145,6 +151,14 @@ def acknowledges(n: Node, length: int, by_name: bool) -> bool:
     return covered(n, n.members, n.k - stale, length, by_name)
 
 
+def quorum_lsn(n: Node, broken: str | None) -> int:
+    """Return the length of WAL that a primary may release, also of earlier epochs. It may have been deposed."""
+    if not n.open and broken != "quorum-lsn-barrier":
+        return 0
+    k = 0 if broken == "quorum-lsn" else n.k
+    return max(at for at in range(len(n.wal) + 1) if not at or covered(n, n.members, k, at, broken == "incarnation"))
+
+
 def implies(members: frozenset[Member], k: int, dcs_members: frozenset[Member], dcs_k: int) -> bool:
     """Return whether ANY k (members) guarantees dcs_k confirmations from dcs_members."""
     return k - len(members - dcs_members) >= dcs_k
@@ -163,6 +177,17 @@ def show(members: frozenset[Member], k: int) -> str:
 
 
 def steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
+    """Release WAL as early as possible. That is the worst case, and needs far fewer states than a step of its own."""
+    for label, after in protocol_steps(s, broken):
+        for i, n in enumerate(after.nodes):
+            if n.role == PRIMARY and n.wal[-1] not in after.released:
+                if new := frozenset(n.wal[:quorum_lsn(n, broken)]) - after.released:
+                    label += f"; {NAMES[i]} releases {sorted(new)} from the cluster"
+                    after = after._replace(released=after.released | new)
+        yield label, after
+
+
+def protocol_steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
     for i in NODES:
         yield from replication_and_clients(s, i, broken)
         yield from faults(s, i, broken)
@@ -276,9 +301,10 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
             enough = enough or not lease_expired
             for w in wal_by_member if broken == "best-log" or not enough else choices(r, wal_by_member):
                 if s.nodes[w[0]].incarnation == w[1]:
-                    lost = frozenset() if enough else s.acked - set(s.nodes[w[0]].wal)
+                    lost = frozenset() if enough else (s.acked | s.released) - set(s.nodes[w[0]].wal)
                     yield f"epoch {r.epoch}: {NAMES[w[0]]} is chosen" + f", losing {sorted(lost)}" * bool(lost), s._replace(
-                        acked=s.acked - lost, cluster=r._replace(phase="promoting", candidate=w[0]))
+                        acked=s.acked - lost, released=s.released - lost,
+                        cluster=r._replace(phase="promoting", candidate=w[0]))
     if r.phase == "promoting" and r.candidate == i and n.promised == r.epoch:
         if n.role == STANDBY:
             for members, k in configurations(s, i):
@@ -441,7 +467,7 @@ def violated(s: State) -> bool:
     lead = s.nodes[r.leader[0]]
     serves = (r.phase == "serving" and lead.role == PRIMARY and lead.epoch == r.committed
               and lead.incarnation == r.leader[1])
-    return s.stranded or (serves and not s.acked <= set(lead.wal))
+    return s.stranded or (serves and not s.acked | s.released <= set(lead.wal))
 
 
 def report(trace: list[str], how: str) -> int:
@@ -510,6 +536,8 @@ def main() -> int:
         a.members, a.faults = 1, 0
         if a.broken != "quorum-first":
             a.k, a.spare = 0, True
+    if a.broken == "quorum-lsn-barrier" and a.elections < 2:
+        a.writes, a.elections, a.faults = 0, 2, 0
     if a.k is None:
         a.k = 2 if a.broken == "slot" else 1
     if a.list:
