@@ -26,6 +26,7 @@ from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
+from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.role_lookup import build_role_route
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness
@@ -179,6 +180,7 @@ def build_service_routes(
         WorkerService(None if instance is None else get_environment, read_only=True).route,
         (process or ProcessControl(voter, settings)).build_route(),
         build_role_route(instance),
+        build_quorum_lsn_route(instance),
         doctor.build_route(settings),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),

@@ -20,6 +20,8 @@ HTTP_ACCEPT_RETRY_S = 0.05
 """Pause in accepting HTTP connections while no file descriptor is free; well below ``peer_timeout_ms``."""
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
+QUORUM_WAIT_MS = 500
+"""Time after which an agent answers a request for the quorum LSN although the quorum is still behind."""
 WORKER_KEEPALIVE_S = 5.0
 """Interval at which an agent signals a command whose worker has no output."""
 WORKER_CLEANUP_TIMEOUT_S = 30.0
@@ -319,6 +321,12 @@ class ProxyTimeouts(BaseModel):
     """Pause between requests for the primary's replication progress; bounds the load on its agent."""
     commit_verification_timeout_ms: int = Field(500, ge=100, le=60_000)
     """Timeout of one such request, and so the longest delay that a frozen agent adds to an ordinary commit."""
+    quorum_lsn_interval_ms: int = Field(3, ge=0, le=1000)
+    """Shortest interval between requests for the quorum LSN; bounds the load on the primary's agent."""
+    quorum_lsn_timeout_ms: int = Field(2000, ge=1000, le=60_000)
+    """Timeout of one such request, which includes `QUORUM_WAIT_MS`."""
+    replication_keepalive_interval_ms: int = Field(1000, ge=10, le=60_000)
+    """Interval between the proxy's own keepalive messages to a streaming replication client."""
     outcome_request_timeout_ms: int = Field(10_000, ge=1000, le=600_000)
     """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
     max_reconnect_delay_ms: int = Field(200, ge=10, le=10_000)

@@ -1,17 +1,27 @@
-"""The primary agent's response to a proxy that verifies commits."""
+"""The primary agent's responses to a proxy that verifies commits or relays replication connections."""
 
 from __future__ import annotations
 
+from typing import Final
+
 from pydantic import BaseModel
 
+QUORUM_LSN_PATH: Final = "/quorum-lsn"
 
-class ReplicationProgress(BaseModel, frozen=True):
-    """Replication state of a primary, sampled after the request arrived. LSNs are byte positions."""
+
+class QuorumProgress(BaseModel, frozen=True):
+    """WAL positions of a primary, sampled after the request arrived. LSNs are byte positions on timeline ``epoch``."""
 
     epoch: int
     flush_lsn: int
     quorum_lsn: int
-    """End of the WAL that the required number of synchronous standbys has flushed."""
+    """End of the WAL that the required number of synchronous standbys has flushed. It is 0 behind the barrier, and can
+    be lower than in an earlier sample. With asynchronous replication it is the flush LSN, and guarantees nothing."""
+
+
+class ReplicationProgress(QuorumProgress, frozen=True):
+    """`QuorumProgress` with the commits that did not wait for the quorum."""
+
     interrupted_pids: frozenset[int] | None
     """Backends that stopped waiting for a commit which may lie beyond ``quorum_lsn``; None if the server log does
     not tell."""

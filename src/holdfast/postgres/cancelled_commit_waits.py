@@ -14,11 +14,11 @@ from typing import Final
 
 import psutil
 
-from holdfast.model.cluster_state import Quorum
 from holdfast.model.errors import PostgresError
 from holdfast.model.replication_progress import ReplicationProgress
-from holdfast.postgres.config import BARRIER, REPLICATION_ROLE, SLOT_PREFIX
+from holdfast.postgres.config import SLOT_PREFIX
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.quorum_lsn import PROGRESS_COLUMNS, SESSION, build_progress, bypasses_quorum
 
 # A member streams through its own slot (see get_slot_name), which only one connection can hold.
 IMPOSTORS_QUERY: Final = f"""
@@ -29,14 +29,10 @@ SELECT application_name, coalesce(host(client_addr), 'a Unix socket') FROM pg_st
               || replace(replace(regexp_replace(application_name, '_[^_]*$', ''), '.', '__'), '-', '_'))
 """
 _PROGRESS_QUERY: Final = f"""
-SELECT pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() - '0/0')::bigint,
-       (SELECT json_object_agg(application_name, flush_lsn - '0/0')
-          FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
-         WHERE usename = '{REPLICATION_ROLE}' AND slot_type = 'physical' AND flush_lsn IS NOT NULL),
-       current_setting('log_min_messages') NOT IN ('error', 'log', 'fatal', 'panic')
+SELECT current_setting('log_min_messages') NOT IN ('error', 'log', 'fatal', 'panic')
          AND current_setting('log_destination') = 'stderr',
        current_setting('log_line_prefix'), current_setting('log_directory'),
-       current_setting('synchronous_standby_names'), EXISTS ({IMPOSTORS_QUERY})
+       EXISTS ({IMPOSTORS_QUERY}), {PROGRESS_COLUMNS}
 """
 _CANCELLED_WAIT_MESSAGE: Final = b"canceling wait for synchronous replication"
 # Continuation lines, which a client can fill with any text, begin with a tab.
@@ -105,7 +101,7 @@ class CommitWaitMonitor:
             for value in logged_names:
                 if not value and self._expected_empty_count:
                     self._expected_empty_count -= 1
-                elif _bypasses_quorum(value):
+                elif bypasses_quorum(value):
                     self._may_be_bypassed = True
                     if not is_backlog:  # the backlog also has values set by a previous agent
                         self._external_names.add(value)
@@ -113,11 +109,11 @@ class CommitWaitMonitor:
 
     async def _take_sample(self) -> ReplicationProgress:
         instance, is_log_current = self._instance, await self._update_from_log()
-        (row,) = await instance.get_session("commit waits").fetch(_PROGRESS_QUERY)
-        wal_file, flush_lsn, standbys, is_logged, line_prefix, log_dir, names, has_impostor = row
-        epoch = int(wal_file[:8], 16)
-        quorum_lsn = _find_quorum_lsn(instance.runtime.synchronous_names, standbys or {}, flush_lsn)
-        is_bypassed = has_impostor or (names != instance.runtime.synchronous_names and _bypasses_quorum(names))
+        (row,) = await instance.get_session(SESSION).fetch(_PROGRESS_QUERY)
+        is_logged, line_prefix, log_dir, has_impostor, wal_file, flush_lsn, standbys, names = row
+        progress = build_progress(instance.runtime.synchronous_names, wal_file, flush_lsn, standbys, names)
+        epoch, quorum_lsn = progress.epoch, progress.quorum_lsn
+        is_bypassed = has_impostor or (names != instance.runtime.synchronous_names and bypasses_quorum(names))
         if is_bypassed or self._may_be_bypassed:
             self._bypassed_until = epoch, flush_lsn
         self._may_be_bypassed = is_bypassed
@@ -172,17 +168,3 @@ class CommitWaitMonitor:
                 return True
             time.sleep(_COLLECTOR_POLL_S)
         return False
-
-
-def _bypasses_quorum(names: str) -> bool:
-    """Return whether this ``synchronous_standby_names`` lets commits complete without a member."""
-    return names != BARRIER and Quorum.parse(names) is None
-
-
-def _find_quorum_lsn(names: str, standbys: dict[str, int], flush_lsn: int) -> int:
-    if not names:
-        return flush_lsn
-    quorum = Quorum.parse(names)
-    if quorum is None:
-        return 0
-    return sorted(standbys.get(member.application_name, 0) for member in quorum.members)[-quorum.num_sync]
