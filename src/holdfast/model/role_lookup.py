@@ -61,6 +61,7 @@ class LoginAttempt:
     member_of: frozenset[str]
     is_encrypted: bool
     has_verified_certificate: bool = False
+    is_physical_replication: bool = False
 
 
 def truncate_name(name: str) -> str:
@@ -113,6 +114,8 @@ def _match_any(results: set[bool | None]) -> bool | None:
 
 
 def _match_database(entry: str, attempt: LoginAttempt) -> bool | None:
+    if attempt.is_physical_replication:
+        return entry == "replication"
     database = truncate_name(attempt.database)
     if entry.startswith("/") or entry == database == "replication":  # the view omits the quotes of "replication"
         return None

@@ -70,6 +70,7 @@ def _seconds_getter(key_ms: str) -> ValueGetter:
 
 
 _global_metric = _metric_factory((), lambda status: [(status,)])
+_replication_metric = _metric_factory((), lambda status: [(status["replication"],)])
 _hold_metric = _metric_factory(("port",), lambda status: status["held"].items())
 _port_metric = _metric_factory(("port",), lambda status: status["counters"].items())
 _limiter_metric = _metric_factory(("port",), lambda status: status["admission"].items())
@@ -94,6 +95,9 @@ PROXY_METRICS: Final = (
     ),
     _database_metric("transaction_seconds_total", _seconds_getter("transaction_ms"), "Time spent in transactions."),
     _database_metric("wait_seconds_total", _seconds_getter("wait_ms"), "Time that statements waited in the proxy."),
+    _replication_metric("replication_connections", "connections", "Replication connections."),
+    _replication_metric("replication_held_bytes", "held_bytes", "Replication output that waits for the quorum."),
+    _replication_metric("replication_held_seconds", _seconds_getter("held_ms"), "Age of the oldest such output."),
     _hold_metric("statements_on_hold", int, "Statements held because no server is available."),
     _class_metric("statements_in_flight", "in_flight", "Admitted statements and transactions."),
     _class_metric("statements_waiting", "waiting", "Statements waiting for admission."),

@@ -20,6 +20,7 @@ from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.role_lookup import LoginAttempt, RoleAccess, find_hba_refusal, truncate_name
 from holdfast.pgwire import messages as m
+from holdfast.pgwire.replication import ReplicationMode, get_replication_mode
 from holdfast.pgwire.scram import AuthenticationError, ChannelBindingError, ScramServer
 from holdfast.pgwire.startup import (
     LOGIN_BYTES_MAX,
@@ -45,6 +46,7 @@ from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perf
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserCredentials, UserRegistry
 from holdfast.proxy.protocol.proxy_commands import get_startup_route
+from holdfast.proxy.replication.session import ReplicationSession, ReplicationSessions
 from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
 from holdfast.system.log_limit import LogRateLimiter
@@ -59,7 +61,7 @@ _APPLICATION_NAME = "application_name"
 
 
 class ClientHandler(Protocol):
-    """Receiver of a client's messages after login: a `Session` or a console session."""
+    """Receiver of a client's messages after login: a `Session`, a `ReplicationSession` or a console session."""
 
     @property
     def login(self) -> StartupMessage: ...
@@ -84,6 +86,7 @@ class ProxyContext(Protocol):
     requires_tls: bool
     uses_trust_auth: bool
     admin_console: AdminConsole
+    replication: ReplicationSessions
     login_throttle: LoginThrottle
     pending_logins: PendingConnections
     login_log_limit: LogRateLimiter
@@ -398,14 +401,16 @@ class ProxyClient(asyncio.Protocol):
             return users
         tls = self._transport and self._transport.get_extra_info("ssl_object")
         host, member_of = parse_host(self._address), (users.get_access(login.user) or RoleAccess()).member_of
-        attempt = LoginAttempt(host, login.user, login.database, member_of, bool(tls), bool(tls and tls.getpeercert()))
+        is_verified, is_physical = bool(tls and tls.getpeercert()), _is_physical_replication(login)
+        attempt = LoginAttempt(host, login.user, login.database, member_of, bool(tls), is_verified, is_physical)
         if (reason := find_hba_refusal(users.hba_rules, attempt)) is None:
             return users
         self._context.login_log_limit.write(
             log.info, "client.refused_by_hba", user=login.user, address=self._address, reason=reason
         )
+        database = "physical replication" if is_physical else f'database "{login.database}"'
         text = (
-            f'pg_hba.conf does not admit host "{host}", user "{login.user}", database "{login.database}", '
+            f'pg_hba.conf does not admit host "{host}", user "{login.user}", {database}, '
             f"{'SSL encryption' if tls else 'no encryption'}"
         )
         hint = "The proxy applies the server's rules to the client's address. Its log names the line."
@@ -422,11 +427,9 @@ class ProxyClient(asyncio.Protocol):
 
     async def _authenticate(self, login: StartupMessage) -> None:
         self._check_client_limit(login)
-        if login.parameters.get("replication", "false").lower() not in ("false", "off", "no", "0"):
-            hint = "Connect directly to the server for replication."
-            raise _LoginRejectedError(
-                m.fatal("0A000", "replication connections are not supported by the proxy", hint=hint)
-            )
+        if self._endpoint.kind is EndpointKind.READ and get_replication_mode(login.parameters) is not None:
+            text = "the read-only port does not accept replication connections"
+            raise _LoginRejectedError(m.fatal("0A000", text, hint="Connect to the read-write port."))
         if login.needs_negotiation:
             self.write(m.negotiate_version(min(login.minor, MAX_MINOR_VERSION), login.unknown_options))
         refusal = m.fatal("28P01", f'password authentication failed for user "{login.user}"')
@@ -477,6 +480,9 @@ class ProxyClient(asyncio.Protocol):
             return
         if not self._endpoint.databases.accepts_logins(login.database):
             raise _LoginRejectedError(m.fatal("57P03", f'database "{login.database}" is disabled', hint=_ENABLE_HINT))
+        if get_replication_mode(login.parameters) is not None:
+            await self._start_replication(login, process_id, secret)
+            return
         self._check_database_access(login)
         session = create_session(self, self._endpoint, login, process_id, secret)
         key_parameters = {name: value for name, value in login.parameters.items() if name != _APPLICATION_NAME}
@@ -498,6 +504,15 @@ class ProxyClient(asyncio.Protocol):
             notices += warning.encode(m.NOTICE)
         self._send_login_response(parameters, process_id, secret, notices)
         self._activate_session(session, server, parameters)
+
+    async def _start_replication(self, login: StartupMessage, process_id: int, secret: bytes) -> None:
+        """Complete the login with a walsender of its own, so that the server checks the role's privileges."""
+        sessions = self._context.replication
+        server = await sessions.connect(login)
+        session = ReplicationSession(sessions, self, server, login, process_id, secret)
+        self._send_login_response(dict(server.parameters), process_id, secret, server.login_notices)
+        sessions.start(session)
+        self._attach_handler(session)
 
     def _restore_session(self, snapshot: SessionSnapshot) -> None:
         """Resume a session that was received in an online restart."""
@@ -554,6 +569,10 @@ def create_session(
         if route is ReadRoute.AUTO:
             session.enable_read_routing(route)
     return session
+
+
+def _is_physical_replication(login: StartupMessage) -> bool:
+    return get_replication_mode(login.parameters) is ReplicationMode.PHYSICAL
 
 
 def _format_peer_address(sock: socket.socket) -> str:

@@ -36,6 +36,7 @@ from holdfast.proxy.net.streams import SocketTransport
 from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts, ListenSockets
+from holdfast.proxy.replication.session import ReplicationSession
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.serialization import SessionSnapshot, detach_session
 from holdfast.proxy.session.session import Session
@@ -46,6 +47,7 @@ log = structlog.get_logger(__name__)
 PROTOCOL_VERSION: Final = 2
 """Version of the messages and of `SessionSnapshot`. Both processes must have the same."""
 DESCRIPTORS_PER_MESSAGE_MAX: Final = 64
+_REPLACED: Final = m.fatal("57P01", "the proxy was replaced", hint="Connect again.")
 TRANSFER_BATCH_SIZE: Final = 20
 """Sessions transferred per event loop iteration."""
 RESPONSE_TIMEOUT_S: Final = 5.0
@@ -245,7 +247,7 @@ class TakeoverServer:
         """Terminate console sessions, so that further admin commands reach the new proxy."""
         for client in list(self._proxy.clients):
             if isinstance(client.session, ConsoleSession):
-                client.session.terminate(m.fatal("57P01", "the proxy was replaced", hint="Connect again."))
+                client.session.terminate(_REPLACED)
 
     async def _transfer_sessions(self, channel: TakeoverChannel, receive_task: asyncio.Task[None]) -> None:
         """Transfer sessions as they become idle, including those still arriving from this proxy's own predecessor."""
@@ -256,6 +258,8 @@ class TakeoverServer:
             transferred = 0
             for client in list(proxy.clients):
                 session, stream = client.session, client.transport
+                if isinstance(session, ReplicationSession):  # it never becomes idle
+                    session.terminate(_REPLACED)
                 if not isinstance(session, Session) or not isinstance(stream, SocketTransport):
                     continue
                 detached = detach_session(session, stream, client.connected_at_s)

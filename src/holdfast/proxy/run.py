@@ -62,6 +62,7 @@ from holdfast.proxy.pool.server_connection import send_cancel
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts
 from holdfast.proxy.reads.standbys import ReadReplicaSet
+from holdfast.proxy.replication.session import ReplicationSessions
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.proxy.routing.health_reporter import HealthReporter
 from holdfast.proxy.routing.read_lease import ReadLease
@@ -179,6 +180,7 @@ class Proxy:
             )
             for kind in EndpointKind
         }
+        self.replication = ReplicationSessions(self.endpoints[EndpointKind.WRITE])
         self.endpoints[EndpointKind.WRITE].opt_outs = DurabilityOptOuts(
             lambda reason: self._record_event("durability.weakened", None, {"reason": reason})
         )
@@ -194,6 +196,7 @@ class Proxy:
             listeners=self.ports.listeners,
             clients=self.clients,
             sessions=self._sessions,
+            replication=self.replication,
             notify_availability_changed=self._refresh_routing,
             configure=self.configure,
             read_settings=read_settings,
@@ -257,6 +260,7 @@ class Proxy:
             else:
                 client.close(shutdown_error)
         self.replicas.close()
+        await self.replication.close()
         for endpoint in self.endpoints.values():
             endpoint.orphans.close()
             endpoint.pools.close()
@@ -441,6 +445,7 @@ class Proxy:
     def _reroute(self) -> None:
         self._update_health()
         self.replicas.reroute()
+        self.replication.reroute()
         for session in list(self._sessions.values()):
             session.reroute()
         for endpoint in self.endpoints.values():
@@ -471,6 +476,8 @@ class Proxy:
     async def _cancel(self, process_id: int, secret: bytes) -> None:
         session = self._sessions.get(process_id)
         self.admin_console.cancel(process_id, secret)
+        if session is None:
+            await self.replication.cancel(process_id, secret)
         if session is None and self.predecessor is not None:
             await self.predecessor.cancel(process_id, secret)
         if session is None or not hmac.compare_digest(session.cancel_key, secret):
@@ -592,6 +599,7 @@ class Proxy:
             "breakers": self.breakers.status(),
             "quarantine": self.quarantine.status(),
             "breakers_opened": self.breakers.opened_count,
+            "replication": self.replication.status(),
             "reads": self.replicas.status(),
             "stale_results": {kind.value: endpoint.stale_cache.status() for kind, endpoint in self.endpoints.items()},
             "durability_opt_outs": self._collect_opt_outs(),

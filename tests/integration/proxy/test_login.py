@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import struct
 import urllib.error
 import urllib.request
@@ -156,10 +157,15 @@ async def test_unknown_database_is_rejected(running_cluster: Cluster) -> None:
     assert 'database "absent" does not exist' in await login_error(running_cluster, dbname="absent")
 
 
-async def test_replication_connection_is_rejected(running_cluster: Cluster) -> None:
-    assert "replication connections are not supported by the proxy" in await login_error(
-        running_cluster, replication="database"
+async def test_replication_connection_is_rejected_on_the_read_only_port(running_cluster: Cluster) -> None:
+    assert "the read-only port does not accept replication connections" in await login_error(
+        running_cluster, replication="database", port=str(running_cluster.read_port)
     )
+
+
+async def test_replication_connection_needs_the_replication_attribute(running_cluster: Cluster) -> None:
+    for mode in ("database", "true"):
+        assert re.search("to start (walsender|WAL sender)", await login_error(running_cluster, replication=mode))
 
 
 async def test_login_is_rejected_above_max_client_conn(cluster: Cluster, shared_primary: Server) -> None:

@@ -162,3 +162,27 @@ async def test_wrong_token_refuses_logins_and_names_the_setting(agent: AgentRout
     await agent.start_proxy("reader")
     with pytest.raises(psycopg.OperationalError, match=r"proxy\.auth_token_file"):
         await cluster.connect()
+
+
+async def test_only_physical_replication_matches_the_replication_keyword(agent: AgentRoute) -> None:
+    agent.server.query("alter role newcomer replication")
+    agent.prepend_rules("host replication newcomer all reject")
+    await agent.start_proxy()
+    refusal = await login_error(agent.cluster, replication="on", **NEWCOMER)
+    assert 'does not admit host "127.0.0.1", user "newcomer", physical replication' in refusal
+    await (await agent.cluster.connect(replication="database", **NEWCOMER)).close()
+
+    agent.prepend_rules("host all newcomer all reject", "host replication newcomer all scram-sha-256")
+    await until(lambda: is_refused(agent.cluster, "database"))
+    assert await is_refused(agent.cluster, "f")
+    assert not await is_refused(agent.cluster, "on")
+
+
+async def is_refused(cluster: Cluster, replication: str) -> bool:
+    try:
+        await (await cluster.connect(replication=replication, **NEWCOMER)).close()
+    except psycopg.OperationalError as error:
+        if "pg_hba.conf does not admit" not in str(error):
+            raise
+        return True
+    return False

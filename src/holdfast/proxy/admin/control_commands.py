@@ -144,6 +144,9 @@ class AdminCommands:
         for session in list(self._proxy.sessions.values()):
             if session.login.database == name:
                 session.terminate(_KILLED)
+        for replication in self._proxy.replication:
+            if replication.login.database == name:
+                replication.terminate(_KILLED)
         for endpoint in self._proxy.endpoints:
             endpoint.orphans.kill(name)
         self._drain_servers(self._build_filter(name))

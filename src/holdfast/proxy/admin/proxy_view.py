@@ -17,13 +17,14 @@ from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.reads.standbys import ReadReplicaSet
+from holdfast.proxy.replication.session import ReplicationSessions
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.session import Session
 
 
 class LoggedInSession(Protocol):
-    """A proxied session or a console session."""
+    """A proxied session, a replication connection or a console session."""
 
     @property
     def login(self) -> StartupMessage: ...
@@ -73,6 +74,7 @@ class ProxyView:
     listeners: Collection[SocketListener]
     clients: Collection[ConsoleClient]
     sessions: Mapping[int, Session]
+    replication: ReplicationSessions
     notify_availability_changed: Callable[[], None]
     """Callback that makes sessions and pools re-evaluate their server connections."""
     configure: Callable[[ProxySettings], list[str]]

@@ -119,8 +119,8 @@ class ShowCommands:
                 servers["being_canceled"], servers["idle"], 0, 0, self._count_connecting(database, user),
                 int(pool.max_wait_s), int(pool.max_wait_s % 1 * 1e6), proxy.get_pool_mode(user, database),
             )  # fmt: skip
-        consoles = sum(client.session is not None for client in self._proxy.clients) - len(self._proxy.sessions)
-        yield (CONSOLE_DATABASE, CONSOLE_DATABASE, max(consoles, 0), *[0] * 12, "statement")
+        consoles = sum(c.session.login.database == CONSOLE_DATABASE for c in self._proxy.clients if c.session)
+        yield (CONSOLE_DATABASE, CONSOLE_DATABASE, consoles, *[0] * 12, "statement")
 
     def _count_connecting(self, database: str, user: str) -> int:
         """Return the number of pooled connections that are being opened."""

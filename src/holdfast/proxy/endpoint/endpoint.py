@@ -19,6 +19,7 @@ from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.pgwire import messages as m
+from holdfast.pgwire.replication import get_replication_mode
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.auth_query import AuthQueryRunner
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
@@ -410,7 +411,8 @@ class Endpoint:
             hold.begin()
             if self.routing.version != version:
                 continue
-            if self.kind is EndpointKind.WRITE:
+            # A walsender that starts on a standby keeps a standby's behavior in parts.
+            if self.kind is EndpointKind.WRITE and get_replication_mode(requester.server_parameters) is None:
                 preconnect.start(self.routing.get_candidate(), requester.server_parameters)
             pause_s = delay_ms / 1000 if self._list_targets() else None
             try:
@@ -487,8 +489,9 @@ class Endpoint:
                 if not may_try:
                     return None
                 server = await preconnect.take(target) or await self._log_in(target, parameters)
-                self.databases.connections.add(server)
-                server.catalog = self.databases.get_catalog(server.database, self.kind)
+                if not server.is_walsender:  # it never becomes idle, so WAIT_CLOSE would not return
+                    self.databases.connections.add(server)
+                    server.catalog = self.databases.get_catalog(server.database, self.kind)
                 await check_connection(server, self.settings.timeouts.server_connect_timeout_ms)
                 await self._replay_session_state(server, requester)
         except ServerUnavailableError as unavailable:
@@ -506,7 +509,8 @@ class Endpoint:
         return server
 
     async def _log_in(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
-        self._last_login_parameters = parameters
+        if get_replication_mode(parameters) is None:
+            self._last_login_parameters = parameters
         if self.kind is EndpointKind.READ:
             self.replicas.set_sampler_login(parameters["user"], parameters.get("database") or parameters["user"])
         connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms

@@ -16,6 +16,9 @@ HELD_BYTES_MAX: Final = 64 * 1024
 WRITE_BUFFER_BYTES: Final = 256 * 1024
 """Output buffered for a slow reader before the proxy stops reading from the other side."""
 
+REPLICATION_HELD_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Output of a walsender that waits for the quorum before the proxy stops reading from it."""
+
 PENDING_LOGINS_MIN: Final = 64
 """Clients that may be authenticating at the same time even when file descriptors are scarce."""
 

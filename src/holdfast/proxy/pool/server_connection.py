@@ -19,6 +19,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
+from holdfast.pgwire.replication import get_replication_mode
 from holdfast.pgwire.scram import AuthenticationError, ScramClient
 from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, TCP_INFO_BYTES, DeadPeerDetector
@@ -98,6 +99,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         super().__init__()
         self.target = target
         self.user = self.database = ""
+        self.is_walsender = False
         self.connected_at_s = time.time()
         self.is_outdated = False
         """True if RECONNECT requires closing the connection as soon as it is idle."""
@@ -321,6 +323,9 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
 
     async def check(self) -> None:
         """Verify the server's role and timeline. Raises `ServerNotReadyError` or `ServerUnavailableError`."""
+        if self.is_walsender:
+            await self._check_walsender()
+            return
         rows, report = await self._execute(m.query(ROLE_CHECK_SQL))
         if report is not None or len(rows) != 1 or len(rows[0]) != 4:
             raise ServerNotReadyError(report.text if report is not None else "unexpected result of role check")
@@ -335,6 +340,12 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
         elif position is not None:
             self.checked_lsn = Lsn.parse(position.decode())
+
+    async def _check_walsender(self) -> None:
+        """Verify that the server is the primary of the target's epoch. A physical walsender runs no SQL."""
+        timelines = [row[1:2] for row in await self.query("IDENTIFY_SYSTEM")]
+        if self.parameters.get("in_hot_standby") == "on" or timelines != [[b"%d" % self.target.epoch]]:
+            raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
 
     async def replay(self, steps: Sequence[ReplayStep]) -> set[bytes]:
         """Restore a session's state. Return the stale prepared statements, which are replaced by placeholders.
@@ -425,6 +436,7 @@ async def log_in(
     connection = ServerConnection(target)
     connection.user = parameters["user"]
     connection.database = parameters.get("database") or connection.user
+    connection.is_walsender = get_replication_mode(parameters) is not None
     async with _drop_on_failure(connection, connect_timeout_ms):
         SocketTransport(reactor, await _connect(reactor, target), connection, WRITE_BUFFER_BYTES)
         await connection.login(parameters, users)

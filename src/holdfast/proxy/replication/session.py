@@ -1,0 +1,272 @@
+"""A replication connection: one client and one walsender on the primary, which end together."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+import structlog
+
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.config.traffic_classes import DEFAULT_CLASS
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.lsn import Lsn
+from holdfast.model.replication_progress import QuorumProgress
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.pgwire.replication import build_keepalive, read_logical_start_lsn
+from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.endpoint.endpoint import Endpoint
+from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX
+from holdfast.proxy.pool.server_connection import ServerConnection, send_cancel
+from holdfast.proxy.protocol.session_state import ReplayStep
+from holdfast.proxy.replication.gate import ReplicationGate
+from holdfast.proxy.replication.sampler import QuorumLsnError, QuorumLsnSampler
+from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.system.tasks import cancel_and_wait
+
+log = structlog.get_logger(__name__)
+
+_TIMEOUTS: Final = ProxyTimeouts()
+_RESUME_HINT: Final = "Connect again, and resume from the last stored position."
+_ASYNCHRONOUS_WARNING: Final = m.ErrorReport(
+    "WARNING",
+    "01000",
+    "replication to the standbys is asynchronous",
+    "A failover can discard changes that this connection has received.",
+    "Run `holdfast status`. The guarantee needs a synchronous standby, which durability=strict enforces.",
+)
+
+
+class _WalsenderRequester:
+    """The `ServerRequester` of a replication login, which has no pool and no state to restore."""
+
+    server = pool = None
+    traffic_class = DEFAULT_CLASS
+
+    def __init__(self, login: StartupMessage) -> None:
+        self.server_parameters = login.parameters
+
+    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
+        return []
+
+    def mark_stale(self, names: set[bytes]) -> None: ...
+
+    def on_hold_started(self) -> None: ...
+
+
+class ReplicationSessions:
+    """The replication connections of the read-write port."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.endpoint = endpoint
+        self.sampler = QuorumLsnSampler(endpoint.routing)
+        self._tasks: dict[ReplicationSession, asyncio.Task[None]] = {}
+
+    def __iter__(self) -> Iterator[ReplicationSession]:
+        return iter([session for session in self._tasks if not session.has_ended])
+
+    async def connect(self, login: StartupMessage) -> ServerConnection:
+        """Log in to a walsender, and wait while there is no primary. Raises as `Endpoint.acquire` does."""
+        server = await self.endpoint.acquire(_WalsenderRequester(login), is_login=True)
+        state = self.endpoint.routing.cluster_state
+        if state is not None and state.committed.quorum.num_sync == 0:
+            server.login_notices += _ASYNCHRONOUS_WARNING.encode(m.NOTICE)
+        return server
+
+    def start(self, session: ReplicationSession) -> None:
+        task = self._tasks[session] = session.start()
+        task.add_done_callback(lambda _: self._tasks.pop(session))
+
+    def reroute(self) -> None:
+        """End the connections to a former primary, and to one whose shutdown their walsenders would delay."""
+        for session in self:
+            reason = self.endpoint.get_drop_reason(session.server)
+            if reason is None and self.endpoint.routing.is_switchover_pending():
+                reason = "a switchover has started"
+            if reason is not None:
+                text = f"terminating replication connection because {reason}"
+                session.terminate(m.fatal("57P01", text, hint=_RESUME_HINT))
+
+    async def cancel(self, process_id: int, secret: bytes) -> None:
+        """Forward a cancel request if it has the key of a replication connection."""
+        for session in self:
+            if session.process_id == process_id and hmac.compare_digest(session.cancel_key, secret):
+                server, timeout_ms = session.server, self.endpoint.settings.timeouts.server_connect_timeout_ms
+                await send_cancel(server.target, server.process_id, server.cancel_key, timeout_ms)
+
+    def status(self) -> dict[str, float]:
+        sessions, now_s = list(self), time.monotonic()
+        return {
+            "connections": len(sessions),
+            "held_bytes": sum(session.gate.held_bytes for session in sessions),
+            "held_ms": max((1000 * (now_s - (session.waiting_since_s or now_s)) for session in sessions), default=0),
+        }
+
+    async def close(self) -> None:
+        await cancel_and_wait(*self._tasks.values())
+        await self.sampler.close()
+
+
+class ReplicationSession:
+    """Relay between a client and a walsender. The server's output passes through a `ReplicationGate`."""
+
+    def __init__(
+        self,
+        sessions: ReplicationSessions,
+        client: ClientConnection,
+        server: ServerConnection,
+        login: StartupMessage,
+        process_id: int,
+        cancel_key: bytes,
+    ) -> None:
+        self._endpoint, self._sampler, self._client = sessions.endpoint, sessions.sampler, client
+        self.server, self.login, self.process_id, self.cancel_key = server, login, process_id, cancel_key
+        self.gate = ReplicationGate()
+        self.has_ended = False
+        self._decoder = FrameDecoder(frozenset((m.COPY_DATA, m.QUERY)))
+        self._start_lsn = 0
+        """Position of a logical START_REPLICATION that waits in ``_deferred`` until it has been checked."""
+        self._deferred = b""
+        self._is_client_backlogged = self._is_server_backlogged = False
+        self._has_work = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def waiting_since_s(self) -> float | None:
+        return self.gate.held_since_s
+
+    def start(self) -> asyncio.Task[None]:
+        """Begin to relay, and return the task that runs until the session ends."""
+        self.server.attach(self)
+        self._task = asyncio.create_task(self._run())
+        return self._task
+
+    def on_client_data(self, data: bytes) -> None:
+        try:
+            buffer, frames = self._decoder.feed(data)
+        except ProtocolViolationError as violation:
+            self.terminate(m.fatal("08P01", str(violation)))
+            return
+        for kind, start, end in frames:
+            if kind == m.QUERY and (lsn := read_logical_start_lsn(buffer[start + HEADER_BYTES : end])):
+                self._start_lsn = max(self._start_lsn, lsn)
+                self._has_work.set()
+            if self._start_lsn:
+                self._deferred += buffer[start:end]
+            else:
+                self.server.write(buffer[start:end])
+        self._update_reading()
+
+    def on_server_data(self, data: bytes) -> None:
+        try:
+            self._deliver(self.gate.receive(data, time.monotonic()))
+        except ProtocolViolationError as violation:
+            self.server.abort(str(violation))
+        if self.gate.held_bytes:
+            self._has_work.set()
+
+    def on_client_lost(self) -> None:
+        self.terminate(None)
+
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
+        text = f"terminating replication connection because the connection to {server.target.node} was lost"
+        report = self.gate.fatal_error or m.fatal("08006", text, detail=reason, hint=_RESUME_HINT)
+        self.terminate(None if self.gate.fatal_error and not self.gate.held_bytes else report)
+
+    def on_client_backpressure(self, is_backlogged: bool) -> None:
+        self._is_client_backlogged = is_backlogged
+        self._update_reading()
+
+    def on_server_backpressure(self, is_backlogged: bool) -> None:
+        self._is_server_backlogged = is_backlogged
+        self._update_reading()
+
+    def terminate(self, report: m.ErrorReport | None) -> None:
+        """Close both connections and discard the held output, without waiting for a client that does not read."""
+        if self.has_ended:
+            return
+        self.has_ended = True
+        if self._task is not None:
+            self._task.cancel()
+        self.server.drop()
+        self._client.close(None if self.gate.is_inside_message else report)
+        self._client.abort()
+        if report is not None:
+            user, discarded_bytes = self.login.user, self.gate.held_bytes
+            log.info("replication.terminated", user=user, reason=report.text, discarded_bytes=discarded_bytes)
+
+    def _fail(self, report: m.ErrorReport) -> None:
+        """End the running command and the session. libpq's PQexec would report only the disconnection after FATAL."""
+        if not (self.gate.delivered.is_streaming or self.gate.is_inside_message):
+            self._client.write(replace(report, severity="ERROR").encode() + m.ready_for_query(m.IDLE))
+            self._client.close()
+        self.terminate(report)
+
+    def _deliver(self, data: bytes) -> None:
+        if data:
+            self._client.write(data)
+        self._update_reading()
+
+    def _update_reading(self) -> None:
+        self.server.pause_reading(self._is_client_backlogged or self.gate.held_bytes >= REPLICATION_HELD_BYTES_MAX)
+        self._client.pause_reading(self._is_server_backlogged or bool(self._start_lsn))
+
+    async def _run(self) -> None:
+        keepalives = asyncio.create_task(self._send_keepalives())
+        try:
+            while True:
+                await self._has_work.wait()
+                await self._sampler.pace()
+                self.gate.seal()
+                start_lsn = self._start_lsn
+                progress = await self._sample()
+                self._deliver(self.gate.release(progress))
+                if start_lsn:
+                    self._check_start(progress.flush_lsn)
+                if not (self.gate.held_bytes or self._start_lsn):
+                    self._has_work.clear()
+        except QuorumLsnError as error:
+            text = "terminating replication connection because the quorum LSN is unknown"
+            self._fail(m.fatal("08006", text, detail=str(error), hint=error.hint))
+        finally:
+            keepalives.cancel()
+            self.terminate(None)
+
+    async def _sample(self) -> QuorumProgress:
+        """Return a sample of this connection's server. Raises `QuorumLsnError` after ``hold_timeout_ms``."""
+        deadline_s = time.monotonic() + self._endpoint.settings.timeouts.hold_timeout_ms / 1000
+        while True:
+            try:
+                progress = await self._sampler.sample()
+                if progress.epoch != self.server.target.epoch or self._endpoint.must_withhold(self.server):
+                    raise QuorumLsnError(f"{self.server.target.node} may no longer be the primary.")
+                return progress
+            except QuorumLsnError as error:
+                if error.is_permanent or time.monotonic() >= deadline_s:
+                    raise
+            await asyncio.sleep(_TIMEOUTS.max_reconnect_delay_ms / 1000)
+
+    def _check_start(self, flush_lsn: int) -> None:
+        """Forward START_REPLICATION, unless the server would silently skip the commits up to its position."""
+        if self._start_lsn > flush_lsn + 1:  # some clients resume one byte after their position
+            text = f"requested starting point {Lsn(self._start_lsn)} is ahead of the primary's WAL ({Lsn(flush_lsn)})"
+            detail = "The client has received changes that a failover discarded, or that came from another cluster."
+            hint = "See `holdfast lost`. Create a new replication slot, and copy the data to the client again."
+            self._fail(m.fatal("55000", text, detail=detail, hint=hint))
+            return
+        self.server.write(self._deferred)
+        self._start_lsn, self._deferred = 0, b""
+        self._update_reading()
+
+    async def _send_keepalives(self) -> None:
+        """Request replies, which keep both ends from timing out during a hold and show that the client is reading."""
+        while True:
+            await asyncio.sleep(_TIMEOUTS.replication_keepalive_interval_ms / 1000)
+            state = self.gate.delivered
+            if state.is_streaming and not (self.gate.is_inside_message or self._is_client_backlogged):
+                self._client.write(build_keepalive(state.keepalive_lsn, time.time()))
