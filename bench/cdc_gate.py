@@ -1,0 +1,145 @@
+"""Benchmark of the delay that the proxy's replication gate adds to change data capture.
+
+    python bench/cdc_gate.py [--seconds 10] [--rates 50 500] [--output FILE]
+
+Creates a temporary cluster of three nodes. A writer commits single rows on the primary at each rate, while two
+pg_recvlogical processes receive them: one directly, and one through the proxy. Reported for each rate are the time by
+which the second receives a commit after the first ("gate"), and after the writer has received the acknowledgement
+("after_ack"). The first includes the wait for a synchronous standby. Exits with status 1 if the 99th percentile of
+"gate" exceeds 10 ms.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import random
+import re
+import statistics
+import sys
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from rich.console import Console
+from rich.table import Table
+
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.startup import temporary_cluster
+
+TARGET_P99_MS = 10.0
+DELIVERY_TIMEOUT_S = 15.0
+ROW = re.compile(rb"table public\.changes: INSERT: n\[integer\]:(\d+)")
+
+Times = dict[int, float]
+"""Monotonic time by row number."""
+
+
+async def record_commits(output: asyncio.StreamReader, received: Times) -> None:
+    number = None
+    async for line in output:
+        if match := ROW.match(line):
+            number = int(match[1])
+        elif line.startswith(b"COMMIT") and number is not None:
+            received[number], number = time.monotonic(), None
+
+
+@contextlib.asynccontextmanager
+async def consume(cluster: LocalCluster, dsn: str, slot: str) -> AsyncIterator[Times]:
+    """Run pg_recvlogical, and yield the times at which it has printed each row's commit."""
+    options = conninfo_to_dict(dsn)
+    password = str(options.pop("password"))
+    process = await asyncio.create_subprocess_exec(
+        Path(cluster.file.bin_dir) / "pg_recvlogical",
+        *("-d", make_conninfo("", **options), "-S", slot, "--start", "--no-loop", "-f", "-"),
+        stdout=asyncio.subprocess.PIPE,
+        env={"PGPASSWORD": password},
+    )
+    assert process.stdout is not None
+    received: Times = {}
+    reader = asyncio.create_task(record_commits(process.stdout, received))
+    try:
+        yield received
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await asyncio.gather(process.wait(), reader)
+
+
+async def write(writer: psycopg.AsyncConnection, numbers: range, rate: int, consumers: tuple[Times, ...]) -> Times:
+    """Commit the rows at random intervals, wait until the consumers have them, and return the acknowledgement times."""
+    acknowledged, due_s = {}, time.monotonic()
+    for number in numbers:
+        due_s += random.expovariate(rate)
+        await asyncio.sleep(max(0.0, due_s - time.monotonic()))
+        await writer.execute("INSERT INTO changes VALUES (%s)", (number,))
+        acknowledged[number] = time.monotonic()
+    async with asyncio.timeout(DELIVERY_TIMEOUT_S):
+        while not all(numbers[-1] in received for received in consumers):  # noqa: ASYNC110  # polling
+            await asyncio.sleep(0.01)
+    return acknowledged
+
+
+def summarize(later: Times, earlier: Times, numbers: range) -> dict[str, float]:
+    cuts = statistics.quantiles([1000 * (later[n] - earlier[n]) for n in numbers], n=100, method="inclusive")
+    return {"p50_ms": round(cuts[49], 2), "p99_ms": round(cuts[98], 2)}
+
+
+async def measure(cluster: LocalCluster, rates: list[int], seconds: float) -> list[dict[str, Any]]:
+    state = await cluster.read_cluster_state()
+    assert state is not None
+    direct_dsn, results = cluster.superuser_dsn(state.committed.leader.node, "app"), []
+    proxy_dsn = cluster.dsn(cluster.file.ports.write, "postgres", "superuser", "app")
+    async with await psycopg.AsyncConnection.connect(direct_dsn, autocommit=True) as writer:
+        await writer.execute("CREATE TABLE changes (n int)")
+        for slot in ("direct", "gated"):
+            await writer.execute("SELECT pg_create_logical_replication_slot(%s, 'test_decoding')", (slot,))
+        async with consume(cluster, direct_dsn, "direct") as direct, consume(cluster, proxy_dsn, "gated") as gated:
+            await write(writer, numbers := range(50), 100, (direct, gated))
+            for rate in rates:
+                numbers, began_s = range(numbers.stop, numbers.stop + max(2, int(rate * seconds))), time.monotonic()
+                acknowledged = await write(writer, numbers, rate, (direct, gated))
+                results.append(
+                    {
+                        "commits": len(numbers),
+                        "commits_per_s": round(len(numbers) / (time.monotonic() - began_s)),
+                        "gate": summarize(gated, direct, numbers),
+                        "after_ack": summarize(gated, acknowledged, numbers),
+                    }
+                )
+    return results
+
+
+async def run(arguments: argparse.Namespace, console: Console) -> list[dict[str, Any]]:
+    def progress(step: str) -> None:
+        console.print(step, style="dim")
+
+    async with temporary_cluster(nodes=3, progress=progress, parameters={"wal_level": "logical"}) as cluster:
+        return await measure(cluster, arguments.rates, arguments.seconds)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of the measurement at each rate")
+    parser.add_argument("--rates", type=int, nargs="+", default=[50, 500], help="commits per second")
+    parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
+    arguments = parser.parse_args()
+    console = Console(stderr=True)
+    results = asyncio.run(run(arguments, console))
+    table = Table("commits/s", "commits", "gate p50, ms", "gate p99, ms", "after ack p50, ms", "after ack p99, ms")
+    for result in results:
+        figures = result["commits_per_s"], result["commits"], *result["gate"].values(), *result["after_ack"].values()
+        table.add_row(*map(str, figures))
+    console.print(table)
+    if arguments.output is not None:
+        arguments.output.write_text(json.dumps(results, indent=2) + "\n")
+    return 1 if any(result["gate"]["p99_ms"] > TARGET_P99_MS for result in results) else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
