@@ -13,9 +13,11 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from holdfast.backup.engines.barman import Barman
 from holdfast.backup.engines.interface import BackupSource, Engine, EngineContext
 from holdfast.backup.engines.pgbackrest import PgBackRest
 from holdfast.backup.keys import generate_wrapped_key, read_passphrase, unwrap_key
@@ -32,9 +34,10 @@ from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironme
 from holdfast.model.json_record import JsonRecord, check_format
 from holdfast.model.lsn import TimelineHistory
 from holdfast.postgres.wal.timelines import format_history_name, parse_history
+from holdfast.system.disk import run_on_disk_thread
 
 RecordT = TypeVar("RecordT", bound=JsonRecord)
-ENGINES: dict[str, type[Engine]] = {engine.name: engine for engine in (PgBackRest,)}
+ENGINES: dict[str, type[Engine]] = {engine.name: engine for engine in (PgBackRest, Barman)}
 """In order of preference."""
 _RECORD_NAME = "repository.json"
 
@@ -150,6 +153,11 @@ async def _attach(settings: BackupSettings, store: ObjectStore, record: Reposito
             raise ConfigurationError(f"wrong key for {store.url}: use the passphrase that it was created with")
         store = replace(store, key=key)
     engine = await _choose_engine(settings, record.cluster.major, record.engine)
+    try:
+        await run_on_disk_thread(partial(work_dir.mkdir, 0o700, parents=True, exist_ok=True))
+    except OSError as error:
+        raise HostEnvironmentError(f"could not create {work_dir}: {error.strerror}. Check its parent") from error
+    store = replace(store, marker=store.prefix + _RECORD_NAME)
     context = EngineContext(settings, record.cluster, store.descend(engine.name), passphrase, work_dir)
     return Repository(record, store, engine(context))
 

@@ -52,6 +52,10 @@ class Backend(ABC):
     def delete(self, key: str) -> None:
         """Remove the object if it exists."""
 
+    @abstractmethod
+    def delete_directory(self, prefix: str) -> None:
+        """Remove all objects below the directory ``prefix``."""
+
 
 class _DirectoryBackend(Backend):
     """A directory that must exist, so that nothing is written below the mount point of a missing volume."""
@@ -96,6 +100,10 @@ class _DirectoryBackend(Backend):
 
     def delete(self, key: str) -> None:
         self._locate(key).unlink(missing_ok=True)
+
+    def delete_directory(self, prefix: str) -> None:
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self._locate(prefix))  # with the temporary files of a writer that was killed
 
 
 class _S3Backend(Backend):
@@ -154,6 +162,10 @@ class _S3Backend(Backend):
         with self._translate_errors(), suppress(FileNotFoundError):
             self._bucket.delete(self._prefix + key)
 
+    def delete_directory(self, prefix: str) -> None:
+        for key in self.list_objects(prefix):
+            self.delete(key)
+
 
 @dataclass(frozen=True, slots=True)
 class _BytesReader:
@@ -175,6 +187,8 @@ class ObjectStore:
     backend: Backend
     prefix: str = ""
     key: DataKey | None = None
+    marker: str | None = None
+    """Key of an object that always exists. It distinguishes a missing object from a missing volume or bucket."""
 
     @property
     def url(self) -> str:
@@ -193,10 +207,22 @@ class ObjectStore:
                 "Check backup.repository, and that this host can reach and write it"
             ) from error
 
+    def _check_presence(self) -> None:
+        if self.marker is None:
+            self.backend.list_directories()
+            return
+        try:
+            with self.backend.open_reader(self.marker):
+                pass
+        except FileNotFoundError:
+            raise OSError(f"{self.marker} has disappeared, so the volume or bucket is probably missing") from None
+
     def write_stream(self, name: str, source: Readable) -> None:
         """Create or replace an object atomically. Blocks."""
-        with self._report_errors("write", name), self.backend.open_writer(self.prefix + name) as target:
-            (self.key.encrypt if self.key else _copy)(source, target)
+        with self._report_errors("write", name):
+            self._check_presence()
+            with self.backend.open_writer(self.prefix + name) as target:
+                (self.key.encrypt if self.key else _copy)(source, target)
 
     def read_stream(self, name: str, target: Writable) -> bool:
         """Write an object's content to ``target``, and return whether the object exists. Blocks."""
@@ -205,6 +231,7 @@ class ObjectStore:
                 with self.backend.open_reader(self.prefix + name) as source:
                     (self.key.decrypt if self.key else _copy)(source, target)
             except FileNotFoundError:
+                self._check_presence()
                 return False
         return True
 
@@ -219,6 +246,8 @@ class ObjectStore:
     async def list_objects(self, directory: str = "") -> dict[str, int]:
         """Return the stored size in bytes of each object below ``directory``, by its name in this store."""
         sizes = await self._call("list", directory, partial(self.backend.list_objects, self.prefix + directory))
+        if not sizes:
+            await self._call("list", directory, self._check_presence)
         return {key.removeprefix(self.prefix): size for key, size in sorted(sizes.items())}
 
     async def list_top_directories(self) -> list[str]:
@@ -227,6 +256,9 @@ class ObjectStore:
 
     async def delete(self, name: str) -> None:
         await self._call("remove", name, partial(self.backend.delete, self.prefix + name))
+
+    async def delete_directory(self, directory: str) -> None:
+        await self._call("remove", directory, partial(self.backend.delete_directory, self.prefix + directory))
 
     async def _call(self, action: str, name: str, function: Callable[[], T]) -> T:
         with self._report_errors(action, name):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import sys
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,9 +10,6 @@ from typing import ClassVar, Protocol
 from holdfast.backup.store import ObjectStore
 from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
 from holdfast.config.settings import BackupSettings
-
-FETCHED_DIR = Path(sys.prefix, "holdfast-programs")
-"""Location to which the `./holdfast` launcher downloads the engines that the host lacks."""
 
 ProgressCallback = Callable[[float], None]
 """Receives the completed fraction, from 0 to 1."""
@@ -83,13 +78,8 @@ class Engine(Protocol):
         """Write a backup's files, without recovery settings, to ``data_dir``, which exists and is empty.
 
         Tablespaces go below ``tablespace_dir``, or to their original locations if it is None. A damaged file is an
-        error.
+        error. Both paths are absolute.
         """
 
     async def expire(self, labels: Collection[str]) -> None:
         """Remove backups with those that depend on them, and then the WAL that precedes all remaining ones."""
-
-
-def find_program(package: str, name: str) -> str | None:
-    """Return the path of a program on PATH, or else in the launcher's download of ``package``."""
-    return shutil.which(name) or shutil.which(name, path=FETCHED_DIR / package / "bin")

@@ -6,11 +6,13 @@ import json
 import os
 import re
 from collections.abc import Collection
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from holdfast.backup.engines.interface import BackupSource, EngineContext, ProgressCallback, find_program
+from holdfast.backup.engines.interface import BackupSource, EngineContext, ProgressCallback
+from holdfast.backup.engines.programs import find_pgbackrest_obstacle, find_program
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.config.settings import BackupSettings
 from holdfast.model.errors import BackupError
@@ -21,9 +23,6 @@ from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import write_atomically
 
 STANZA = "holdfast"
-_FIRST_RELEASE = {14: (2, 45), 15: (2, 45), 16: (2, 46), 17: (2, 52), 18: (2, 55)}
-"""The oldest usable release for each PostgreSQL version (release notes); 2.45 is the oldest that is tested."""
-_FIRST_RELEASE_WITH_HTTP = (2, 58)
 _TYPES = {BackupKind.FULL: "full", BackupKind.DIFFERENTIAL: "diff", BackupKind.INCREMENTAL: "incr"}
 _CONTROL_FILE = "pg_control"
 _KEEP_ALL = 9_999_999
@@ -44,20 +43,8 @@ class PgBackRest:
 
     @classmethod
     async def find_obstacle(cls, settings: BackupSettings, major: int) -> str | None:
-        program = find_program(cls.name, "pgbackrest")
-        if program is None:
-            return "pgBackRest is not installed: install the package pgbackrest"
-        result = await run_executable([program, "version"], None)
-        match = re.search(r"pgBackRest (\d+)\.(\d+)", result.stdout)
-        if match is None:
-            return f"`{program} version` failed ({result.last_error}): reinstall pgBackRest"
-        version = int(match[1]), int(match[2])
-        required = _FIRST_RELEASE.get(major, max(_FIRST_RELEASE.values()))
-        if version < required:
-            return f"{match[0]} is too old for PostgreSQL {major}: install {required[0]}.{required[1]} or newer"
-        if settings.is_s3 and str(settings.s3_endpoint).startswith("http:") and version < _FIRST_RELEASE_WITH_HTTP:
-            return f"{match[0]} requires TLS: use https:// in backup.s3_endpoint"
-        return None
+        uses_http = settings.is_s3 and str(settings.s3_endpoint).startswith("http:")
+        return await run_on_disk_thread(partial(find_pgbackrest_obstacle, major, uses_http=uses_http))
 
     async def initialize(self, source: BackupSource) -> None:
         await self._run("create the repository", ["stanza-create"], source=source)
