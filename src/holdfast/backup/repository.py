@@ -4,6 +4,7 @@ Layout below ``<repository>/<cluster name>-<cluster ID>/``:
 
 - ``repository.json``: the `RepositoryRecord`
 - ``timelines/``: the history file of each committed epoch; the newest one defines which WAL is valid
+- ``marks/``: the `ArchiveMark` of each epoch
 - ``backups/``, ``verifications/``: one record per backup
 - ``<engine name>/``: backups and WAL in the engine's own format
 """
@@ -24,6 +25,7 @@ from holdfast.backup.keys import generate_wrapped_key, read_passphrase, unwrap_k
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import (
     REPOSITORY_FORMAT,
+    ArchiveMark,
     BackupRecord,
     ClusterIdentity,
     RepositoryRecord,
@@ -73,6 +75,15 @@ class Repository:
         if name is None or text is None:
             return None
         return CommittedHistory(int(Path(name).stem, 16), text.decode(errors="replace"))
+
+    async def write_mark(self, mark: ArchiveMark) -> None:
+        """Record the archiver's progress. Each timeline has its own object, so a deposed primary cannot lower it."""
+        await self.store.put(f"marks/{mark.timeline:08X}.json", mark.to_json())
+
+    async def read_mark(self) -> ArchiveMark | None:
+        """Return the mark of the newest timeline that has one."""
+        name = max(await self.store.list_objects("marks"), default=None)
+        return None if name is None else await _read_record(self.store, name, ArchiveMark)
 
     async def add_backup(self, backup: BackupRecord) -> None:
         await self.store.put(f"backups/{backup.label}.json", backup.to_json())
