@@ -1,0 +1,163 @@
+"""Reading of the archive: its listing, a bounded local cache of segments, and searches with pg_waldump."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from holdfast.backup.planning import Archive, check_history
+from holdfast.backup.repository import CommittedHistory, Repository
+from holdfast.model.errors import BackupError
+from holdfast.model.lsn import Lsn
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.wal.control_file import build_waldump_arguments
+from holdfast.postgres.wal.timelines import format_segment_name
+from holdfast.postgres.wal.waldump import RECORD_HEADER_PATTERN
+from holdfast.postgres.wal.waldump_runner import run_waldump
+from holdfast.system.threads import run_in_thread
+
+FetchSegment = Callable[[str, Path], Awaitable[bool]]
+"""A source of segments, such as `Engine.fetch_wal`."""
+StageCallback = Callable[[str, float], None]
+"""Receives the name of the current stage and its completed fraction, from 0 to 1."""
+
+_PARALLEL_FETCHES = 4
+_MAX_SEARCH_SEGMENTS = 16
+_RECORD = re.compile(rf"{RECORD_HEADER_PATTERN}(?P<desc>.*)\Z", re.DOTALL)
+_NO_RECORD_BEGINS = "could not find a valid record"
+_RECORD_IS_CUT_OFF = "missing contrecord"
+"""Some minor releases report this for a record that continues beyond the requested range."""
+
+
+@dataclass(frozen=True, slots=True)
+class WalRecord:
+    """A record as pg_waldump prints it. ``xid`` has 32 bits, and times in ``description`` are in UTC."""
+
+    lsn: Lsn
+    xid: int
+    description: str
+
+
+async def read_archive(repository: Repository) -> Archive:
+    """List a repository. Raises `BackupError`, also if its history is damaged or missing."""
+    # The reverse of the order of writing, so that a running archiver does not make anything seem to be missing.
+    backups, mark = await repository.list_backups(), await repository.read_mark()
+    segments = await repository.engine.list_wal()
+    history = await repository.read_history() or CommittedHistory(1, "")
+    archive = Archive(history, repository.record.cluster.wal_segment_bytes, frozenset(segments), tuple(backups), mark)
+    await asyncio.to_thread(check_history, archive)
+    return archive
+
+
+class ArchivedWal:
+    """Local copies of segments of the committed history. Use `open_archived_wal`. Methods raise `BackupError`.
+
+    All copies are named after the newest timeline, because pg_waldump does not follow timeline switches.
+    """
+
+    def __init__(self, archive: Archive, fetch: FetchSegment, installation: Installation, directory: Path) -> None:
+        self.archive = archive
+        self._fetch, self._installation, self._directory = fetch, installation, directory
+        self._downloads: dict[int, asyncio.Task[Path]] = {}
+        self._slots = asyncio.Semaphore(_PARALLEL_FETCHES)
+
+    async def get(self, number: int) -> Path:
+        """Return the copy of a segment, fetching it if necessary."""
+        if number not in self._downloads:
+            self._downloads[number] = asyncio.create_task(self._download(number))
+        return await asyncio.shield(self._downloads[number])
+
+    async def retain(self, numbers: range) -> None:
+        """Remove the copies of all other segments."""
+        dropped = {number: self._downloads.pop(number) for number in list(self._downloads) if number not in numbers}
+        for task in dropped.values():
+            task.cancel()
+        await asyncio.gather(*dropped.values(), return_exceptions=True)
+        for number in dropped:
+            self._locate(number).unlink(missing_ok=True)
+
+    async def scan(
+        self, start: int, end: int, manager: str | None, on_record: Callable[[WalRecord], None]
+    ) -> str | None:
+        """Pass the records that lie between two LSNs to ``on_record``, and return pg_waldump's error, if any.
+
+        ``manager`` selects the records of one resource manager, such as ``Transaction``.
+        """
+        size = self.archive.segment_bytes
+        await asyncio.gather(*map(self.get, range(start // size, (end - 1) // size + 1)))
+
+        def parse(line: str) -> None:
+            if match := _RECORD.match(line):
+                on_record(WalRecord(Lsn.parse(match["lsn"]), int(match["xid"]), match["desc"]))
+
+        arguments = build_waldump_arguments(self._directory, self.archive.history.timeline, Lsn(start), Lsn(end), size)
+        status, errors = await run_waldump(
+            self._installation, None, [*(["-r", manager] if manager else []), *arguments], parse
+        )
+        if status == 0 or _RECORD_IS_CUT_OFF in errors:
+            return None
+        return errors.splitlines()[-1] if errors else f"pg_waldump exited with status {status}"
+
+    async def find_last(
+        self, start: int, end: int, manager: str | None, is_wanted: Callable[[WalRecord], bool], progress: StageCallback
+    ) -> WalRecord | None:
+        """Return the last wanted record between two LSNs, reading backward so that a recent one is found quickly."""
+        size = self.archive.segment_bytes
+        found: WalRecord | None = None
+
+        def keep(record: WalRecord) -> None:
+            nonlocal found
+            found = record if is_wanted(record) else found
+
+        low, high, count = end, end, 1
+        while low > start and found is None:
+            progress("Searching the WAL", (end - low) / (end - start))
+            low = max(start, ((low - 1) // size + 1 - count) * size)
+            await self.retain(range(low // size, (high - 1) // size + 1))
+            error = await self.scan(low, high, manager, keep)
+            if error is None:
+                high = min(end, (low // size + 1) * size)  # overlap, for the record that crosses the boundary
+            elif _NO_RECORD_BEGINS not in error or (low == start and end - start > size):
+                raise BackupError(
+                    f"the archived WAL between {Lsn(low)} and {Lsn(high)} is damaged: {error}. Choose an earlier target"
+                )
+            count = min(2 * count, _MAX_SEARCH_SEGMENTS)
+        return found
+
+    def _locate(self, number: int) -> Path:
+        size = self.archive.segment_bytes
+        return self._directory / format_segment_name(self.archive.history.timeline, number * size, size)
+
+    async def _download(self, number: int) -> Path:
+        name, path = self.archive.get_segment_name(number), self._locate(number)
+        async with self._slots:
+            try:
+                exists = await self._fetch(name, path)
+            except BackupError as error:
+                hint = f"If the segment is damaged, choose a target before {Lsn(number * self.archive.segment_bytes)}"
+                raise BackupError(f"could not fetch WAL segment {name}: {str(error).rstrip('.')}. {hint}") from error
+        if not exists:
+            raise BackupError(f"WAL segment {name} is missing from the archive. Check whether it has just expired")
+        if path.stat().st_size != self.archive.segment_bytes:
+            raise BackupError(f"WAL segment {name} is damaged: it has the wrong size. Choose an earlier target")
+        return path
+
+
+@asynccontextmanager
+async def open_archived_wal(
+    archive: Archive, fetch: FetchSegment, installation: Installation, directory: Path
+) -> AsyncIterator[ArchivedWal]:
+    """Yield a cache in ``directory``, which is emptied first and removed afterwards."""
+    await run_in_thread(shutil.rmtree, directory, ignore_errors=True)
+    await run_in_thread(directory.mkdir, 0o700, parents=True)
+    wal = ArchivedWal(archive, fetch, installation, directory)
+    try:
+        yield wal
+    finally:
+        await wal.retain(range(0))
+        await run_in_thread(shutil.rmtree, directory, ignore_errors=True)

@@ -1,0 +1,117 @@
+"""A temporary server on a copy of a data directory, without TCP, replication or archiving."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import psycopg
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.model.errors import PostgresError
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.process import Postmaster, kill_server_processes
+from holdfast.postgres.session import connect
+from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
+from holdfast.system.account import OsUser
+from holdfast.system.disk import DiskExecutor
+from holdfast.system.files import write_atomically
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+
+_ISOLATION_SETTINGS = {
+    "listen_addresses": "", "unix_socket_permissions": "0700", "unix_socket_group": "", "ssl": "off",
+    "logging_collector": "off", "log_destination": "stderr", "archive_mode": "off", "restore_command": "",
+    "archive_cleanup_command": "", "recovery_end_command": "", "primary_conninfo": "", "primary_slot_name": "",
+    "recovery_min_apply_delay": "0", "synchronous_standby_names": "", "max_logical_replication_workers": "0",
+    "autovacuum": "off", "fsync": "off", "full_page_writes": "off", "huge_pages": "off",
+    "session_preload_libraries": "", "local_preload_libraries": "", "restart_after_crash": "off",
+}  # fmt: skip
+"""These override the copied configuration files, which describe another server."""
+_SEVERITIES = ("FATAL: ", "PANIC: ")
+_REFUSED_LOGIN = "FATAL:  the database system is"
+
+
+class IsolatedServer:
+    """The server of ``data_dir``. Its log and HBA file are in ``work_dir``. Always call `kill` in the end.
+
+    Only ``user`` and root can use its socket, and they need no password.
+    """
+
+    def __init__(
+        self, purpose: str, installation: Installation, user: OsUser | None, data_dir: Path, work_dir: Path,
+        socket_dir: Path, port: int = 5432,
+    ) -> None:  # fmt: skip
+        self.installation, self.user = installation, user
+        self.data_dir, self.work_dir, self.socket_dir, self.port = data_dir, work_dir, socket_dir, port
+        self.log_file = work_dir / "startup.log"
+        self.postmaster: Postmaster | None = None
+        self._purpose = purpose
+        self._sessions: dict[tuple[str, str], Connection] = {}
+
+    def spawn(self, settings: Mapping[str, str], options: Sequence[str] = ()) -> Postmaster:
+        """Start the postmaster, without waiting for it. Raises `HostEnvironmentError` and `OSError`."""
+        hba_file = self.work_dir / "hba.conf"
+        write_atomically(hba_file, "local all all trust\n", self.user)
+        own = {"data_directory": self.data_dir, "hba_file": hba_file, "cluster_name": f"holdfast_{self._purpose}"}
+        address = {"unix_socket_directories": self.socket_dir, "port": self.port}
+        # Prefetching reads WAL ahead of replay, and so asks for segments that replay may never need.
+        prefetch = {"recovery_prefetch": "off"} if self.installation.major >= 15 else {}
+        merged = {**_ISOLATION_SETTINGS, **own, **address, **prefetch, **settings}
+        command = [self.installation.get_program_path("postgres"), "-D", str(self.data_dir)]
+        command += [*(f"--{name}={value}" for name, value in merged.items()), *options]
+        self.postmaster = Postmaster.spawn(command, self.log_file, self.user, self.data_dir, asyncio.Event())
+        return self.postmaster
+
+    async def connect(
+        self, database: str = "postgres", user: str = "postgres", settings: Mapping[str, str] | None = None
+    ) -> Connection:
+        """Return a cached autocommit connection; ``settings`` apply to a new one. Raises `psycopg.Error`."""
+        session = self._sessions.get((database, user))
+        if session is None or session.closed:
+            session = self._sessions[database, user] = await connect(
+                "", settings, major=self.installation.major, host=str(self.socket_dir), port=self.port, user=user,
+                dbname=database, application_name=f"holdfast_{self._purpose}", gssencmode="disable",
+                prepare_threshold=None,
+            )  # fmt: skip
+        return session
+
+    def require_alive(self) -> None:
+        """Raise `PostgresError`, with the reason from the log, if the server has exited."""
+        if self.postmaster is None or self.postmaster.is_alive():
+            return
+        lines: list[str] = []
+        with contextlib.suppress(OSError):
+            lines = self.log_file.read_text(errors="replace").strip().splitlines()
+        fatal = [line for line in lines if any(s in line for s in _SEVERITIES) and _REFUSED_LOGIN not in line]
+        if not lines:
+            raise PostgresError(f"{self._purpose} server exited without a log message")
+        raise PostgresError(f"{self._purpose} server exited: {(fatal or lines)[-1]}")
+
+    async def shut_down(self) -> None:
+        """Stop the server with a checkpoint, however long that takes. Raises `PostgresError`."""
+        assert self.postmaster is not None
+        await self._close_sessions()
+        while not await self.postmaster.stop("fast", Timeouts().kill_timeout_ms):
+            pass
+        if not self.postmaster.exited_cleanly:
+            self.require_alive()
+
+    async def kill(self) -> None:
+        """Kill the server, also one that an earlier process left in ``data_dir``, and free its shared memory."""
+        await self._close_sessions()
+        postmaster = self.postmaster or Postmaster.find(self.data_dir, asyncio.Event())
+        is_alive = postmaster is not None and postmaster.is_alive()
+        pids = [postmaster.pid, *(child.pid for child in postmaster.list_children())] if postmaster and is_alive else []
+        shared = find_mapped_shared_memory(*pids) | find_orphaned_shared_memory(self.data_dir)
+        await kill_server_processes(self.data_dir, postmaster, Timeouts().kill_timeout_ms, DiskExecutor())
+        self.postmaster = None
+        remove_shared_memory(shared)
+
+    async def _close_sessions(self) -> None:
+        sessions, self._sessions = self._sessions, {}
+        for session in sessions.values():
+            await session.close()
