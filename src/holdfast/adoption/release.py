@@ -27,7 +27,7 @@ from holdfast.postgres.config import CONF_FILE, REPLICATION_ROLE, SLOT_PREFIX, r
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
-from holdfast.postgres.wal.retention import REWIND_SLOT
+from holdfast.postgres.wal.retention import AGENT_SLOTS
 from holdfast.system.files import remove_durably, write_durably
 
 _REVERTED: Final = frozenset(
@@ -75,7 +75,7 @@ async def plan_release(settings: NodeSettings, server: RunningServer, dcs: Dcs) 
     if not facts.is_standby and (names := facts.get_value("synchronous_standby_names")):
         plan.overrides.append(f"synchronous_standby_names: {names!r} becomes '', so replication is asynchronous")
     own = [slot.name for slot in facts.slots if slot.name.startswith(SLOT_PREFIX) and not slot.is_active]
-    if unused := [name for name in own if facts.is_standby or name == REWIND_SLOT]:
+    if unused := [name for name in own if facts.is_standby or name in AGENT_SLOTS]:
         drop = partial(server.drop_unused_slots, unused)
         plan.add(f"drop replication slots {', '.join(unused)}, which only the agent advances", drop)
     plan.notes += [f"replication slot {name} is kept for a standby that is down" for name in own if name not in unused]

@@ -61,6 +61,7 @@ OPERATIONS: Final = {
     "GET /lost/file": _describe_download("Download a file of lost rows."),
     "GET /captures": Operation("List the node's captures.", response=list[CaptureManifest]),
     "GET /captures/file": _describe_download("Download a file of a capture."),
+    "GET /wal/segment": _describe_download("Download a complete WAL segment. Internal to the agents."),
     "GET /worker": Operation("Open a WebSocket to a worker process. Internal to the commands."),
     "GET /worker/read-only": Operation("Open a WebSocket to a restricted worker process. Internal to the commands."),
     "GET /outcome": Operation(

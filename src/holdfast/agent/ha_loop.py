@@ -115,6 +115,7 @@ class Agent:
         self.retries_first_start = False  # instead of exiting, if the settings or the host prevent it
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
+        self.extend_report: Callable[[NodeReport], NodeReport] = lambda report: report  # replaced by the archiver
         self.cache_report: Callable[[], CacheReport | None] = lambda: None  # replaced by the prewarm service
         self.pending_restart: Callable[[], tuple[str, ...]] = tuple  # replaced by the configuration service
         self.is_draining: Callable[[], bool] = bool  # replaced by the restart handler
@@ -611,5 +612,7 @@ class Agent:
             identifier, self._isolation.description, self.cache_report(), self.findings.current,
         )  # fmt: skip
         return replace(
-            report, pending_restart=self.pending_restart(), disk_low_bytes=self.settings.thresholds.disk_low_bytes
+            self.extend_report(report),
+            pending_restart=self.pending_restart(),
+            disk_low_bytes=self.settings.thresholds.disk_low_bytes,
         )

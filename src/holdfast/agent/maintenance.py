@@ -35,7 +35,7 @@ class UpkeepService:
             group.create_task(self._repeat("maintain Holdfast's database objects", self._restore_objects))
             group.create_task(self._repeat("prepare the data directory for cloning", self._check_files))
             group.create_task(self._repeat("check for changes made outside Holdfast", self._check_external_changes))
-            group.create_task(self._repeat("check the archiving of history files", self._unblock_archiver))
+            group.create_task(self._repeat("check the queue of archive_command", self._unblock_archiver))
 
     async def _repeat(self, purpose: str, repair: Callable[[], Awaitable[None]]) -> None:
         failures = 0
@@ -57,8 +57,8 @@ class UpkeepService:
             self.agent.event_log.record("objects.restored", self.agent.epoch, None, objects="; ".join(restored))
 
     async def _unblock_archiver(self) -> None:
-        if self.agent.serves_writes():
-            await self.repairs.unblock_archiver()
+        if self.agent.serves_writes() and (skipped := await self.repairs.unblock_archiver()):
+            self.agent.event_log.record("archive.skipped", self.agent.epoch, file=skipped)
 
     async def _check_external_changes(self) -> None:
         await self.repairs.check_shutdown()

@@ -34,6 +34,8 @@ from holdfast.agent.worker_service import WorkerService
 from holdfast.agent.zones import ZoneService
 from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.backup import jobs
+from holdfast.backup.archiver import Archiver
+from holdfast.backup.segments import build_segment_route
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
@@ -91,8 +93,11 @@ async def run_node(
     warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token, tls=settings.tls))
     agent.cache_report = lambda: warmer.report
     job_runner = jobs.JobRunner(agent)
+    archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, partial(agent.findings.replace, "archive"))
+    agent.extend_report = archiver.extend_report
     services = (
         job_runner,
+        archiver,
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
         DeadlockMonitor(agent, instance),
@@ -108,7 +113,7 @@ async def run_node(
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
     routes = build_service_routes(
-        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, job_runner
+        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, job_runner, archiver
     )
     try:
         api = AgentApi(
@@ -156,6 +161,7 @@ def build_service_routes(
     warmer: prewarm.PrewarmService | None = None,
     configuration: config_service.ConfigService | None = None,
     job_runner: jobs.JobRunner | None = None,
+    archiver: Archiver | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     if isinstance(settings, NodeSettings):
@@ -181,6 +187,7 @@ def build_service_routes(
         (process or ProcessControl(voter, settings)).build_route(),
         build_role_route(instance),
         build_quorum_lsn_route(instance),
+        build_segment_route(None if archiver is None else archiver.find_local_wal),
         doctor.build_route(settings),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),

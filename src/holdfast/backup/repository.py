@@ -4,7 +4,7 @@ Layout below ``<repository>/<cluster name>-<cluster ID>/``:
 
 - ``repository.json``: the `RepositoryRecord`
 - ``timelines/``: the history file of each committed epoch; the newest one defines which WAL is valid
-- ``marks/``: the `ArchiveMark` of each epoch
+- ``progress/``: the `ArchiveState` of each epoch
 - ``backups/``, ``verifications/``: one record per backup
 - ``<engine name>/``: backups and WAL in the engine's own format
 """
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -25,13 +26,13 @@ from holdfast.backup.keys import generate_wrapped_key, read_passphrase, unwrap_k
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import (
     REPOSITORY_FORMAT,
-    ArchiveMark,
     BackupRecord,
     ClusterIdentity,
     RepositoryRecord,
     VerificationRecord,
 )
 from holdfast.config.settings import BackupSettings
+from holdfast.model.archive import ArchiveState
 from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, StoredStateError
 from holdfast.model.json_record import JsonRecord, check_format
 from holdfast.model.lsn import TimelineHistory
@@ -76,14 +77,20 @@ class Repository:
             return None
         return CommittedHistory(int(Path(name).stem, 16), text.decode(errors="replace"))
 
-    async def write_mark(self, mark: ArchiveMark) -> None:
+    async def write_archive_state(self, state: ArchiveState) -> None:
         """Record the archiver's progress. Each timeline has its own object, so a deposed primary cannot lower it."""
-        await self.store.put(f"marks/{mark.timeline:08X}.json", mark.to_json())
+        await self.store.put(f"progress/{state.timeline:08X}.json", state.to_json())
 
-    async def read_mark(self) -> ArchiveMark | None:
-        """Return the mark of the newest timeline that has one."""
-        name = max(await self.store.list_objects("marks"), default=None)
-        return None if name is None else await _read_record(self.store, name, ArchiveMark)
+    async def read_archive_state(self, timelines: Collection[int] | None = None) -> ArchiveState | None:
+        """Return the state of the newest timeline that has one, optionally among ``timelines``."""
+        names = await self.store.list_objects("progress")
+        name = max((n for n in names if timelines is None or int(Path(n).stem, 16) in timelines), default=None)
+        return None if name is None else await _read_record(self.store, name, ArchiveState)
+
+    async def require_present(self) -> None:
+        """Raise unless the repository is reachable, and has been neither removed nor recreated."""
+        if await _read_record(replace(self.store, key=None), _RECORD_NAME, RepositoryRecord) != self.record:
+            raise BackupError(f"{self.store.url} has been replaced: check that backup.repository is mounted")
 
     async def add_backup(self, backup: BackupRecord) -> None:
         await self.store.put(f"backups/{backup.label}.json", backup.to_json())
@@ -115,6 +122,11 @@ async def list_clusters(settings: BackupSettings) -> list[RepositoryRecord]:
     names = await top.list_top_directories()
     records = [await _read_record(top.descend(name), _RECORD_NAME, RepositoryRecord) for name in names if "-" in name]
     return sorted(filter(None, records), key=lambda record: record.created_ms)
+
+
+async def has_cluster(settings: BackupSettings, name: str, cluster_id: str) -> bool:
+    """Return whether a backup of a cluster was ever started; this needs no key. Raises `BackupError`."""
+    return await open_store(settings).descend(f"{name}-{cluster_id}").get(_RECORD_NAME) is not None
 
 
 async def open_repository(settings: BackupSettings, name: str, cluster_id: str, work_dir: Path) -> Repository:

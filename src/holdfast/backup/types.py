@@ -50,17 +50,6 @@ class RepositoryRecord(JsonRecord):
 
 
 @dataclass(frozen=True, slots=True)
-class ArchiveMark(JsonRecord):
-    """The newest position that the archiver has reached. A restore uses it to detect that the end is missing."""
-
-    timeline: int
-    lsn: Lsn
-    """End of the newest archived segment."""
-    time_ms: int
-    """Every commit that was acknowledged before this time precedes ``lsn``."""
-
-
-@dataclass(frozen=True, slots=True)
 class BackupRecord(JsonRecord):
     """A backup. It is stored only once all WAL that the backup needs is archived."""
 

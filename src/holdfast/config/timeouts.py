@@ -63,6 +63,12 @@ class Timeouts(Section):
     `hold_timeout_ms`, held statements would fail before its promotion completes."""
     archive_stall_timeout_ms: int = Field(10_000, ge=1000, le=86_400_000)
     """Time that the archiver may spend on one WAL segment before a health check raises an alarm."""
+    archive_switch_interval_ms: int = Field(8000, ge=1000, le=86_400_000)
+    """Age of the oldest unarchived commit at which the primary switches WAL segments. The RPO of the backup repository
+    is this plus the time to upload a segment. A lag of three intervals raises an alarm."""
+    archive_segment_wait_ms: int = Field(60_000, ge=1000, le=86_400_000)
+    """Time that the primary waits for a node that is down and may have the only copy of an unarchived WAL segment.
+    Backups wait equally long for a failing archive."""
     slow_connect_threshold_ms: int = Field(500, ge=10, le=60_000)
     """Connection time above which the primary is reported as overloaded. This never causes a failover."""
     slow_commit_threshold_ms: int = Field(500, ge=10, le=60_000)

@@ -299,6 +299,12 @@ _FAILOVER_TEMPLATES = {
     "ramp.ended": "ended the ramp after {duration_ms} ms",
     "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
     "{duration_ms} ms",
+    "archive.fetched": "archived WAL segment {segment} from another node's copy",
+    "archive.gap": "could not archive the WAL from segment {segment} on, which no node has: a new backup is needed",
+    "archive.queued": "queued the former primary's WAL segments {first} to {last} for archive_command",
+    "archive.incomplete": "lacks WAL segments from {first} to {last}, which archive_command may not have archived",
+    "archive.skipped": "stopped offering {file} to archive_command, which refused it twice while accepting other "
+    "files: check that the archive has it",
     "cache.cold": "cannot prewarm its cache: {reason}",
     "ramp.requested": "received a ramp request{requested_by}: {action}",
     "wal.analyzed": "found {transactions} transactions ({lost_bytes} bytes of WAL) after the divergence point "

@@ -33,6 +33,8 @@ class DcsKeys:
         self.quarantined_queries = f"{self.prefix}suspects/"
         self.crashes = f"{self.prefix}crashes/"
         self.network_fences = f"{self.prefix}cut-off/"
+        self.archive = f"{self.prefix}archive"
+        """A copy of the primary's `ArchiveState`."""
         self.write_probe = f"{self.prefix}write-probe"
         """Never exists; the target of the health check's failing compare-and-swap."""
         self.backup_jobs = f"{self.prefix}backup-jobs/"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from holdfast.model.archive import ArchiveState
 from holdfast.model.cluster_state import Member, Membership
 from holdfast.model.findings import HealthFinding
 from holdfast.model.json_record import JsonRecord
@@ -171,3 +172,7 @@ class NodeReport(JsonRecord):
     """The node's ``thresholds.disk_low_bytes``, for commands that do not read its settings."""
     membership: Membership | None = None
     """The voters in the newest valid cluster state that the agent has seen, even before a restart."""
+    archive: ArchiveState | None = None
+    """The newest known progress of archiving to the backup repository; None before the first backup."""
+    archive_command_position: WalPosition | None = None
+    """With ``archive_mode = on``, the newest known position up to which ``archive_command`` has succeeded."""

@@ -72,6 +72,11 @@ def _measure_replay_backlog(node: NodeMetricsSource) -> int | None:
     return None if position is None or replay_lsn is None else max(0, position.lsn - replay_lsn)
 
 
+def _measure_archive_lag(node: NodeMetricsSource) -> int | None:
+    position, archive = node.report.position, node.report.archive
+    return None if position is None or archive is None else max(0, position.lsn - archive.archived_lsn)
+
+
 def _sample_event_counts(node: NodeMetricsSource) -> Samples:
     return {**dict.fromkeys(_ALWAYS_COUNTED, 0), **node.events}.items()
 
@@ -94,6 +99,12 @@ NODE_METRICS: Final[tuple[Metric[NodeMetricsSource], ...]] = (
     ),
     Metric(
         "holdfast_node_standby_lag_bytes", "On the primary: flush lag of a standby.", ("node",), _sample_standby_lag
+    ),
+    _scalar_metric("archive_lag_bytes", _measure_archive_lag, "WAL that is not in the backup repository yet."),
+    _scalar_metric(
+        "archived_until_timestamp_seconds",
+        lambda n: ms_to_seconds(n.report.archive and n.report.archive.archived_until_ms),
+        "Unix time up to which the backup repository has all commits.",
     ),
     _scalar_metric("sessions", lambda n: n.health.sessions, "Client sessions on the server."),
     _scalar_metric("sessions_active", lambda n: n.health.active_sessions, "Client sessions running a statement."),

@@ -16,16 +16,17 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.overrides import find_masked_parameters
 from holdfast.postgres.process import PidFile
 from holdfast.postgres.volumes import record_volumes
-from holdfast.postgres.wal.retention import REWIND_SLOT
+from holdfast.postgres.wal.retention import AGENT_SLOTS
 from holdfast.postgres.wal.timelines import is_placeholder
 from holdfast.system.files import write_atomically
 
 _IS_NODE_MISSING_QUERY = r"""
 SELECT NOT pg_is_in_recovery() AND EXISTS (
-    SELECT FROM pg_replication_slots WHERE slot_name LIKE 'holdfast\_%%' AND slot_name <> %s AND NOT active)
+    SELECT FROM pg_replication_slots WHERE slot_name LIKE 'holdfast\_%%' AND slot_name <> ALL(%s) AND NOT active)
 """
+_SEGMENT_NAME_LENGTH = 24
 _ARCHIVER_QUERY = """
-SELECT archived_count, failed_count, coalesce(last_failed_wal, ''), pid
+SELECT archived_count, failed_count, coalesce(last_failed_wal, ''), pid, current_setting('archive_mode') = 'on'
   FROM pg_stat_get_activity(NULL), pg_stat_archiver
  WHERE backend_type = 'archiver' AND current_setting('archive_mode') <> 'off'
 """
@@ -42,7 +43,7 @@ class ServerRepairs:
         self._stopping_pid: int | None = None
         self._failed_count = 0
         self._postponed: dict[str, int] = {}
-        """Placeholders that the archiver failed on, with its count of archived files at that time."""
+        """Files that the archiver failed on, with its count of archived files at that time."""
         self._retried: set[str] = set()
 
     async def restore_objects(self) -> list[str]:
@@ -102,25 +103,36 @@ class ServerRepairs:
 
         unreadable, is_any_aside = await instance.disk.call("files", scan, None)
         if unreadable or is_any_aside:
-            ((is_needed,),) = await instance.get_session("maintenance").fetch(_IS_NODE_MISSING_QUERY, (REWIND_SLOT,))
+            ((is_needed,),) = await instance.get_session("maintenance").fetch(
+                _IS_NODE_MISSING_QUERY, (list(AGENT_SLOTS),)
+            )
             set_aside = partial(operator_files.set_aside, layout, unreadable)
             restore = partial(operator_files.restore_set_aside, layout, replace=False)
             await instance.disk.call("files", set_aside if is_needed else restore, None)
         return unreadable
 
-    async def unblock_archiver(self) -> None:
-        """Keep a placeholder history file from stopping the archiver.
+    async def unblock_archiver(self) -> str | None:
+        """Keep a placeholder history file, or a former primary's segment, from stopping the archiver.
 
-        The archive may have a file of that name from an abandoned promotion, and a correct ``archive_command`` refuses
-        to overwrite it. An outage looks the same, so the placeholder is tried again after another file was archived.
+        The archive may already have a file of that name, and a correct ``archive_command`` refuses to overwrite it. An
+        outage looks the same, so the file is tried again after another one was archived. Returns the name of a segment
+        that is given up because it was refused again.
         """
-        instance = self._instance
-        for archived_count, failed_count, name, pid in await instance.get_session("maintenance").fetch(_ARCHIVER_QUERY):
-            failed = name if failed_count != self._failed_count and name.endswith(".history") else None
+        instance, skipped = self._instance, None
+        rows = await instance.get_session("maintenance").fetch(_ARCHIVER_QUERY)
+        for archived_count, failed_count, name, pid, is_only_archiver in rows:
+            timeline = instance.primary_history[0] if instance.primary_history and is_only_archiver else 0
+            is_inherited = len(name) == _SEGMENT_NAME_LENGTH and int(name[:8], 16) < timeline
+            failed = (
+                name if failed_count != self._failed_count and (is_inherited or name.endswith(".history")) else None
+            )
+            was_retried = is_inherited and failed in self._retried
             if await instance.disk.call("archiver", partial(self._requeue, failed, archived_count), None):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGUSR1)  # after three failures it would sleep for a minute
+                skipped = failed if was_retried else None
             self._failed_count = failed_count
+        return skipped
 
     def _requeue(self, failed: str | None, archived_count: int) -> bool:
         """Update the archiver's queue, and return whether it changed."""
@@ -131,9 +143,13 @@ class ServerRepairs:
                 write_atomically(wal_dir / "archive_status" / f"{name}.ready", b"", self._instance.user)
             del self._postponed[name]
             self._retried.add(name)
-        if failed is None or failed in due or not is_placeholder(wal_dir, int(failed[:8], 16)):
+        if failed is None or failed in due or not (ready := wal_dir / "archive_status" / f"{failed}.ready").exists():
             return bool(due)
-        (wal_dir / "archive_status" / f"{failed}.ready").unlink(missing_ok=True)
-        if failed not in self._retried:
+        if failed.endswith(".history") and not is_placeholder(wal_dir, int(failed[:8], 16)):
+            return bool(due)
+        if failed in self._retried:
+            ready.rename(ready.with_suffix(".done"))
+        else:
+            ready.unlink()
             self._postponed[failed] = archived_count
         return True

@@ -28,7 +28,7 @@ from holdfast.postgres.process import read_child_titles
 from holdfast.postgres.schema import NO_LOCK_WAIT, commit_with_fallback
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
-from holdfast.postgres.wal.retention import REWIND_SLOT
+from holdfast.postgres.wal.retention import ARCHIVE_SLOT, REWIND_SLOT
 from holdfast.postgres.wal.timelines import read_history, write_placeholders
 
 _log = structlog.get_logger(__name__)
@@ -50,9 +50,9 @@ SELECT CASE WHEN state = 'active' THEN pg_cancel_backend(pid) ELSE pg_terminate_
  WHERE backend_type = 'client backend' AND xact_start IS NOT NULL AND pid <> pg_backend_pid()
 """
 """This includes the agent's own sessions, since inspecting a large buffer cache takes seconds."""
-_SLOTS_QUERY = """
+_SLOTS_QUERY = f"""
 SELECT slot_name, coalesce(wal_status, 'lost') = 'lost', active FROM pg_replication_slots
- WHERE slot_type = 'physical' AND slot_name LIKE 'holdfast\\_%'
+ WHERE slot_type = 'physical' AND slot_name LIKE 'holdfast\\_%' AND NOT starts_with(slot_name, '{ARCHIVE_SLOT}')
 """
 _FREE_REPLICATION_QUERY = """
 SELECT name, current_setting(name)::int - used

@@ -14,6 +14,12 @@ from holdfast.postgres.config import SLOT_PREFIX
 
 REWIND_SLOT = f"{SLOT_PREFIX}_rewind"
 """A slot with no consumer. Node names cannot begin with an underscore."""
+ARCHIVE_SLOT = f"{SLOT_PREFIX}_archive"
+"""Retains WAL for the backup repository. Its existence also records that archiving has begun."""
+ARCHIVE_COMMAND_SLOT = f"{ARCHIVE_SLOT}_command"
+"""Retains WAL for the operator's ``archive_command``."""
+AGENT_SLOTS = (REWIND_SLOT, ARCHIVE_SLOT, ARCHIVE_COMMAND_SLOT)
+"""The slots that belong to no node, and that only the agent advances."""
 _MAX_CHECKPOINTS = 10_000
 
 

@@ -1,0 +1,109 @@
+"""Complete WAL segments of a history, and their transfer between agents."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import struct
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+from aiohttp import web
+
+from holdfast.api.agent_client import AgentClient
+from holdfast.api.service import ServiceRoute, build_file_route
+from holdfast.config.settings import NodeSettings
+from holdfast.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name
+from holdfast.security.http_client import create_session
+from holdfast.security.tokens import Tokens
+from holdfast.system.disk import run_on_disk_thread
+
+SEGMENT_PATH = "/wal/segment"
+_NAME_PATTERN = r"[0-9A-F]{24}"
+_PAGE_ADDRESS = struct.Struct("=8xQ")
+"""``xlp_pageaddr`` of ``XLogPageHeaderData``."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalWal:
+    """The WAL of a running server, which ends at ``end``."""
+
+    directory: Path
+    end: WalPosition
+    history: TimelineHistory
+    segment_bytes: int
+
+    def name_segment(self, start_lsn: int) -> str:
+        """Return the name of a segment. One that contains a timeline switch belongs to the later timeline."""
+        timeline = find_timeline_at(Lsn(start_lsn + self.segment_bytes), self.end.timeline, self.history)
+        return format_segment_name(timeline, start_lsn, self.segment_bytes)
+
+    def is_complete(self, name: str) -> bool:
+        """Return whether a segment is on this history and was written to its end. The file may have been removed."""
+        start_lsn = (int(name[8:16], 16) << 32) + int(name[16:], 16) * self.segment_bytes
+        return start_lsn + self.segment_bytes <= self.end.lsn and self.name_segment(start_lsn) == name
+
+
+def holds_segment(path: Path, start_lsn: int, segment_bytes: int) -> bool:
+    """Return whether a file exists and has the size and first page of a segment, unlike a recycled file. Blocks."""
+    try:
+        with path.open("rb") as file:
+            header, size = file.read(_PAGE_ADDRESS.size), file.seek(0, 2)
+    except FileNotFoundError:
+        return False
+    return size == segment_bytes and _PAGE_ADDRESS.unpack(header) == (start_lsn,)
+
+
+def build_segment_route(find_wal: Callable[[], LocalWal | None] | None) -> ServiceRoute:
+    """Return the route that sends a complete segment. ``find_wal`` is None on a witness.
+
+    The name, which the primary takes from the committed history, identifies the content: a timeline has one writer.
+    """
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        name, wal = request.query.get("name", ""), None if find_wal is None else find_wal()
+        if wal is None and find_wal is not None:
+            raise web.HTTPServiceUnavailable(text="the server is not running")
+        if wal is None or not re.fullmatch(_NAME_PATTERN, name) or not wal.is_complete(name):
+            raise web.HTTPNotFound(text="this node has not received the whole segment")
+        return await build_file_route(SEGMENT_PATH, wal.directory, _NAME_PATTERN).handler(request)
+
+    return ServiceRoute("GET", SEGMENT_PATH, handle, needs_cluster_token=True)
+
+
+@dataclass(frozen=True, slots=True)
+class SegmentFetcher:
+    """Client for the segments of the other data nodes, whose API URLs ``list_peers`` returns by name."""
+
+    settings: NodeSettings
+    tokens: Tokens
+    list_peers: Callable[[], Mapping[str, str]]
+
+    async def fetch(self, target: Path, is_valid: Callable[[Path], bool]) -> list[str] | None:
+        """Download the segment that ``target`` names. Return None on success, else the nodes that could not tell.
+
+        Raises `OSError` if the file cannot be written.
+        """
+        undecided = []
+        timeout = aiohttp.ClientTimeout(total=self.settings.timeouts.hang_timeout_ms / 1000)
+        async with create_session(self.settings.tls, timeout) as session:
+            for node, url in self.list_peers().items():
+                try:
+                    with await run_on_disk_thread(partial(target.open, "wb")) as file:
+                        async for chunk in AgentClient(session, url, self.tokens.headers).download(
+                            SEGMENT_PATH, target.name
+                        ):
+                            await asyncio.to_thread(file.write, chunk)
+                except HostEnvironmentError:
+                    continue
+                except HoldfastError:
+                    undecided.append(node)
+                    continue
+                if await run_on_disk_thread(partial(is_valid, target)):
+                    return None
+        return undecided

@@ -1,0 +1,35 @@
+"""Progress of WAL archiving, as stored in the repository and the DCS and reported by the agents."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from holdfast.model.json_record import JsonRecord
+from holdfast.model.lsn import Lsn, WalPosition
+
+
+@dataclass(frozen=True, slots=True)
+class WalGap:
+    """WAL that was removed from every node before it was archived. No restore can cross it."""
+
+    start_lsn: Lsn
+    end_lsn: Lsn
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveState(JsonRecord):
+    """The archive as last seen by the primary of ``timeline``."""
+
+    timeline: int
+    archived_lsn: Lsn
+    """A segment boundary. Apart from gaps, the archive has all earlier WAL of the timeline's history."""
+    archived_until_ms: int | None = None
+    """Unix time before which all acknowledged commits are archived, except for the agent's heartbeats."""
+    gaps: tuple[WalGap, ...] = ()
+    """The gaps that no backup follows yet."""
+    error: str | None = None
+    """The error of the most recent attempt to archive; never set in the repository."""
+
+    @property
+    def position(self) -> WalPosition:
+        return WalPosition(self.timeline, self.archived_lsn)

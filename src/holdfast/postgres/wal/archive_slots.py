@@ -1,0 +1,48 @@
+"""The replication slots with which every node retains WAL until the primary has archived it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from holdfast.model.lsn import Lsn
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.session import SuperuserSession
+
+SESSION = "archive"
+
+_SLOT_QUERY = """
+SELECT CASE WHEN wal_status <> 'lost' THEN restart_lsn::text END FROM pg_replication_slots WHERE slot_name = %s
+"""
+_DROP_QUERY = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s"
+# The server limits the target to its own position, and fails if the result lies before the slot.
+_ADVANCE_QUERY = """
+SELECT pg_replication_slot_advance(slot_name, %s::pg_lsn) FROM pg_replication_slots
+ WHERE slot_name = %s
+   AND restart_lsn < CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionSlot:
+    """A physical slot without a consumer. Every method raises `PostgresError`."""
+
+    instance: Instance
+    name: str
+
+    async def retain(self, lsn: Lsn | None) -> Lsn:
+        """Release the WAL before ``lsn``, and return the slot's previous position.
+
+        A missing slot, or one that ``max_slot_wal_keep_size`` has invalidated, starts again at the last checkpoint.
+        """
+        session = self.instance.get_session(SESSION)
+        rows = await session.fetch(_SLOT_QUERY, (self.name,))
+        if not rows or rows[0][0] is None:
+            await self.drop(session)
+            rows = await session.fetch("SELECT (pg_create_physical_replication_slot(%s, true)).lsn::text", (self.name,))
+        restart_lsn = Lsn.parse(rows[0][0])
+        if lsn is not None and lsn > restart_lsn:
+            await session.fetch(_ADVANCE_QUERY, (str(lsn), self.name))
+        return restart_lsn
+
+    async def drop(self, session: SuperuserSession) -> None:
+        await session.fetch(_DROP_QUERY, (self.name,))
