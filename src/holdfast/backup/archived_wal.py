@@ -46,7 +46,7 @@ class WalRecord:
 async def read_archive(repository: Repository) -> Archive:
     """List a repository. Raises `BackupError`, also if its history is damaged or missing."""
     # The reverse of the order of writing, so that a running archiver does not make anything seem to be missing.
-    backups, mark = await repository.list_backups(), await repository.read_mark()
+    backups, mark = await repository.list_backups(), await repository.read_archive_state()
     segments = await repository.engine.list_wal()
     history = await repository.read_history() or CommittedHistory(1, "")
     archive = Archive(history, repository.record.cluster.wal_segment_bytes, frozenset(segments), tuple(backups), mark)

@@ -11,7 +11,8 @@ from functools import cached_property
 from itertools import pairwise
 
 from holdfast.backup.repository import CommittedHistory
-from holdfast.backup.types import ArchiveMark, BackupKind, BackupRecord
+from holdfast.backup.types import BackupKind, BackupRecord
+from holdfast.model.archive import ArchiveState
 from holdfast.model.errors import BackupError, PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name
@@ -54,7 +55,7 @@ class Archive:
     segment_bytes: int
     segments: frozenset[str]
     backups: tuple[BackupRecord, ...]
-    mark: ArchiveMark | None = None
+    mark: ArchiveState | None = None
 
     @cached_property
     def switches(self) -> TimelineHistory:
@@ -82,7 +83,7 @@ class Archive:
         """The end of the newest segment that is archived, or that the mark or a backup proves to have been."""
         ends = [(max(self.numbers, default=-1) + 1) * self.segment_bytes, *map(_get_stop_lsn, self.usable_backups)]
         if self.mark is not None:
-            ends.append(self._clip(self.mark.timeline, self.mark.lsn))
+            ends.append(self._clip(self.mark.timeline, self.mark.archived_lsn))
         return Lsn(-(-max(ends) // self.segment_bytes) * self.segment_bytes)
 
     def _clip(self, timeline: int, lsn: Lsn) -> int:
@@ -184,7 +185,7 @@ def find_recoverable_windows(archive: Archive) -> list[RecoverableWindow]:
     windows = []
     for end, backups in by_end.items():
         is_last = end * size >= archive.end_lsn
-        end_ms = archive.mark.time_ms if is_last and archive.mark is not None else None
+        end_ms = archive.mark.archived_until_ms if is_last and archive.mark is not None else None
         missing = None if is_last else archive.get_segment_name(end)
         windows.append(RecoverableWindow(tuple(sorted(backups, key=_get_stop_lsn)), Lsn(end * size), end_ms, missing))
     return windows

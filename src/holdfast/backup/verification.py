@@ -71,7 +71,7 @@ def _choose_target(archive: Archive, backup: BackupRecord) -> RestoreTarget:
     _, window = choose_backup(archive, RestoreTarget(lsn=backup.stop_lsn), backup.label)
     later = [other.stop_lsn for other in archive.usable_backups if other.stop_lsn > backup.stop_lsn]
     # A hole beyond the mark is a segment that the archiver is still sending.
-    if not later and window.missing_segment and archive.mark and window.end_lsn < archive.mark.lsn:
+    if not later and window.missing_segment and archive.mark and window.end_lsn < archive.mark.archived_lsn:
         raise build_unreachable_error(archive, RestoreTarget(), describe_end(window))
     return RestoreTarget(lsn=Lsn(random.randint(backup.stop_lsn, min([window.end_lsn, *later]))))
 

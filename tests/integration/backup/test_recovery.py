@@ -16,9 +16,10 @@ from holdfast.backup.engines.interface import BackupSource
 from holdfast.backup.planning import RestoreTarget, parse_segment_number
 from holdfast.backup.recovery import Recovery, change_owner, open_recovery
 from holdfast.backup.repository import CommittedHistory, Repository, create_repository
-from holdfast.backup.types import ArchiveMark, BackupKind, BackupRecord, ClusterIdentity
+from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
 from holdfast.backup.verification import verify_backup
 from holdfast.config.settings import BackupSettings
+from holdfast.model.archive import ArchiveState
 from holdfast.model.errors import BackupError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.server import Server
@@ -82,7 +83,7 @@ class Source:
             name = format_segment_name(self.timeline, number * size, size)
             await self.repository.engine.push_wal(self.server.instance.layout.wal_dir / name)
         self.archived_lsn = (last + 1) * size
-        await self.repository.write_mark(ArchiveMark(self.timeline, Lsn(self.archived_lsn), now_ms))
+        await self.repository.write_archive_state(ArchiveState(self.timeline, Lsn(self.archived_lsn), now_ms))
 
     def open(self, repository: Repository | None = None) -> AbstractAsyncContextManager[Recovery]:
         user, work_dir = self.server.instance.user, self.lab.root / "work dir%"
