@@ -22,6 +22,8 @@ from holdfast.cli.output import StepPrinter, emit_result, expand_commands, json_
 from holdfast.model.formatting import format_duration
 
 if TYPE_CHECKING:
+    from holdfast.drill.adoption.scenario import AdoptionDrill, AdoptionResult
+    from holdfast.drill.backup.context import BackupDrill, BackupDrillResult, RepositoryKind
     from holdfast.drill.results.archive import ArchiveEntry
     from holdfast.drill.scenario import Drill
 
@@ -42,10 +44,16 @@ def _load_catalogue() -> dict[str, Drill]:
     return CATALOGUE
 
 
-def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill]:
+    """Return the drills that build their own servers."""
     from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
+    from holdfast.drill.backup.catalogue import BACKUP_DRILLS
 
-    names = [*_load_catalogue(), *ADOPTION_DRILLS, ALL]
+    return {**ADOPTION_DRILLS, **BACKUP_DRILLS}
+
+
+def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+    names = [*_load_catalogue(), *_load_scenarios(), ALL]
     if value not in names:
         raise click.BadParameter(f"unknown drill {value!r}; choose from {', '.join(names)}.")
     return value
@@ -55,9 +63,7 @@ def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: 
 @json_option
 def list_drills(as_json: bool) -> None:
     """List the available drills."""
-    from holdfast.drill.adoption.scenario import ADOPTION_DRILLS, AdoptionDrill
-
-    drills: list[Drill | AdoptionDrill] = [*_load_catalogue().values(), *ADOPTION_DRILLS.values()]
+    drills = list((_load_catalogue() | _load_scenarios()).values())
     if as_json:
         print_json(
             [
@@ -93,6 +99,12 @@ def list_drills(as_json: bool) -> None:
     "[default: a temporary cluster]",
 )
 @click.option("--nodes", type=int, default=None, help="Number of nodes on loopback, 3 to 9.  [default: 3]")
+@click.option(
+    "--repository",
+    type=click.Choice(("directory", "s3")),
+    default=None,
+    help="Repository of a backup drill; s3 starts a local SeaweedFS server.  [default: directory]",
+)
 @click.pass_context
 def run_drill(
     ctx: click.Context,
@@ -103,12 +115,17 @@ def run_drill(
     no_resume: bool,
     directory: Path | None,
     nodes: int | None,
+    repository: RepositoryKind | None,
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes."""
+    from holdfast.drill.backup.catalogue import BACKUP_DRILLS
+
+    if repository is not None and name not in BACKUP_DRILLS:
+        raise click.UsageError(f"--repository is for the backup drills: {', '.join(BACKUP_DRILLS)}.")
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
-        ctx.exit(_run_adoption(name, drill_args))
+        ctx.exit(_run_scenario(name, drill_args, repository or "directory"))
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
@@ -129,14 +146,20 @@ def run_drill(
     ctx.exit(0 if passed else EXIT_FAILED)
 
 
-def _run_adoption(name: str, drill_args: DrillArguments) -> int:
-    """Run a drill that starts without a Holdfast cluster, and return the exit status."""
-    from holdfast.drill.adoption.scenario import ADOPTION_DRILLS, run_adoption_drill
+def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryKind) -> int:
+    """Run a drill that builds its own servers, and return the exit status."""
+    from holdfast.drill.adoption.scenario import run_adoption_drill
+    from holdfast.drill.backup.context import BackupDrill, run_backup_drill
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
-    result = run_async(run_adoption_drill(ADOPTION_DRILLS[name], steps))
+    scenario = _load_scenarios()[name]
+    result: AdoptionResult | BackupDrillResult
+    if isinstance(scenario, BackupDrill):
+        result = run_async(run_backup_drill(scenario, repository, drill_args.seed, steps))
+    else:
+        result = run_async(run_adoption_drill(scenario, steps))
     for problem in result.problems:
         steps(f"PROBLEM: {problem}")
     steps(f"{'FAILED' if result.problems else 'passed'}: {result.acknowledged} writes acknowledged, {result.lost} lost")
