@@ -285,6 +285,7 @@ class ActionExecutor(Coordinator):
                 if await self._server.count_active_transactions() == 0:
                     break
                 await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
+            await self._server.terminate_logical_walsenders()
             await self._server.stop("fast", self._timeouts.switchover_stop_timeout_ms)
             self._event_log.record("postgres.stopped", o.promised_epoch, rule, immediate=False)
             self._observer.local_wal_end = await self._server.find_end_of_wal()

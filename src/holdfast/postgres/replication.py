@@ -54,6 +54,10 @@ _SLOTS_QUERY = f"""
 SELECT slot_name, coalesce(wal_status, 'lost') = 'lost', active FROM pg_replication_slots
  WHERE slot_type = 'physical' AND slot_name LIKE 'holdfast\\_%' AND NOT starts_with(slot_name, '{ARCHIVE_SLOT}')
 """
+_TERMINATE_LOGICAL_WALSENDERS_QUERY = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_get_wal_senders()
+ WHERE pid IN (SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical')
+"""
 _FREE_REPLICATION_QUERY = """
 SELECT name, current_setting(name)::int - used
   FROM (VALUES ('max_replication_slots', (SELECT count(*) FROM pg_replication_slots)),
@@ -310,6 +314,13 @@ async def list_walsenders(instance: Instance) -> dict[str, WalSender]:
 
 async def terminate_walsender(instance: Instance, node: str, sender: WalSender) -> None:
     await instance.get_session("slots").fetch(_TERMINATE_WALSENDER_QUERY, (get_slot_name(node), sender.pid))
+
+
+async def terminate_logical_walsenders(instance: Instance) -> None:
+    try:
+        await instance.get_session("work").fetch(_TERMINATE_LOGICAL_WALSENDERS_QUERY)
+    except PostgresError as error:
+        _log.warning("logical walsenders were not terminated", reason=str(error), node=instance.node)
 
 
 async def kill_walsender(instance: Instance, sender: WalSender) -> None:

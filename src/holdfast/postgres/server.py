@@ -324,6 +324,13 @@ class Server:
         """Count client sessions that are in a transaction or were within ``switchover_quiet_period_ms``."""
         return await replication.count_active_transactions(self.instance)
 
+    async def terminate_logical_walsenders(self) -> None:
+        """Disconnect logical replication clients, which would delay a shutdown until they confirm all WAL.
+
+        Does not wait for the walsenders to exit. A failure is only logged.
+        """
+        await replication.terminate_logical_walsenders(self.instance)
+
     async def read_timeline_history(self, timeline: int) -> TimelineHistory:
         """Read the local history file of ``timeline``. Raises PostgresError if there is none."""
         return await replication.read_timeline_history(self.instance, timeline)

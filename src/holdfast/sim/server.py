@@ -154,6 +154,9 @@ class SimulatedServer:
         await self._simulate_statement()
         return len(self.postgres.waiting_commits) + len(self.postgres.unflushed_commits)
 
+    async def terminate_logical_walsenders(self) -> None:
+        """Do nothing, because the simulator has no logical replication."""
+
     async def read_timeline_history(self, timeline: int) -> TimelineHistory:
         directory = self.postgres.directory
         if directory is None:
