@@ -14,7 +14,7 @@ from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
-from holdfast.model.replication_progress import QuorumProgress, ReplicationProgress
+from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.role_lookup import RoleLookup
 from holdfast.model.topology import ClusterTopology
 
@@ -46,10 +46,7 @@ OPERATIONS: Final = {
     "GET /topology": Operation("Return the cluster's processes and their addresses.", response=ClusterTopology),
     "GET /events": Operation("Return the agent's recent events, one per line.", media_type="application/x-ndjson"),
     "GET /replication": Operation("Return the primary's replication progress.", response=ReplicationProgress),
-    "GET /quorum-lsn": Operation(
-        "Wait up to 500 ms until the quorum has flushed the primary's current WAL, and return both positions.",
-        response=QuorumProgress,
-    ),
+    "GET /quorum-lsn": Operation("Open a WebSocket that reports the quorum LSN on request. Internal to the proxies."),
     "GET /role": Operation(
         "Return a role's SCRAM secret and the HBA rules. Internal to the proxies, which use `api.auth_token_file`.",
         {"name": "Name of the role."},

@@ -1,29 +1,47 @@
-"""The route through which a proxy learns that it may release the output of a replication connection."""
+"""The route through which a proxy learns that it may release the output of a replication connection.
+
+It is a WebSocket, because a busy proxy asks hundreds of times per second and an HTTP request costs more than the query.
+"""
 
 from __future__ import annotations
+
+import contextlib
 
 from aiohttp import web
 
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.config.timeouts import QUORUM_WAIT_MS
+from holdfast.config.timeouts import HTTP_KEEPALIVE_S, QUORUM_WAIT_MS
 from holdfast.model.errors import HoldfastError
-from holdfast.model.replication_progress import QUORUM_LSN_PATH
+from holdfast.model.replication_progress import CLOSE_CODE_BASE, QUORUM_LSN_PATH
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import wait_for_quorum
 from holdfast.postgres.session import NotAcceptingError
+
+_CLOSE_REASON_BYTES_MAX = 123
+"""RFC 6455, section 5.5."""
 
 
 def build_quorum_lsn_route(instance: Instance | None) -> ServiceRoute:
     """Return the route for a node's server, or for a witness if ``instance`` is None."""
 
-    async def handle(request: web.Request) -> web.Response:
-        try:
-            if instance is None:
-                raise NotPrimaryError("a witness has no WAL: ask the agent of the primary")
-            return web.json_response(text=(await wait_for_quorum(instance, QUORUM_WAIT_MS)).model_dump_json())
-        except NotAcceptingError as error:  # the proxy must disconnect, because a walsender delays a shutdown
-            return build_error_response(NotPrimaryError(str(error)))
-        except HoldfastError as error:
-            return build_error_response(error)
+    async def handle(request: web.Request) -> web.StreamResponse:
+        if instance is None:
+            return build_error_response(NotPrimaryError("a witness has no WAL: ask the agent of the primary"))
+        socket = web.WebSocketResponse(compress=False, receive_timeout=HTTP_KEEPALIVE_S)
+        with contextlib.suppress(OSError):  # the proxy has disconnected, or has been idle
+            await socket.prepare(request)
+            await _answer_requests(socket, instance)
+        return socket
 
     return ServiceRoute("GET", QUORUM_LSN_PATH, handle)
+
+
+async def _answer_requests(socket: web.WebSocketResponse, instance: Instance) -> None:
+    try:
+        async for _ in socket:
+            await socket.send_str((await wait_for_quorum(instance, QUORUM_WAIT_MS)).model_dump_json())
+    except HoldfastError as error:
+        # After 421 the proxy disconnects at once, because its walsenders would delay the server's shutdown.
+        status = 421 if isinstance(error, NotAcceptingError) else 503
+        reason = str(error).encode("ascii", "replace")[:_CLOSE_REASON_BYTES_MAX]
+        await socket.close(code=CLOSE_CODE_BASE + status, message=reason)

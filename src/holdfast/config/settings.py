@@ -460,7 +460,7 @@ class ListenerSettings(SecuredSection):
     api_port: Port | None = Field(None, ge=1, le=65535)
     """HTTP port for /health, /metrics and /v1/status. `holdfast status` needs it to check the proxy."""
     agent_token_file: Path | None = None
-    """File with the agents' `api.read_token_file` token; needed to verify interrupted commits and for
+    """File with the agents' `api.read_token_file` token; needed for replication connections, commit verification and
     `commit_tracking`."""
     max_held_clients: int = Field(10_000, ge=0)
     """Maximum number of clients held while no primary is available."""

@@ -7,6 +7,8 @@ from typing import Final
 from pydantic import BaseModel
 
 QUORUM_LSN_PATH: Final = "/quorum-lsn"
+CLOSE_CODE_BASE: Final = 4000
+"""On an error, the agent closes that route's WebSocket with this code plus the equivalent HTTP status."""
 
 
 class QuorumProgress(BaseModel, frozen=True):

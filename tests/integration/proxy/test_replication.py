@@ -68,6 +68,7 @@ class Publisher:
     cluster: Cluster
     primary: Server
     quorum: Quorum
+    http: HttpServer
     port: int
     name: str = "a"
     api_port: int = field(default_factory=free_port)
@@ -133,9 +134,9 @@ async def publisher(lab: Lab, cluster: Cluster) -> AsyncIterator[Publisher]:
     await lab.execute("a", "SELECT pg_create_logical_replication_slot('s', 'test_decoding')")
     quorum = Quorum(frozenset([(await lab.standby(node, **SETTINGS))[1] for node in "bc"]), 1)
     await primary.set_quorum(quorum)
-    made = Publisher(lab, cluster, primary, quorum, lab.settings_of("a").port)
     route = build_quorum_lsn_route(primary.instance)
     http = HttpServer({}, [HttpRoute(route.method, route.path, route.handler, ("reader",))])
+    made = Publisher(lab, cluster, primary, quorum, http, lab.settings_of("a").port)
     await http.start(await listen("127.0.0.1", made.api_port, 16))
     await made.publish()
     await cluster.start(hold_timeout_ms=60_000, server_connect_timeout_ms=30_000)
@@ -266,6 +267,15 @@ async def test_fast_shutdown_is_not_blocked_by_a_held_stream(publisher: Publishe
 
 
 @pytest.mark.extended
+async def test_frozen_direct_client_does_not_block_the_shutdown_of_a_switchover(publisher: Publisher) -> None:
+    consumer = await publisher.stream("-d", publisher.cluster.dsn(dbname="postgres", port=str(publisher.port)))
+    assert publisher.proxy.replication.status()["connections"] == 0
+    os.kill(consumer.process.pid, signal.SIGSTOP)
+    await publisher.primary.terminate_logical_walsenders()
+    await publisher.primary.stop("fast", 30_000, escalate=False)
+
+
+@pytest.mark.extended
 async def test_online_restart_ends_replication_connections(publisher: Publisher) -> None:
     consumer, restart = await publisher.stream(), OnlineRestart(publisher.cluster, "session")
     successor = await restart.take_over()
@@ -274,6 +284,17 @@ async def test_online_restart_ends_replication_connections(publisher: Publisher)
         await restart.old.takeover_server.completed.wait()
     finally:
         await successor.stop()
+
+
+@pytest.mark.extended
+async def test_stream_is_held_while_the_agent_restarts(publisher: Publisher) -> None:
+    consumer = await publisher.stream()
+    await publisher.http.stop()
+    await publisher.execute("INSERT INTO t VALUES ('second')")
+    await publisher.wait_until_sent()
+    assert "second" not in consumer.output
+    await publisher.http.start(await listen("127.0.0.1", publisher.api_port, 16))
+    await consumer.wait_for("'second'")
 
 
 @pytest.mark.extended

@@ -12,11 +12,13 @@ from pydantic import ValidationError
 
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.api_version import build_api_url
-from holdfast.model.replication_progress import QUORUM_LSN_PATH, QuorumProgress
+from holdfast.model.replication_progress import CLOSE_CODE_BASE, QUORUM_LSN_PATH, QuorumProgress
 from holdfast.proxy.routing.router import Routing
 from holdfast.security.http_client import create_session
 
 _TIMEOUTS: Final = ProxyTimeouts()
+_MIN_PAUSE_S: Final = 0.0005
+"""A walsender writes each message separately. The pause lets one request cover a whole transaction."""
 _AGENT_HINT: Final = "Check that the primary's agent is running, and that the proxy can reach its API."
 _HINT_BY_STATUS: Final = {
     401: "Set proxy.agent_token_file to a copy of the agents' api.read_token_file, and reload the proxy.",
@@ -45,6 +47,8 @@ class QuorumLsnSampler:
         self._requested_s = -math.inf
         self._last: tuple[int, QuorumProgress] | None = None
         self._http_session: aiohttp.ClientSession | None = None
+        self._socket: aiohttp.ClientWebSocketResponse | None = None
+        self._url = ""
 
     async def sample(self) -> QuorumProgress:
         """Return a sample that the agent began after this call. Raises `QuorumLsnError`."""
@@ -58,29 +62,38 @@ class QuorumLsnSampler:
 
     async def pace(self) -> None:
         """Wait until the next request is due, which bounds the load on the agent."""
-        if (pause_s := self._requested_s + _TIMEOUTS.quorum_lsn_interval_ms / 1000 - time.monotonic()) > 0:
-            await asyncio.sleep(pause_s)
+        due_s = self._requested_s + _TIMEOUTS.quorum_lsn_interval_ms / 1000
+        await asyncio.sleep(max(_MIN_PAUSE_S, due_s - time.monotonic()))
 
     async def close(self) -> None:
-        if self._http_session is not None:
-            await self._http_session.close()
-            self._http_session = None
+        session, self._http_session, self._socket = self._http_session, None, None
+        if session is not None:
+            await session.close()
 
     async def _fetch(self) -> QuorumProgress:
-        primary, token = self._routing.get_primary(), self._routing.agent_token
-        if primary is None:
+        if (primary := self._routing.get_primary()) is None:
             raise QuorumLsnError("The cluster has no primary.")
-        if self._http_session is None:
-            timeout = aiohttp.ClientTimeout(total=_TIMEOUTS.quorum_lsn_timeout_ms / 1000)
-            self._http_session = create_session(self._routing.agent_tls, timeout)
+        # A socket is reused only after a complete exchange, so that a late response cannot answer another request.
+        socket, self._socket = self._socket, None
         try:
-            url = build_api_url(primary.api_url, QUORUM_LSN_PATH)
-            async with self._http_session.get(url, headers=token.headers) as response:
-                token.record_response(response.status)
-                body = await response.read()
-            if response.status != 200:
-                text = body.decode(errors="replace")
-                raise QuorumLsnError(f"The agent of {primary.node} returned {response.status}: {text}", response.status)
-            return QuorumProgress.model_validate_json(body)
-        except (aiohttp.ClientError, TimeoutError, OSError, ValidationError) as error:
+            async with asyncio.timeout(_TIMEOUTS.quorum_lsn_timeout_ms / 1000):
+                if socket is None or self._url != primary.api_url:
+                    socket = await self._connect(primary.api_url)
+                await socket.send_bytes(b"")
+                response = await socket.receive()
+            if response.type is not aiohttp.WSMsgType.TEXT:
+                status = (socket.close_code or 0) - CLOSE_CODE_BASE
+                raise QuorumLsnError(f"The agent of {primary.node} failed: {response.extra or 'disconnected'}", status)
+            self._socket = socket
+            return QuorumProgress.model_validate_json(response.data)
+        except aiohttp.WSServerHandshakeError as error:
+            self._routing.agent_token.record_response(error.status)
+            raise QuorumLsnError(f"The agent of {primary.node} returned status {error.status}.", error.status) from None
+        except (aiohttp.ClientError, OSError, ValidationError) as error:
             raise QuorumLsnError(f"The agent of {primary.node} did not answer: {str(error) or 'timeout'}") from error
+
+    async def _connect(self, api_url: str) -> aiohttp.ClientWebSocketResponse:
+        await self.close()
+        self._url, self._http_session = api_url, create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
+        url, headers = build_api_url(api_url, QUORUM_LSN_PATH), self._routing.agent_token.headers
+        return await self._http_session.ws_connect(url, headers=headers)

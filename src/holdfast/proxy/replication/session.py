@@ -240,6 +240,7 @@ class ReplicationSession:
     async def _sample(self) -> QuorumProgress:
         """Return a sample of this connection's server. Raises `QuorumLsnError` after ``hold_timeout_ms``."""
         deadline_s = time.monotonic() + self._endpoint.settings.timeouts.hold_timeout_ms / 1000
+        delay_ms = _TIMEOUTS.min_reconnect_delay_ms
         while True:
             try:
                 progress = await self._sampler.sample()
@@ -249,7 +250,8 @@ class ReplicationSession:
             except QuorumLsnError as error:
                 if error.is_permanent or time.monotonic() >= deadline_s:
                     raise
-            await asyncio.sleep(_TIMEOUTS.max_reconnect_delay_ms / 1000)
+            await asyncio.sleep(delay_ms / 1000)
+            delay_ms = min(2 * delay_ms, _TIMEOUTS.max_reconnect_delay_ms)
 
     def _check_start(self, flush_lsn: int) -> None:
         """Forward START_REPLICATION, unless the server would silently skip the commits up to its position."""
