@@ -55,7 +55,7 @@ async def consume(cluster: LocalCluster, dsn: str, slot: str) -> AsyncIterator[T
     options = conninfo_to_dict(dsn)
     password = str(options.pop("password"))
     process = await asyncio.create_subprocess_exec(
-        Path(cluster.file.bin_dir) / "pg_recvlogical",
+        Path(cluster.file.postgresql.path) / "pg_recvlogical",
         *("-d", make_conninfo("", **options), "-S", slot, "--start", "--no-loop", "-f", "-"),
         stdout=asyncio.subprocess.PIPE,
         env={"PGPASSWORD": password},
@@ -71,21 +71,23 @@ async def consume(cluster: LocalCluster, dsn: str, slot: str) -> AsyncIterator[T
         await asyncio.gather(process.wait(), reader)
 
 
-async def write(writer: psycopg.AsyncConnection, numbers: range, rate: int, consumers: tuple[Times, ...]) -> Times:
-    """Commit the rows at random intervals, wait until the consumers have them, and return the acknowledgement times."""
+async def write(writer: psycopg.AsyncConnection, rate: int, seconds: float, consumers: tuple[Times, ...]) -> Times:
+    """Commit rows at random intervals, wait until the consumers have them, and return the acknowledgement times."""
     acknowledged, due_s = {}, time.monotonic()
-    for number in numbers:
+    number, until_s = max(consumers[0], default=0), due_s + seconds
+    while time.monotonic() < until_s or len(acknowledged) < 2:
+        number += 1
         due_s += random.expovariate(rate)
         await asyncio.sleep(max(0.0, due_s - time.monotonic()))
         await writer.execute("INSERT INTO changes VALUES (%s)", (number,))
         acknowledged[number] = time.monotonic()
     async with asyncio.timeout(DELIVERY_TIMEOUT_S):
-        while not all(numbers[-1] in received for received in consumers):  # noqa: ASYNC110  # polling
+        while not all(number in received for received in consumers):  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.01)
     return acknowledged
 
 
-def summarize(later: Times, earlier: Times, numbers: range) -> dict[str, float]:
+def summarize(later: Times, earlier: Times, numbers: Times) -> dict[str, float]:
     cuts = statistics.quantiles([1000 * (later[n] - earlier[n]) for n in numbers], n=100, method="inclusive")
     return {"p50_ms": round(cuts[49], 2), "p99_ms": round(cuts[98], 2)}
 
@@ -100,16 +102,15 @@ async def measure(cluster: LocalCluster, rates: list[int], seconds: float) -> li
         for slot in ("direct", "gated"):
             await writer.execute("SELECT pg_create_logical_replication_slot(%s, 'test_decoding')", (slot,))
         async with consume(cluster, direct_dsn, "direct") as direct, consume(cluster, proxy_dsn, "gated") as gated:
-            await write(writer, numbers := range(50), 100, (direct, gated))
+            await write(writer, 100, 1.0, (direct, gated))
             for rate in rates:
-                numbers, began_s = range(numbers.stop, numbers.stop + max(2, int(rate * seconds))), time.monotonic()
-                acknowledged = await write(writer, numbers, rate, (direct, gated))
+                acknowledged = await write(writer, rate, seconds, (direct, gated))
                 results.append(
                     {
-                        "commits": len(numbers),
-                        "commits_per_s": round(len(numbers) / (time.monotonic() - began_s)),
-                        "gate": summarize(gated, direct, numbers),
-                        "after_ack": summarize(gated, acknowledged, numbers),
+                        "commits": len(acknowledged),
+                        "commits_per_s": round(len(acknowledged) / seconds),
+                        "gate": summarize(gated, direct, acknowledged),
+                        "after_ack": summarize(gated, acknowledged, acknowledged),
                     }
                 )
     return results
