@@ -74,6 +74,7 @@ nav:
   - Internals:
       - internals/protocol.md
       - internals/proxy.md
+      - internals/replication-gate.md
       - internals/simulator.md
       - internals/drills.md
       - internals/benchmarks.md
