@@ -19,7 +19,7 @@ from aiohttp import web
 from pydantic import JsonValue, ValidationError
 
 from holdfast.api.service import AgentContext, ServiceRoute, build_error_response
-from holdfast.backup.types import JOB_PATH, JobAccess, JobStatus
+from holdfast.backup.types import JOB_PATH, JobAccess, JobProgress, JobStatus
 from holdfast.config.timeouts import JOB_LEASE_S
 from holdfast.dcs.interface import DcsLease
 from holdfast.model.dcs_keys import DcsKeys
@@ -30,8 +30,6 @@ from holdfast.system.tasks import cancel_and_wait
 log = structlog.get_logger(__name__)
 
 RequestT = TypeVar("RequestT")
-JobProgress = Callable[[str, float | None], None]
-"""Receives the current phase, such as "copying files", and its completed fraction if that is known."""
 _KEPT_JOBS: Final = 20
 
 

@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import TypeVar
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.backup.types import JOB_PATH, JobStatus
+from holdfast.backup.types import JOB_PATH, JobProgress, JobStatus
 from holdfast.config.timeouts import JOB_POLL_INTERVAL_S, JOB_REQUEST_TIMEOUT_MS
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import BackupError
 from holdfast.model.json_record import get_adapter
 
 T = TypeVar("T")
-ProgressCallback = Callable[[str, float | None], None]
 
 
 async def run_job(
-    cluster: ClusterClient, node: str, kind: str, request: object, result_type: type[T], progress: ProgressCallback
+    cluster: ClusterClient, node: str, kind: str, request: object, result_type: type[T], progress: JobProgress
 ) -> T:
     """Run a job on ``node``, or attach to an identical one on any node, and return its result.
 
@@ -51,7 +49,7 @@ async def run_job(
         return result
 
 
-async def _follow_job(cluster: ClusterClient, job: JobStatus, progress: ProgressCallback) -> JobStatus | None:
+async def _follow_job(cluster: ClusterClient, job: JobStatus, progress: JobProgress) -> JobStatus | None:
     """Return the last status that the job's agent has reported, once the job has ended or has lost its lock."""
     last = None
     while last is None or not last.is_finished:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -12,6 +13,9 @@ from holdfast.model.lsn import Lsn
 
 REPOSITORY_FORMAT = 1
 JOB_PATH = "/job"
+
+JobProgress = Callable[[str, float | None], None]
+"""Receives the current phase, such as "copying files", and its completed fraction if that is known."""
 
 
 class BackupKind(StrEnum):
@@ -50,6 +54,16 @@ class RepositoryRecord(JsonRecord):
 
 
 @dataclass(frozen=True, slots=True)
+class DumpFile:
+    """One file of a logical backup. ``database`` is None for the roles and tablespaces."""
+
+    name: str
+    database: str | None
+    size_bytes: int
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True)
 class BackupRecord(JsonRecord):
     """A backup. It is stored only once all WAL that the backup needs is archived."""
 
@@ -66,6 +80,8 @@ class BackupRecord(JsonRecord):
     """Space that this backup alone takes in the repository."""
     parent: str | None = None
     """Label of the backup that a differential or incremental backup is based on."""
+    files: tuple[DumpFile, ...] = ()
+    """The contents of a logical backup."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -123,6 +124,18 @@ class Policy(validation.DynamicSettings):
     """Recovery point objective. 0 means that no acknowledged commit may be lost."""
     objective_availability_percent: float | None = Field(None, ge=0, lt=100)
     """Availability objective over 30 days, which defines the error budget."""
+    backup_full_interval_h: int = Field(168, ge=0, le=8760)
+    """Interval between scheduled full backups. 0 disables all scheduled backups."""
+    backup_differential_interval_h: int = Field(24, ge=0, le=8760)
+    """Interval between the scheduled backups in between, which are full if the engine has no other. 0 disables them."""
+    backup_time_utc: str | None = None
+    """Time of day, such as `02:30`, at which scheduled backups start. Default: the time of the previous backup."""
+    backup_verification_interval_h: int = Field(24, ge=0, le=8760)
+    """Interval between test restores, which also follow each full backup and failover. 0 disables all of them."""
+    backup_retention_days: int = Field(14, ge=0, le=36_500)
+    """Period for which every point in time remains recoverable, and for which logical backups are kept."""
+    backup_start_delay_s: int = Field(300, ge=0, le=86_400)
+    """Time after a promotion, or after the start of an agent, in which no scheduled backup job starts."""
     route: ReadRoute = ReadRoute.PRIMARY
     """Destination of reads on the read-write port. `auto` sends read-only statements to standbys."""
     route_overrides: dict[str, ReadRoute] = Field({}, max_length=1000)
@@ -220,6 +233,13 @@ class Policy(validation.DynamicSettings):
                     f"{name!r} is not a fingerprint: compute one with `holdfast quarantine fingerprint 'SELECT …'`"
                 )
         return max_staleness_s_by_query
+
+    @field_validator("backup_time_utc")
+    @classmethod
+    def _validate_time_of_day(cls, text: str | None) -> str | None:
+        if text is not None and not re.fullmatch(r"([01]?[0-9]|2[0-3]):[0-5][0-9]", text):
+            raise ValueError("should be a time of day such as 02:30")
+        return text
 
     def with_changes(self, changes: dict[str, Any]) -> Policy:
         """Return a copy with ``changes`` applied; raise `ConfigurationError` that names every invalid value.

@@ -75,16 +75,19 @@ async def run_executable(
     on_line: Callable[[str], None] | None = None,
     working_dir: Path | None = None,
     variables: Mapping[str, str] | None = None,
+    input_fd: int = subprocess.DEVNULL,
+    output_fd: int = subprocess.PIPE,
 ) -> ProgramResult:
     """Run a program with only the environment ``variables``. On cancellation, kill its process group.
 
-    `on_line` receives each line of standard error. Raises `HostEnvironmentError` if the program cannot be started.
+    `on_line` receives each line of standard error. ``input_fd`` and ``output_fd`` replace standard input and output.
+    Raises `HostEnvironmentError` if the program cannot be started.
     """
     try:
         process = await asyncio.create_subprocess_exec(
             *arguments,
-            stdin=subprocess.DEVNULL if stdin is None else subprocess.PIPE,
-            stdout=subprocess.PIPE,
+            stdin=input_fd if stdin is None else subprocess.PIPE,
+            stdout=output_fd,
             stderr=subprocess.PIPE,
             cwd=working_dir or "/",
             env=build_environment(**(variables or {})),
@@ -94,10 +97,9 @@ async def run_executable(
     except OSError as error:
         raise HostEnvironmentError(f"cannot run {arguments[0]}: {error}") from error
     try:
-        assert process.stdout is not None
         assert process.stderr is not None
         output, errors, _ = await asyncio.gather(
-            process.stdout.read(), _read_lines(process.stderr, on_line), _write_stdin(process, stdin)
+            _read_all(process.stdout), _read_lines(process.stderr, on_line), _write_stdin(process, stdin)
         )
         status = await process.wait()
     except BaseException:
@@ -106,6 +108,10 @@ async def run_executable(
     result = ProgramResult(status, output.decode(errors="replace"), errors)
     _log.debug("program exited", program=arguments[0], status=status, last_error=result.last_error)
     return result
+
+
+async def _read_all(stream: asyncio.StreamReader | None) -> bytes:
+    return b"" if stream is None else await stream.read()
 
 
 async def _write_stdin(process: asyncio.subprocess.Process, text: str | None) -> None:
