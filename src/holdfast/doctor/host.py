@@ -41,6 +41,7 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
         postgres=postgres,
         disks=tuple(disks.values()),
         certificate=certificate,
+        backup_repository=settings.backup.repository if isinstance(settings, NodeSettings) else None,
     )
 
 

@@ -58,6 +58,9 @@ def run_checks(facts: ClusterFacts) -> list[CheckResult]:
     results = list(_check_cluster(facts) if facts.etcd else _skip_cluster_checks())
     for name, agent in facts.agents.items():
         results += _skip_host_checks(name) if agent.host is None else _check_host(name, agent.host, facts.now_s)
+    results += _check_repositories(
+        {n: a.host.backup_repository for n, a in facts.agents.items() if a.host and a.host.postgres}
+    )
     return sorted(
         results, key=lambda result: (list(CheckArea).index(result.area), list(CheckStatus).index(result.status))
     )
@@ -219,6 +222,21 @@ def _check_host(name: str, host: HostFacts, now_s: float) -> Results:
     for disk in host.disks:
         subject = f"{name} {disk.path}"
         yield from (_check_space(subject, disk), _check_inodes(subject, disk), _check_encryption(subject, disk))
+
+
+def _check_repositories(repositories: Mapping[str, str | None]) -> Results:
+    """Compare ``backup.repository`` of the nodes whose agents have responded."""
+    check, distinct = _Check(CheckArea.BACKUPS, "backup_repository", "cluster"), set(repositories.values())
+    hint = "Set the same backup.repository on every node, and restart the agents."
+    if not distinct:
+        yield check.unknown("no node reported its repository", "Make an agent reachable.")
+    elif len(distinct) > 1:
+        listed = ", ".join(f"{name} has {repository or 'none'}" for name, repository in repositories.items())
+        yield check.error(f"the repositories differ, so a failover would interrupt archiving: {listed}", hint)
+    elif distinct == {None}:
+        yield check.warning("no backup repository is configured, and replication does not undo a DROP TABLE", hint)
+    else:
+        yield check.passed(f"the repository is {distinct.pop()}")
 
 
 def _check_certificate(name: str, certificate: CertificateFacts, now_s: float) -> Results:

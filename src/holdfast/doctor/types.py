@@ -22,6 +22,7 @@ class CheckArea(StrEnum):
     CLOCKS = "clocks"
     LIMITS = "limits"
     DISKS = "disks"
+    BACKUPS = "backups"
     ETCD = "etcd"
 
 
@@ -96,6 +97,7 @@ class HostFacts(JsonRecord):
     disks: tuple[DiskFacts, ...] = ()
     certificate: CertificateFacts | None = None
     """None without ``[tls]``."""
+    backup_repository: str | None = None
 
 
 class TlsState(StrEnum):

@@ -26,7 +26,8 @@ from holdfast.model.etcd_facts import EtcdFacts, EtcdMember
 DAY_S, GIB = 86_400, 2**30
 DISK = DiskFacts("/data", 50 * GIB, 100 * GIB, 50_000, 100_000, True)
 POSTGRES = PostgresFacts("db", 5432, (17, 2), data_major=17)
-HOST = HostFacts("1.0", 0, 0, 65_536, 2, POSTGRES, (DISK,), CertificateFacts(None, 90 * DAY_S, 900 * DAY_S))
+HOST = HostFacts("1.0", 0, 0, 65_536, 2, POSTGRES, (DISK,), CertificateFacts(None, 90 * DAY_S, 900 * DAY_S), "/mnt/b")
+NO_BACKUPS = replace(HOST, backup_repository=None)
 AGENT = AgentFacts(HOST, clock_offset_s=(-0.01, 0.01))
 LISTENER = ListenerFacts("n1 API", "db:8008", TlsState.VERIFIED, expires_at_s=90 * DAY_S)
 PROXY = ProxyFacts(None, True, "1.0", 65_536, 20_100)
@@ -68,6 +69,11 @@ CASES = [
     (host(overcommit_mode=None), "unknown memory_overcommit"),
     (host(certificate=CertificateFacts("key mismatch")), "error certificate_files"),
     (host(certificate=CertificateFacts(None, 90 * DAY_S, DAY_S)), "warning certificate_expiry"),
+    (host(backup_repository=None), "error backup_repository"),
+    (
+        replace(HEALTHY, agents={"n1": replace(AGENT, host=NO_BACKUPS), "n2": replace(AGENT, host=NO_BACKUPS)}),
+        "warning backup_repository",
+    ),
     (agent(host=None, problem="refused", clock_offset_s=None), "error agent, unknown not_checked, unknown clock_skew"),
     (agent(clock_offset_s=(-3.0, -2.9)), "warning clock_skew"),
     (agent(clock_offset_s=(-3.0, 3.0)), "unknown clock_skew"),
