@@ -34,7 +34,9 @@ GLOBALS_FILE: Final = "globals.sql"
 _DIRECTORY: Final = "logical"
 _DATABASES_SQL: Final = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1"
 """A connection limit of -2 marks a database whose DROP was interrupted."""
-_LSN_SQL: Final = "SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)::text"
+_LSN_SQL: Final = (
+    "SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)::text"
+)
 
 
 class _ChecksumStream:
@@ -140,7 +142,9 @@ async def fetch_dumps(store: ObjectStore, backup: BackupRecord, directory: Path,
         with open_atomically(path, None, synced=True) as target:
             _download(store, backup.label, file, target)
 
-    paths = [directory / (GLOBALS_FILE if f.database is None else f"{quote(f.database, safe='')}.dump") for f in backup.files]
+    paths = [
+        directory / (GLOBALS_FILE if f.database is None else f"{quote(f.database, safe='')}.dump") for f in backup.files
+    ]
     try:
         await run_on_disk_thread(prepare)
         for number, (file, path) in enumerate(zip(backup.files, paths, strict=True)):
@@ -159,7 +163,9 @@ async def verify_dumps(
     try:
         for number, file in enumerate(backup.files):
             progress("reading the dumps", number / len(backup.files))
-            reader = [installation.get_program_path("pg_restore"), f"--file={os.devnull}"] if file.database else ["true"]
+            reader = (
+                [installation.get_program_path("pg_restore"), f"--file={os.devnull}"] if file.database else ["true"]
+            )
             await _feed(reader, partial(_download, store, backup.label, file))
     except BackupError as failure:
         await store.list_objects(f"{_DIRECTORY}/{backup.label}")  # an outage says nothing about the backup

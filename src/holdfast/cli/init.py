@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from holdfast.provision.types import Host
 
 _HOST = "NAME[=ADDRESS][@ZONE]"
+_FILE = click.Path(exists=True, dir_okay=False)
 
 
 @click.command()
@@ -39,6 +40,16 @@ _HOST = "NAME[=ADDRESS][@ZONE]"
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="File with the password of role postgres.  [default: a new password]",
 )
+@click.option(
+    "--backup-repository",
+    "repository",
+    metavar="PATH|s3://BUCKET/PREFIX",
+    help="Take encrypted backups to this directory, which all nodes share, or to this bucket.",
+)
+@click.option("--s3-endpoint", metavar="URL", help="Endpoint of that bucket.")
+@click.option("--s3-region", help="Region of that bucket.  [default: us-east-1]")
+@click.option("--s3-key-file", type=_FILE, help="File with the access key ID and the secret key for that bucket.")
+@click.option("--s3-ca-file", type=_FILE, help="CA certificate of that endpoint.  [default: the system's]")
 @click.option("--add", is_flag=True, help="Add the hosts to a DIRECTORY that was written earlier.")
 @click.option("--dry-run", is_flag=True, help="List the files without writing them.")
 @json_option
@@ -53,6 +64,7 @@ def init(
     add: bool,
     dry_run: bool,
     as_json: bool,
+    **backup_options: str | None,
 ) -> None:
     """Write the configuration, secrets, certificates and systemd units of a cluster's hosts to DIRECTORY.
 
@@ -70,6 +82,9 @@ def init(
         raise click.UsageError("--add keeps the cluster's name: omit --name.")
     if add and (data_dir or password_file):
         raise click.UsageError("an added node is cloned: omit --adopt and --superuser-password-file.")
+    backup = {setting: value for setting, value in backup_options.items() if value is not None}
+    if add and backup:
+        raise click.UsageError("an added node uses the cluster's repository: omit --backup-repository and --s3-*.")
     if data_dir is not None:
         if not Path(data_dir).is_absolute():
             raise click.UsageError("--adopt needs an absolute path: use the value of SHOW data_directory.")
@@ -77,7 +92,7 @@ def init(
     if add:
         plan = plan_added_hosts(directory, hosts, certificates)
     else:
-        plan = plan_new_cluster(directory, name or "main", hosts, certificates, password_file)
+        plan = plan_new_cluster(directory, name or "main", hosts, certificates, password_file, backup)
     if not dry_run:
         write_output(plan)
     for warning in _list_warnings(plan, hosts):
@@ -111,6 +126,9 @@ def _print_next_steps(
 def _list_warnings(plan: OutputPlan, hosts: list[Host]) -> Iterator[str]:
     inventory = plan.inventory
     if plan.is_new:
+        if inventory.backup:
+            key = plan.directory / "secrets" / "backup-key"
+            yield f"no backup can be restored without {key}. Keep a copy outside the cluster and the repository."
         if inventory.dcs_member_name is None:
             yield (
                 "every certificate from ca.crt can act as an etcd member, because the members' certificates share "

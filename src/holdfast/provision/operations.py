@@ -15,7 +15,16 @@ from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.config import read_secret as read_password
 from holdfast.provision.certificates import MEMBER_NAME, SuppliedCertificates, find_member_name
 from holdfast.provision.rendering import SECRETS, render_client, render_host, render_tls
-from holdfast.provision.types import OPERATOR, READER, Host, Inventory, add_hosts, plan_cluster
+from holdfast.provision.types import (
+    BACKUP_FILES,
+    OPERATOR,
+    READER,
+    Host,
+    Inventory,
+    add_hosts,
+    plan_backup,
+    plan_cluster,
+)
 from holdfast.security.pki import CertificateAuthority, IssuedCertificate
 from holdfast.system.files import make_directory, read_secret, sync_directory, write_durably
 
@@ -46,15 +55,22 @@ def plan_new_cluster(
     hosts: Sequence[Host],
     certificates: Path | None,
     superuser_password_file: Path | None = None,
+    backup: Mapping[str, str] | None = None,
 ) -> OutputPlan:
-    """Generate all files of a cluster in memory. Raises `ConfigurationError`, also if ``directory`` is in use."""
+    """Generate all files of a cluster in memory. Raises `ConfigurationError`, also if ``directory`` is in use.
+
+    ``backup`` holds settings of ``[backup]``. The files that it names are copied, and the key is generated.
+    """
     if directory.exists() and not (directory.is_dir() and not any(directory.iterdir())):
         raise ConfigurationError(
             f"{directory} already exists and is not overwritten: choose another directory, or add a host with --add"
         )
-    inventory = plan_cluster(name, hosts)
+    inventory = plan_cluster(name, hosts).model_copy(update={"backup": plan_backup(backup or {})})
     issuer: Issuer = CertificateAuthority.create(name) if certificates is None else SuppliedCertificates(certificates)
-    values = {secret: secrets.token_hex(24) for secret in SECRETS}
+    values = {secret: secrets.token_hex(24) for secret in (*SECRETS, *inventory.backup_files)}
+    values |= {
+        BACKUP_FILES[key]: read_secret(Path(path)) for key, path in (backup or {}).items() if key in BACKUP_FILES
+    }
     if superuser_password_file is not None:
         values["superuser"] = read_password(superuser_password_file, "--superuser-password-file")
     issued = _issue_for_hosts(inventory, hosts, issuer) | {OPERATOR: issuer.issue(OPERATOR, [])}
@@ -85,7 +101,7 @@ def plan_added_hosts(directory: Path, hosts: Sequence[Host], certificates: Path 
     issuer: Issuer = (
         SuppliedCertificates(certificates) if certificates else CertificateAuthority.load(directory / CA_DIRECTORY)
     )
-    values = {secret: read_secret(directory / "secrets" / secret) for secret in SECRETS}
+    values = {secret: read_secret(directory / "secrets" / secret) for secret in (*SECRETS, *inventory.backup_files)}
     for host in hosts:
         if (taken := directory / "hosts" / host.name).exists():
             raise ConfigurationError(f"{taken} already exists, but is not in {INVENTORY_FILE}: remove it")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 
 import jinja2
@@ -22,6 +23,7 @@ _TEMPLATES = jinja2.Environment(
     trim_blocks=True,
     keep_trailing_newline=True,
 )
+_TEMPLATES.filters["quote"] = shlex.quote
 
 
 def render_host(inventory: Inventory, host: Host, secrets: Mapping[str, str], tls: Mapping[str, str]) -> dict[str, str]:
@@ -29,6 +31,7 @@ def render_host(inventory: Inventory, host: Host, secrets: Mapping[str, str], tl
     services = ["etcd"] if host.name in inventory.dcs_members else []
     services += ["agent", "proxy"] if host.kind == "node" else ["witness"]
     config = {name: f"{secrets[name]}\n" for name in SECRETS if host.kind == "node" or name not in _NODE_SECRETS}
+    config |= {name: f"{secrets[name]}\n" for name in inventory.backup_files if host.kind == "node"}
     config |= {**tls, "holdfast.toml": _render("holdfast.toml", inventory, host)}
     files = {"install.sh": _render("install.sh", inventory, host, services=services)}
     for service in services:

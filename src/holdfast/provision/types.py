@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from ipaddress import IPv6Address, ip_address
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, ValidationError
+from pydantic import AfterValidator, Field, ValidationError
 
-from holdfast.config.settings import ClusterName, ZoneName
+from holdfast.config.settings import BackupSettings, ClusterName, ZoneName
 from holdfast.config.validation import Section, format_validation_error
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError
@@ -19,6 +20,9 @@ OPERATOR = "operator"
 """Common name of the operator's certificate, and the name of the operator's directory."""
 READER = "reader"
 """Likewise for users with the read-only right."""
+
+BACKUP_FILES = {"key_file": "backup-key", "s3_key_file": "backup-s3-key", "s3_ca_file": "backup-s3-ca.crt"}
+"""Names of the files that the settings in ``[backup]`` refer to."""
 
 HostKind = Literal["node", "witness"]
 
@@ -78,9 +82,15 @@ class Inventory(Section):
     dcs_members: tuple[NodeName, ...]
     dcs_member_name: str | None = None
     """The DNS name that only the certificates of those hosts have, which etcd requires on its peer port."""
+    backup: dict[str, str] = Field({})
+    """The section ``[backup]`` of every node; empty without a repository."""
 
     def list_names(self, kind: HostKind) -> list[str]:
         return [host.name for host in self.hosts if host.kind == kind]
+
+    @property
+    def backup_files(self) -> list[str]:
+        return [file for name, file in BACKUP_FILES.items() if name in self.backup]
 
     @property
     def is_adopted(self) -> bool:
@@ -124,6 +134,28 @@ def plan_cluster(name: str, hosts: Sequence[Host]) -> Inventory:
         return Inventory(name=name, hosts=tuple(hosts), dcs_members=tuple(members))
     except ValidationError as error:
         raise ConfigurationError(f"--name {name}: {_describe(error)}") from error
+
+
+def plan_backup(options: Mapping[str, str]) -> dict[str, str]:
+    """Return the section ``[backup]`` for the settings given as ``options``. Raises `ConfigurationError`.
+
+    It names the installed copies of the key, and of the files in ``options``.
+    """
+    if not options:
+        return {}
+    if "repository" not in options or (len(options) > 1 and not options["repository"].startswith("s3://")):
+        raise ConfigurationError("the options for S3 require --backup-repository s3://BUCKET/PREFIX")
+    section = {**options, "key_file": ""}
+    section |= {name: f"/etc/holdfast/{file}" for name, file in BACKUP_FILES.items() if name in section}
+    try:
+        BackupSettings.model_validate_json(json.dumps(section))
+    except ValidationError as error:
+        first = error.errors()[0]
+        problem = (
+            _describe(error) if first["loc"] else format_validation_error(first["type"], first["msg"], first.get("ctx"))
+        )
+        raise ConfigurationError(f"--backup-repository: {problem}. See `holdfast init --help`") from error
+    return section
 
 
 def add_hosts(inventory: Inventory, hosts: Sequence[Host]) -> Inventory:

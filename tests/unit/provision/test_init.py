@@ -71,6 +71,33 @@ def test_files_for_an_adoption_describe_the_existing_servers_and_start_no_agent(
     assert not any("state/bootstrap" in text for text in files.values())
 
 
+def test_repository_and_its_keys_reach_every_node_and_nothing_else(tmp_path: Path) -> None:
+    (tmp_path / "s3").write_text("id secret\n")
+    output, bucket = tmp_path / "out", ("--backup-repository", "s3://b/p")
+    assert_refused(holdfast("init", output, *HOSTS, *bucket), "requires s3_endpoint")
+    done = holdfast("init", output, *HOSTS, *bucket, "--s3-endpoint", "https://s3", "--s3-key-file", tmp_path / "s3")
+    assert f"without {output}/secrets/backup-key. Keep a copy" in done.stderr
+    assert holdfast("init", output, "--add", "--node", "pg-3=10.0.4.10@a").returncode == 0
+    files = read_tree(output)
+    backup = parse_settings(files["hosts/pg-3/config/agent.toml"], NodeSettings, "").backup
+    assert (backup.repository, backup.key_file, backup.scheduled) == (
+        "s3://b/p",
+        Path("/etc/holdfast/backup-key"),
+        True,
+    )
+    for name in ("backup-key", "backup-s3-key"):
+        copies = {path for path, text in files.items() if files[f"secrets/{name}"] in text}
+        assert copies == {f"secrets/{name}", *(f"hosts/pg-{n}/config/{name}" for n in "123")}
+    assert files["secrets/backup-s3-key"] == "id secret\n"
+
+
+def test_agent_may_write_to_a_directory_repository(tmp_path: Path) -> None:
+    assert holdfast("init", tmp_path, *HOSTS, "--backup-repository", "/mnt/our backups").returncode == 0
+    files = read_tree(tmp_path / "hosts" / "pg-1")
+    assert "\nrepository='/mnt/our backups'\n" in files["install.sh"]
+    assert "\nProtect" not in files["systemd/holdfast-agent.service"]
+
+
 def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None:
     assert holdfast("init", tmp_path, *HOSTS).returncode == 0
     before = read_tree(tmp_path)
