@@ -126,3 +126,14 @@ class JobStatus(JsonRecord):
         accesses = {self.access, other.access}
         is_identical = (self.kind, self.parameters) == (other.kind, other.parameters)
         return is_identical or JobAccess.REMOVE in accesses or accesses == {JobAccess.WRITE}
+
+
+class JobKind(StrEnum):
+    """The jobs of the backup service."""
+
+    BACKUP = "backup"
+    DUMP = "logical backup"
+    VERIFICATION = "test restore"
+    EXPIRY = "expiry"
+    PREPARATION = "preparation of the repository"
+    RESTORE_POINT = "restore point"

@@ -1,0 +1,85 @@
+"""The summary of a repository in the DCS, from which the schedule, `holdfast status` and the metrics are derived."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from holdfast.backup.types import BackupKind, BackupRecord, VerificationRecord
+from holdfast.model.json_record import JsonRecord
+
+
+@dataclass(frozen=True, slots=True)
+class ListedBackup:
+    """A backup with its most recent test restore."""
+
+    backup: BackupRecord
+    verification: VerificationRecord | None = None
+
+    @property
+    def state(self) -> str:
+        """``unverified``, ``verified`` or ``failed``."""
+        return "unverified" if self.verification is None else "failed" if self.verification.error else "verified"
+
+    @property
+    def is_physical(self) -> bool:
+        return self.backup.kind is not BackupKind.LOGICAL
+
+
+@dataclass(frozen=True, slots=True)
+class Attempts:
+    """The runs of one kind of job since it last succeeded. A run is counted when it starts, in case its agent dies."""
+
+    count: int
+    at_ms: int
+    node: str
+    error: str | None = None
+    """The most recent failure."""
+
+
+@dataclass(frozen=True, slots=True)
+class BackupSummary(JsonRecord):
+    """Only the job that holds the lock writes it. If it is lost, the primary's agent rebuilds it."""
+
+    newest: ListedBackup | None = None
+    """The newest physical backup."""
+    newest_full: ListedBackup | None = None
+    newest_logical: ListedBackup | None = None
+    last_tested: ListedBackup | None = None
+    """The physical backup with the most recent test restore."""
+    restore_duration_ms: int | None = None
+    """Duration of the most recent successful test restore of a physical backup."""
+    windows: tuple[tuple[int, int], ...] = ()
+    """The first and the last recoverable time of each window, when the summary was written."""
+    tested_epoch: int = 0
+    """The epoch in which the test restore of ``last_tested`` started."""
+    expired_ms: int = 0
+    attempts: dict[str, Attempts] = field(default_factory=dict)
+    """By the kind of job."""
+
+    def with_backups(self, backups: Sequence[ListedBackup]) -> BackupSummary:
+        """Return a copy that describes ``backups``, which are ordered from the oldest to the newest."""
+        physical = [entry for entry in backups if entry.is_physical]
+        tests = {entry.verification.finished_ms: entry for entry in physical if entry.verification}
+        tested = [tests[at_ms] for at_ms in sorted(tests)]
+        durations = [e.verification.duration_ms for e in tested if e.verification and e.state == "verified"]
+        return replace(
+            self,
+            newest=_find_last(physical),
+            newest_full=_find_last([entry for entry in physical if entry.backup.kind is BackupKind.FULL]),
+            newest_logical=_find_last([entry for entry in backups if not entry.is_physical]),
+            last_tested=_find_last(tested),
+            restore_duration_ms=durations[-1] if durations else None,
+        )
+
+    def with_attempts(self, kind: str, attempts: Attempts | None) -> BackupSummary:
+        others = {name: value for name, value in self.attempts.items() if name != kind}
+        return replace(self, attempts=others if attempts is None else {**others, kind: attempts})
+
+
+def join_records(backups: Sequence[BackupRecord], tests: Mapping[str, VerificationRecord]) -> list[ListedBackup]:
+    return [ListedBackup(backup, tests.get(backup.label)) for backup in backups]
+
+
+def _find_last(entries: Sequence[ListedBackup]) -> ListedBackup | None:
+    return entries[-1] if entries else None
