@@ -68,7 +68,9 @@ def find_due_job(view: ScheduleInput) -> JobKind | None:
 
 
 def choose_scheduled_kind(view: ScheduleInput, supported: Collection[BackupKind]) -> BackupKind:
-    is_full_due = view.now_ms >= _find_next_time(view.summary.newest_full, view.policy.backup_full_interval_h, view.policy)
+    is_full_due = view.now_ms >= _find_next_time(
+        view.summary.newest_full, view.policy.backup_full_interval_h, view.policy
+    )
     return BackupKind.FULL if is_full_due or BackupKind.DIFFERENTIAL not in supported else BackupKind.DIFFERENTIAL
 
 
