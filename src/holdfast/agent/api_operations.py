@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from holdfast.api.openapi import Operation
+from holdfast.backup.summary import BackupListing
 from holdfast.backup.types import JobStatus
 from holdfast.config.policy import Policy
 from holdfast.doctor.types import HostFacts
@@ -71,6 +72,7 @@ OPERATIONS: Final = {
         },
         response=OutcomeResult,
     ),
+    "GET /backups": Operation("List the backups and the recoverable windows.", response=BackupListing),
     "POST /job": Operation(
         "Start a backup or another long job, or return the job that prevents it. Internal to the commands.",
         {"kind": "Kind of the job."},

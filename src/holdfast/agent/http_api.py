@@ -84,12 +84,13 @@ class AgentApi:
         clock: Callable[[], HlcTimestamp] | None = None,
         read_token: str | Tokens | None = None,
         progress: Callable[[], Awaitable[ReplicationProgress]] | None = None,
+        feature_metrics: Callable[[], bytes] = bytes,
     ) -> None:
         """Create the server without listening.
 
         ``token`` authorizes every route, ``read_token`` only those that change nothing and return no table data.
         ``events`` holds event counts by kind. ``clock`` timestamps responses. ``progress`` samples replication for
-        proxies that verify commits.
+        proxies that verify commits. ``feature_metrics`` renders more metrics.
         """
         self._settings = settings
         self._operator_tokens = Tokens(token)
@@ -98,6 +99,7 @@ class AgentApi:
         self._clock = clock
         self._sample_replication = progress
         self._event_counts = events
+        self._feature_metrics = feature_metrics
         self._exposition = cache_under_load(self._render_metrics)
         service_routes = [
             HttpRoute(method, path, handler, self._operator_tokens if needs_cluster_token else self._read_tokens)
@@ -169,8 +171,8 @@ class AgentApi:
         node = NodeMetricsSource(
             backend.build_report(), backend.serves_writes(), backend.serves_reads(), self._event_counts
         )
-        expiry = render_metrics(TLS_METRICS, read_expiry(self._settings.tls))
-        return render_metrics(NODE_METRICS, node) + render_metrics(POLICY_METRICS, backend.control.policy()) + expiry
+        others = render_metrics(TLS_METRICS, read_expiry(self._settings.tls)) + self._feature_metrics()
+        return render_metrics(NODE_METRICS, node) + render_metrics(POLICY_METRICS, backend.control.policy()) + others
 
     def _after_first_poll(self, page: PublicHandler) -> PublicHandler:
         text = "the agent has not polled its server yet\n"

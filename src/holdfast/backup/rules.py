@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.backup.summary import BackupSummary, ListedBackup
+from holdfast.backup.summary import BackupListing, BackupSummary, ExpiryPlan, ListedBackup
 from holdfast.backup.types import BackupKind, JobKind
 from holdfast.config.policy import Policy
+from holdfast.model.errors import ConfigurationError
 from holdfast.model.findings import HealthFinding, Severity
 
 MINUTE_MS: Final = 60_000
@@ -142,6 +143,22 @@ def select_kept(backups: Sequence[ListedBackup], retention_days: int, now_ms: in
         if entry.backup.label in kept and entry.backup.parent is not None:
             kept.setdefault(entry.backup.parent, f"needed by {entry.backup.label}")
     return kept
+
+
+def plan_expiry(listing: BackupListing, retention_days: int, now_ms: int) -> ExpiryPlan:
+    kept = select_kept(listing.backups, retention_days, now_ms)
+    labels = (*(entry.backup.label for entry in listing.backups), *listing.incomplete)
+    return ExpiryPlan(tuple(label for label in labels if label not in kept), dict(sorted(kept.items())))
+
+
+def find_backup(backups: Sequence[ListedBackup], label: str | None) -> ListedBackup:
+    """Return the backup ``label``, by default the newest physical one or else the newest. Raises `ConfigurationError`."""
+    matches = [entry for entry in backups if label in (None, entry.backup.label)]
+    if not matches and label is None:
+        raise ConfigurationError("the cluster has no backup: run `holdfast backup create`")
+    if not matches:
+        raise ConfigurationError(f'backup "{label}" does not exist: see `holdfast backup list`')
+    return ([entry for entry in matches if entry.is_physical] or matches)[-1]
 
 
 def list_findings(view: ScheduleInput, *, is_scheduled: bool) -> Iterator[HealthFinding]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+
+from pydantic import computed_field
 
 from holdfast.backup.types import BackupKind, BackupRecord, VerificationRecord
 from holdfast.model.json_record import JsonRecord
+from holdfast.model.lsn import Lsn
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +19,7 @@ class ListedBackup:
     backup: BackupRecord
     verification: VerificationRecord | None = None
 
+    @computed_field  # type: ignore[prop-decorator]
     @property
     def state(self) -> str:
         """``unverified``, ``verified`` or ``failed``."""
@@ -24,6 +28,39 @@ class ListedBackup:
     @property
     def is_physical(self) -> bool:
         return self.backup.kind is not BackupKind.LOGICAL
+
+
+@dataclass(frozen=True, slots=True)
+class WindowBounds:
+    """The ends of a `RecoverableWindow`. ``missing_segment`` is None if it reaches the end of the archive."""
+
+    start_ms: int
+    start_lsn: Lsn
+    end_ms: int | None
+    end_lsn: Lsn
+    missing_segment: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class BackupListing(JsonRecord):
+    """The content of a cluster's repository, oldest first."""
+
+    repository: str
+    engine: str
+    backups: tuple[ListedBackup, ...] = ()
+    incomplete: tuple[str, ...] = ()
+    """Labels of the backups that have files but no record: they are running, or were interrupted."""
+    windows: tuple[WindowBounds, ...] = ()
+    problem: str | None = None
+    """The reason why the windows could not be determined."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExpiryPlan(JsonRecord):
+    """The labels to remove, and the reason for keeping each of the others."""
+
+    expired: tuple[str, ...]
+    kept: dict[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +78,8 @@ class Attempts:
 class BackupSummary(JsonRecord):
     """Only the job that holds the lock writes it. If it is lost, the primary's agent rebuilds it."""
 
+    repository: str | None = None
+    """The value of ``backup.repository``."""
     newest: ListedBackup | None = None
     """The newest physical backup."""
     newest_full: ListedBackup | None = None
@@ -49,8 +88,7 @@ class BackupSummary(JsonRecord):
     """The physical backup with the most recent test restore."""
     restore_duration_ms: int | None = None
     """Duration of the most recent successful test restore of a physical backup."""
-    windows: tuple[tuple[int, int], ...] = ()
-    """The first and the last recoverable time of each window, when the summary was written."""
+    windows: tuple[WindowBounds, ...] = ()
     tested_epoch: int = 0
     """The epoch in which the test restore of ``last_tested`` started."""
     expired_ms: int = 0
@@ -75,10 +113,6 @@ class BackupSummary(JsonRecord):
     def with_attempts(self, kind: str, attempts: Attempts | None) -> BackupSummary:
         others = {name: value for name, value in self.attempts.items() if name != kind}
         return replace(self, attempts=others if attempts is None else {**others, kind: attempts})
-
-
-def join_records(backups: Sequence[BackupRecord], tests: Mapping[str, VerificationRecord]) -> list[ListedBackup]:
-    return [ListedBackup(backup, tests.get(backup.label)) for backup in backups]
 
 
 def _find_last(entries: Sequence[ListedBackup]) -> ListedBackup | None:

@@ -13,6 +13,7 @@ from holdfast.model.lsn import Lsn
 
 REPOSITORY_FORMAT = 1
 JOB_PATH = "/job"
+LISTING_PATH = "/backups"
 
 JobProgress = Callable[[str, float | None], None]
 """Receives the current phase, such as "copying files", and its completed fraction if that is known."""
@@ -137,3 +138,13 @@ class JobKind(StrEnum):
     EXPIRY = "expiry"
     PREPARATION = "preparation of the repository"
     RESTORE_POINT = "restore point"
+
+
+@dataclass(frozen=True, slots=True)
+class BackupRequest:
+    """The parameters of a `JobKind`. ``name`` is the label of the backup to test, or the name of a restore point."""
+
+    kind: BackupKind | None = None
+    databases: tuple[str, ...] = ()
+    name: str | None = None
+    is_scheduled: bool = False

@@ -355,6 +355,8 @@ class BackupSettings(Section):
     """CA certificate for an https endpoint."""
     processes: int = Field(2, ge=1, le=64)
     """Number of files that are compressed and transferred in parallel."""
+    verification_queries: dict[str, tuple[str, ...]] = Field({})
+    """By database: queries that must return true in a test restore. They run as the superuser."""
     scheduled: bool = True
     """Run the backups, test restores and expiry that the policy schedules. If false, jobs run only on request."""
 

@@ -28,6 +28,8 @@ WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
 JOB_LEASE_S = 15
 """Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
+BACKUP_LISTING_TIMEOUT_MS = 120_000
+BACKUP_SCHEDULE_INTERVAL_S = 10
 JOB_POLL_INTERVAL_S = 0.2
 JOB_REQUEST_TIMEOUT_MS = 15_000
 DOCTOR_TIMEOUT_S = 10

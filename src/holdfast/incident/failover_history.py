@@ -299,6 +299,12 @@ _FAILOVER_TEMPLATES = {
     "ramp.ended": "ended the ramp after {duration_ms} ms",
     "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
     "{duration_ms} ms",
+    "backup.done": "took the {type} backup {label} of {bytes} bytes in {duration_ms} ms",
+    "backup.failed": "could not finish the {job}: {reason}",
+    "backup.verified": "restored and checked backup {label} in {duration_ms} ms",
+    "backup.damaged": "found that backup {label} fails its test restore: {reason}",
+    "backup.expired": "removed the expired backups {labels}",
+    "backup.marked": "created the restore point {name} at {lsn}",
     "archive.fetched": "archived WAL segment {segment} from another node's copy",
     "archive.gap": "could not archive the WAL from segment {segment} on, which no node has: a new backup is needed",
     "archive.queued": "queued the former primary's WAL segments {first} to {last} for archive_command",

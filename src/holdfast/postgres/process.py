@@ -19,6 +19,7 @@ import structlog
 
 from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.programs import build_environment, build_user_arguments
+from holdfast.system.priority import apply_priority
 from holdfast.system.account import OsUser
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 from holdfast.system.procfs import read_kernel_file, read_process_state
@@ -89,6 +90,7 @@ class Postmaster:
                 os.close(descriptor)
         except OSError as error:
             raise HostEnvironmentError(f"cannot start {arguments[0]}: {error}") from error
+        apply_priority(child.pid)
         return cls(psutil.Process(child.pid), child, exited)
 
     @classmethod

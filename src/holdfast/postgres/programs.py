@@ -18,6 +18,7 @@ import structlog
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.postgres.installation import Installation
 from holdfast.system.account import OsUser
+from holdfast.system.priority import apply_priority
 
 _log = structlog.get_logger(__name__)
 _MAX_STDERR_LINES = 400
@@ -96,6 +97,7 @@ async def run_executable(
         )
     except OSError as error:
         raise HostEnvironmentError(f"cannot run {arguments[0]}: {error}") from error
+    apply_priority(process.pid)
     try:
         assert process.stderr is not None
         output, errors, _ = await asyncio.gather(

@@ -1,0 +1,357 @@
+"""The agent service that takes, tests and expires backups, on request and on the policy's schedule.
+
+Every agent evaluates the schedule itself, and the job lock lets one of them act.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import structlog
+from aiohttp import web
+
+from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
+from holdfast.backup import catalog, logical, rules
+from holdfast.backup.archiver import Archiver
+from holdfast.backup.engines.interface import BackupSource
+from holdfast.backup.jobs import JobRunner
+from holdfast.backup.metrics import BACKUP_METRICS
+from holdfast.backup.recovery import remove_leftovers
+from holdfast.backup.repository import Repository
+from holdfast.backup.summary import Attempts, BackupListing, BackupSummary, ExpiryPlan
+from holdfast.backup.types import (
+    LISTING_PATH,
+    BackupKind,
+    BackupRecord,
+    BackupRequest,
+    JobAccess,
+    JobKind,
+    JobProgress,
+    VerificationRecord,
+)
+from holdfast.backup.verification import verify_backup
+from holdfast.config.timeouts import BACKUP_LISTING_TIMEOUT_MS, BACKUP_SCHEDULE_INTERVAL_S, JOB_POLL_INTERVAL_S
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import (
+    BackupError,
+    ConfigurationError,
+    DcsUnavailableError,
+    HoldfastError,
+    HostEnvironmentError,
+    StoredStateError,
+)
+from holdfast.model.findings import HealthFinding
+from holdfast.model.lsn import Lsn
+from holdfast.monitoring.exposition import render_metrics
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.layout import get_free_bytes
+from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.priority import low_priority
+from holdfast.system.tasks import cancel_and_wait
+
+log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
+_JobFunction = Callable[[BackupRequest, JobProgress], Awaitable[object]]
+_MAX_ERROR_LENGTH: Final = 1000
+
+
+class BackupService:
+    """The backup jobs of one node. Only the primary reports findings and metrics."""
+
+    def __init__(
+        self,
+        agent: AgentContext,
+        instance: Instance,
+        archiver: Archiver,
+        runner: JobRunner,
+        report_findings: Callable[[list[HealthFinding]], None],
+    ) -> None:
+        self._agent, self._instance, self._archiver, self._runner = agent, instance, archiver, runner
+        self._report_findings = report_findings
+        self._settings = agent.settings.backup
+        self._key = DcsKeys(agent.settings.cluster.name).backup_summary
+        self._scratch_dir = instance.salvage_dir.with_name(f"test-restore-{instance.node}")
+        self._summary = BackupSummary()
+        self._epoch = self._epoch_seen_ms = 0
+        self._wake = asyncio.Event()
+        self._has_cleaned_up = asyncio.Event()
+        for kind, function, access in (
+            (JobKind.BACKUP, self._back_up, JobAccess.WRITE),
+            (JobKind.DUMP, self._dump, JobAccess.WRITE),
+            (JobKind.VERIFICATION, self._verify, JobAccess.WRITE),
+            (JobKind.EXPIRY, self._expire, JobAccess.REMOVE),
+        ):
+            runner.register(kind, BackupRequest, partial(self._run_recorded, kind, function), access)
+        runner.register(JobKind.PREPARATION, BackupRequest, self._prepare, JobAccess.WRITE)
+        runner.register(JobKind.RESTORE_POINT, BackupRequest, self._mark, JobAccess.READ)
+
+    async def run(self) -> None:
+        if not self._has_cleaned_up.is_set() and await run_on_disk_thread(partial(os.path.exists, self._scratch_dir)):
+            await remove_leftovers(self._instance.installation, self._scratch_dir)
+        self._has_cleaned_up.set()
+        while self._settings.repository is not None:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._wake.wait(), BACKUP_SCHEDULE_INTERVAL_S)
+            self._wake.clear()
+            with contextlib.suppress(DcsUnavailableError):
+                await self._evaluate()
+
+    def render_metrics(self) -> bytes:
+        return render_metrics(BACKUP_METRICS, self._summary if self._agent.serves_writes() else BackupSummary())
+
+    async def read_listing(self) -> BackupListing:
+        """Return the repository's backups. Raises `HoldfastError`, also if the repository does not respond."""
+        self._require_repository()
+        if not self._archiver.is_enabled and await self._read_summary() is None:
+            return BackupListing(str(self._settings.repository), self._settings.engine)
+        try:
+            async with asyncio.timeout(BACKUP_LISTING_TIMEOUT_MS / 1000):
+                return await catalog.read_listing(await self._archiver.get_repository())
+        except TimeoutError:
+            raise BackupError(f"{self._settings.repository} does not respond: check the mount or the network") from None
+
+    async def _evaluate(self) -> None:
+        agent = self._agent
+        is_primary = agent.serves_writes()
+        if not is_primary:
+            self._report_findings([])
+        if not (is_primary or agent.serves_reads()) or not (self._settings.scheduled or self._archiver.is_enabled):
+            return
+        if self._epoch != agent.epoch:
+            self._epoch, self._epoch_seen_ms = agent.epoch, self._get_time_ms()
+        if await self._read_summary() is None and self._archiver.is_enabled:  # the DCS has lost it
+            if is_primary:
+                await self._runner.start(JobKind.PREPARATION, {})
+            return
+        if is_primary:
+            self._report_findings(list(rules.list_findings(self._build_view(), is_scheduled=self._settings.scheduled)))
+        if self._settings.scheduled and (kind := rules.find_due_job(self._build_view())) is not None:
+            await self._runner.start(kind, {"is_scheduled": True})
+
+    def _build_view(self) -> rules.ScheduleInput:
+        agent, archive = self._agent, self._archiver.state
+        now_ms, gap_lsn = self._get_time_ms(), max((gap.end_lsn for gap in archive.gaps), default=0) if archive else 0
+        seen_ms = self._epoch_seen_ms if self._epoch == agent.epoch else now_ms
+        node, is_primary = self._instance.node, agent.serves_writes()
+        return rules.ScheduleInput(self._summary, agent.policy, now_ms, node, is_primary, agent.epoch, seen_ms, gap_lsn)
+
+    def _get_time_ms(self) -> int:
+        return round(self._agent.dcs.clock.wall_ms)
+
+    async def _read_summary(self) -> BackupSummary | None:
+        """Update the cached summary, and return it unless the DCS has none of the configured repository."""
+        entry, summary = await self._agent.dcs.get(self._key), None
+        with contextlib.suppress(StoredStateError):
+            summary = entry and BackupSummary.from_json(entry.value)
+        if summary is not None and summary.repository != self._settings.repository:
+            summary = None
+        self._summary = summary or BackupSummary(self._settings.repository)
+        return summary
+
+    async def _write_summary(self, change: Callable[[BackupSummary], BackupSummary]) -> None:
+        """Store a change, waiting for the DCS if necessary."""
+        while True:
+            with contextlib.suppress(DcsUnavailableError):
+                await self._read_summary()
+                self._summary = change(self._summary)
+                await self._agent.dcs.put(self._key, self._summary.to_json())
+                return
+            await asyncio.sleep(self._agent.settings.timeouts.min_retry_delay_ms / 1000)
+
+    async def _refresh_summary(self, repository: Repository, **changes: Any) -> None:
+        listing = await catalog.read_listing(repository)
+        await self._write_summary(lambda old: replace(old.with_backups(listing.backups), windows=listing.windows, **changes))
+
+    async def _run_recorded(
+        self, kind: JobKind, function: _JobFunction, request: BackupRequest, progress: JobProgress
+    ) -> object:
+        """Run a job, and keep the count of attempts from which the schedule backs off."""
+        self._require_repository()
+        await self._read_summary()
+        if request.is_scheduled and rules.find_due_job(self._build_view()) is not kind:
+            return None  # another node has just done it
+        previous = self._summary.attempts.get(kind)
+        attempts = Attempts(1, self._get_time_ms(), self._instance.node)
+        attempts = replace(attempts, count=previous.count + 1, error=previous.error) if previous else attempts
+        await self._write_summary(lambda old: old.with_attempts(kind, attempts))
+        try:
+            result = await function(request, progress)
+        except HoldfastError as error:
+            reason = str(error)[:_MAX_ERROR_LENGTH]
+            self._record("backup.failed", job=kind.value, reason=reason)
+            is_fault = not isinstance(error, NotPrimaryError if request.is_scheduled else (NotPrimaryError, ConfigurationError))
+            failed = replace(attempts, at_ms=self._get_time_ms(), error=reason) if is_fault else previous
+            await self._write_summary(lambda old: old.with_attempts(kind, failed))
+            raise
+        except asyncio.CancelledError:
+            with contextlib.suppress(TimeoutError):  # so that the schedule does not restart it at once
+                async with asyncio.timeout(1):
+                    await self._write_summary(lambda old: old.with_attempts(kind, replace(attempts, at_ms=self._get_time_ms())))
+            raise
+        else:
+            await self._write_summary(lambda old: old.with_attempts(kind, None))
+            return result
+        finally:
+            self._wake.set()
+
+    def _require_repository(self) -> None:
+        if self._settings.repository is None:
+            raise ConfigurationError(
+                f"no backup repository is configured on {self._instance.node}: set backup.repository on every node, "
+                "and run `holdfast restart --rolling --agents`"
+            )
+
+    def _record(self, event: str, **detail: str | int) -> None:
+        self._agent.event_log.record(event, self._agent.epoch, None, timestamp=None, **detail)
+
+    async def _run_as_primary(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run ``work``, and cancel it with `NotPrimaryError` when this node's epoch ends."""
+        agent, epoch, node = self._agent, self._agent.epoch, self._instance.node
+        if not agent.serves_writes():
+            raise NotPrimaryError(f"{node} is not the primary: run the command again")
+        task = asyncio.ensure_future(work())
+        try:
+            while not task.done() and agent.epoch == epoch and self._instance.running:
+                await asyncio.wait([task], timeout=JOB_POLL_INTERVAL_S)
+            is_primary = agent.epoch == epoch and self._instance.running and agent.serves_writes()
+            if task.done() and (is_primary or task.exception() is None):
+                return task.result()
+        finally:
+            await cancel_and_wait(task)
+        raise NotPrimaryError(
+            f"the backup was cancelled, because {node} is no longer the primary. Earlier backups are not affected. "
+            "Run the command again"
+        )
+
+    async def _prepare(self, request: BackupRequest, progress: JobProgress) -> None:
+        self._require_repository()
+        await self._refresh_summary(await self._archiver.enable())
+
+    async def _back_up(self, request: BackupRequest, progress: JobProgress) -> BackupRecord:
+        repository, backup = await self._run_as_primary(partial(self._copy_data_directory, request, progress))
+        await repository.add_backup(backup)
+        return await self._finish_backup(repository, backup)
+
+    async def _copy_data_directory(self, request: BackupRequest, progress: JobProgress) -> tuple[Repository, BackupRecord]:
+        """Return a backup whose WAL is archived, and which therefore survives every failover."""
+        progress("opening the repository", None)
+        instance, repository = self._instance, await self._archiver.enable()
+        engine = repository.engine
+        kind = request.kind or rules.choose_scheduled_kind(self._build_view(), engine.kinds)
+        if kind not in engine.kinds:
+            raise ConfigurationError(f"the engine of this repository, {engine.name}, has no {kind} backups: use --type full")
+        if kind is not BackupKind.FULL and not rules.has_usable_base(
+            await catalog.read_backups(repository), await engine.list_labels()
+        ):
+            kind = BackupKind.FULL
+        progress("waiting for a checkpoint", None)
+        await self._fetch("CHECKPOINT")  # after a promotion, pg_control names the old timeline until one has ended
+        source = BackupSource(instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password)
+        backup = await engine.backup(source, kind, partial(progress, "copying files"))
+        progress("archiving the backup's WAL", None)
+        archive = await self._archiver.wait_until_archived(backup.stop_lsn)
+        if any(gap.end_lsn > backup.start_lsn and gap.start_lsn < backup.stop_lsn for gap in archive.gaps):
+            raise BackupError("WAL of the backup was removed before it was archived: raise max_slot_wal_keep_size")
+        return repository, backup
+
+    async def _dump(self, request: BackupRequest, progress: JobProgress) -> BackupRecord:
+        agent, repository = self._agent, await self._archiver.get_repository()
+        if not (agent.serves_reads() or agent.serves_writes()):
+            raise NotPrimaryError(f"{self._instance.node} is neither the primary nor streaming: run the command again")
+        with low_priority():
+            backup = await logical.dump_databases(repository.store, self._instance, agent.epoch, request.databases, progress)
+        await repository.add_backup(backup)
+        return await self._finish_backup(repository, backup)
+
+    async def _finish_backup(self, repository: Repository, backup: BackupRecord) -> BackupRecord:
+        duration_ms = backup.finished_ms - backup.started_ms
+        self._record("backup.done", type=backup.kind.value, label=backup.label, bytes=backup.size_bytes, duration_ms=duration_ms)
+        await self._refresh_summary(repository)
+        return backup
+
+    async def _verify(self, request: BackupRequest, progress: JobProgress) -> VerificationRecord:
+        instance, epoch = self._instance, self._agent.epoch
+        if self._summary.newest is None and self._summary.newest_logical is None and not self._archiver.is_enabled:
+            raise ConfigurationError("the cluster has no backup: run `holdfast backup create`")
+        repository = await self._archiver.get_repository()
+        entry = rules.find_backup(await catalog.read_backups(repository), request.name)
+        with low_priority():
+            if entry.is_physical:
+                await self._has_cleaned_up.wait()
+                await self._require_space(entry.backup)
+                queries = [(database, query) for database, texts in self._settings.verification_queries.items() for query in texts]
+                test = await verify_backup(
+                    repository, entry.backup, instance.installation, self._scratch_dir, progress,
+                    user=instance.user, queries=queries,
+                )  # fmt: skip
+            else:
+                test = await logical.verify_dumps(repository.store, entry.backup, instance.installation, progress)
+        await repository.add_verification(test)
+        if test.error is None:
+            self._record("backup.verified", label=test.label, duration_ms=test.duration_ms)
+        else:
+            self._record("backup.damaged", label=test.label, reason=test.error[:_MAX_ERROR_LENGTH])
+        await self._refresh_summary(repository, **({"tested_epoch": epoch} if entry.is_physical else {}))
+        return test
+
+    async def _require_space(self, backup: BackupRecord) -> None:
+        """Leave a reserve, because the node's own server usually shares the file system."""
+        directory = self._scratch_dir.parent
+        needed_bytes = backup.size_bytes + min(backup.size_bytes, self._agent.settings.thresholds.disk_low_bytes)
+        needed_bytes += backup.size_bytes // 10
+        free_bytes = await run_on_disk_thread(partial(get_free_bytes, directory))
+        if free_bytes < needed_bytes:
+            raise HostEnvironmentError(
+                f"not enough space for a test restore in {directory} on {self._instance.node}: {needed_bytes:,} bytes "
+                f"needed, {free_bytes:,} free. Set postgres.salvage_dir to a larger volume, or use another --node"
+            )
+
+    async def _expire(self, request: BackupRequest, progress: JobProgress) -> ExpiryPlan:
+        listing, now_ms = await self.read_listing(), self._get_time_ms()
+        plan = rules.plan_expiry(listing, self._agent.policy.backup_retention_days, now_ms)
+        if listing.backups or listing.incomplete:
+            progress("removing backups and WAL", None)
+            repository = await self._archiver.get_repository()
+            await catalog.remove_backups(repository, listing, plan)
+            if plan.expired:
+                self._record("backup.expired", labels=", ".join(plan.expired))
+            await self._refresh_summary(repository, expired_ms=self._get_time_ms())
+        return plan
+
+    async def _mark(self, request: BackupRequest, progress: JobProgress) -> str:
+        self._require_repository()
+        if not self._archiver.is_enabled:
+            raise ConfigurationError("a restore point is of no use before a backup: run `holdfast backup create`")
+        ((lsn,),) = await self._fetch("SELECT pg_create_restore_point(%s)::text", request.name)
+        progress("archiving the restore point", None)
+        await self._archiver.wait_until_archived(Lsn.parse(lsn))
+        self._record("backup.marked", name=str(request.name), lsn=lsn)
+        return str(lsn)
+
+    async def _fetch(self, query: str, *parameters: object) -> list[tuple[Any, ...]]:
+        session = self._instance.new_session()
+        try:
+            return await session.fetch(query, parameters, deadline_ms=None)
+        finally:
+            await session.close()
+
+
+def build_route(service: BackupService | None) -> ServiceRoute:
+    """Return the route that lists the backups. ``service`` is None on a witness."""
+
+    async def handle(request: web.Request) -> web.Response:
+        if service is None:
+            raise web.HTTPNotFound
+        try:
+            return web.json_response(body=(await service.read_listing()).to_json())
+        except HoldfastError as error:
+            return build_error_response(error)
+
+    return ServiceRoute("GET", LISTING_PATH, handle)
