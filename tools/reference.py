@@ -23,6 +23,7 @@ from pydantic_core import PydanticUndefined
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.run import build_service_routes
 from holdfast.api.openapi import OPENAPI_PATH
+from holdfast.backup.metrics import BACKUP_METRICS
 from holdfast.config.policy import NodeTags, Policy
 from holdfast.config.settings import ClientApiSettings, NodeSettings, ProxySettings, WitnessSettings
 from holdfast.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
@@ -31,7 +32,6 @@ from holdfast.monitoring.agent_metrics import NODE_METRICS
 from holdfast.monitoring.exposition import Metric
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
-from holdfast.backup.metrics import BACKUP_METRICS
 from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.proxy.status import create_status_server
 from holdfast.system.http_server import HttpServer

@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import structlog
 from aiohttp import web
@@ -34,6 +35,7 @@ from holdfast.agent.worker_service import WorkerService
 from holdfast.agent.zones import ZoneService
 from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.backup import jobs
+from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
 from holdfast.backup.segments import build_segment_route
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
@@ -92,12 +94,9 @@ async def run_node(
     advisor = IndexAdvisor(agent, instance)
     warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token, tls=settings.tls))
     agent.cache_report = lambda: warmer.report
-    job_runner = jobs.JobRunner(agent)
-    archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, partial(agent.findings.replace, "archive"))
-    agent.extend_report = archiver.extend_report
+    backups = _create_backup_services(agent, instance, token)
     services = (
-        job_runner,
-        archiver,
+        *backups,
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
         DeadlockMonitor(agent, instance),
@@ -113,7 +112,7 @@ async def run_node(
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
     routes = build_service_routes(
-        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, job_runner, archiver
+        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups
     )
     try:
         api = AgentApi(
@@ -125,11 +124,26 @@ async def run_node(
             clock=dcs.clock.tick,
             read_token=_load_read_token(settings.api),
             progress=server.commit_waits.sample,
+            feature_metrics=backups.service.render_metrics,
         )
         remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
         return await _run_until_stopped(process, api, remove_request, *(service.run for service in services))
     finally:
         await outcomes.close()
+
+
+class _BackupServices(NamedTuple):
+    job_runner: jobs.JobRunner
+    archiver: Archiver
+    service: backup.BackupService
+
+
+def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> _BackupServices:
+    job_runner = jobs.JobRunner(agent)
+    archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, partial(agent.findings.replace, "archive"))
+    agent.extend_report = archiver.extend_report
+    service = backup.BackupService(agent, instance, archiver, job_runner, partial(agent.findings.replace, "backup"))
+    return _BackupServices(job_runner, archiver, service)
 
 
 def _create_node_dependencies(
@@ -160,8 +174,7 @@ def build_service_routes(
     outcomes: outcome.OutcomeService | None = None,
     warmer: prewarm.PrewarmService | None = None,
     configuration: config_service.ConfigService | None = None,
-    job_runner: jobs.JobRunner | None = None,
-    archiver: Archiver | None = None,
+    backups: _BackupServices | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     if isinstance(settings, NodeSettings):
@@ -187,14 +200,15 @@ def build_service_routes(
         (process or ProcessControl(voter, settings)).build_route(),
         build_role_route(instance),
         build_quorum_lsn_route(instance),
-        build_segment_route(None if archiver is None else archiver.find_local_wal),
+        build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),
         *config_service.build_routes(configuration),
         *outcome.build_routes(outcomes),
-        *jobs.build_routes(job_runner),
+        *jobs.build_routes(None if backups is None else backups.job_runner),
+        backup.build_route(None if backups is None else backups.service),
     ]
 
 

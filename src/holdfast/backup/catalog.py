@@ -3,14 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import replace
+from pathlib import Path
 
 from holdfast.backup.archived_wal import read_archive
 from holdfast.backup.logical import list_dump_labels, remove_dumps
 from holdfast.backup.planning import find_recoverable_windows
-from holdfast.backup.repository import Repository
+from holdfast.backup.repository import Repository, list_clusters, open_repository
 from holdfast.backup.summary import BackupListing, ExpiryPlan, ListedBackup, WindowBounds
-from holdfast.model.errors import BackupError
+from holdfast.config.settings import BackupSettings
+from holdfast.model.errors import BackupError, ConfigurationError
+
+
+@asynccontextmanager
+async def open_cluster(settings: BackupSettings, name: str, cluster_id: str | None) -> AsyncIterator[Repository]:
+    """Yield the backups of the only cluster with ``name``, or of the one with ``cluster_id``. See `open_repository`."""
+    clusters = [record.cluster for record in await list_clusters(settings)]
+    matches = [c for c in clusters if (c.name == name if cluster_id is None else c.cluster_id == cluster_id)]
+    if len(matches) != 1:
+        choices = ", ".join(f"{cluster.cluster_id} ({cluster.name})" for cluster in clusters)
+        hint = f"choose with --cluster-id from {choices}" if clusters else "check backup.repository, or take a backup"
+        count = "several clusters" if matches else "no backups of cluster"
+        raise ConfigurationError(f"{settings.repository} has {count} {cluster_id or name}: {hint}")
+    with tempfile.TemporaryDirectory(prefix="holdfast-backup-") as work_dir:
+        yield await open_repository(settings, matches[0].name, matches[0].cluster_id, Path(work_dir))
 
 
 async def read_backups(repository: Repository) -> list[ListedBackup]:
@@ -27,7 +46,9 @@ async def read_listing(repository: Repository) -> BackupListing:
     listing = BackupListing(repository.store.url, repository.engine.name, tuple(backups), incomplete)
     usable = tuple(e.backup for e in backups if e.state != "failed" and e.backup.label in stored)
     try:
-        windows = await asyncio.to_thread(find_recoverable_windows, replace(await read_archive(repository), backups=usable))
+        windows = await asyncio.to_thread(
+            find_recoverable_windows, replace(await read_archive(repository), backups=usable)
+        )
     except BackupError as error:
         return replace(listing, problem=str(error))
     bounds = (WindowBounds(w.start_ms, w.start_lsn, w.end_ms, w.end_lsn, w.missing_segment) for w in windows)
@@ -39,5 +60,5 @@ async def remove_backups(repository: Repository, listing: BackupListing, plan: E
     for label in reversed(plan.expired):  # dependent backups first
         await repository.remove_records(label)
     await remove_dumps(repository.store, set(plan.expired) & await list_dump_labels(repository.store))
-    if any(entry.is_physical for entry in listing.backups):  # pgBackRest does not remove its only full backup
+    if any(entry.is_physical for entry in listing.backups):
         await repository.engine.expire(set(plan.expired) & await repository.engine.list_labels())

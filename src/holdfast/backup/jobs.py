@@ -23,7 +23,13 @@ from holdfast.backup.types import JOB_PATH, JobAccess, JobProgress, JobStatus
 from holdfast.config.timeouts import JOB_LEASE_S
 from holdfast.dcs.interface import DcsLease
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import BackupError, ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.model.errors import (
+    BackupError,
+    ConfigurationError,
+    DcsUnavailableError,
+    HoldfastError,
+    HostEnvironmentError,
+)
 from holdfast.model.json_record import get_adapter
 from holdfast.system.tasks import cancel_and_wait
 
@@ -153,7 +159,9 @@ class JobRunner:
         try:
             result = await self._kinds[job.kind].function(request, report)
         except HoldfastError as error:
-            self._update(job.id, error=str(error))
+            self._update(
+                job.id, error=str(error), is_refused=isinstance(error, ConfigurationError | HostEnvironmentError)
+            )
         else:
             self._update(job.id, result=get_adapter(type(result)).dump_python(result, mode="json"))
 

@@ -18,7 +18,7 @@ from urllib.parse import quote
 from psycopg.conninfo import conninfo_to_dict
 
 from holdfast.backup.store import ObjectStore
-from holdfast.backup.types import BackupKind, BackupRecord, DumpFile, JobProgress, VerificationRecord
+from holdfast.backup.types import DUMP_LABEL_SUFFIX, BackupKind, BackupRecord, DumpFile, JobProgress, VerificationRecord
 from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.installation import Installation
@@ -77,7 +77,7 @@ async def dump_databases(
         await session.close()
     if unknown := [name for name in chosen if name not in existing]:
         raise ConfigurationError(f'database "{unknown[0]}" does not exist: choose from {", ".join(existing)}')
-    label = f"{datetime.fromtimestamp(started_ms / 1000, UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}L"
+    label = f"{datetime.fromtimestamp(started_ms / 1000, UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}{DUMP_LABEL_SUFFIX}"
     store = store.descend(_DIRECTORY).descend(label)
     server = {f"PG{k.upper()}": str(v) for k, v in conninfo_to_dict(instance.build_superuser_conninfo()).items()}
     server |= {"PGAPPNAME": APPLICATION_NAME, "PGOPTIONS": "-c role=none -c idle_session_timeout=0"}

@@ -3,17 +3,38 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from types import NoneType
 from typing import TypeVar
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.backup.types import JOB_PATH, JobProgress, JobStatus
-from holdfast.config.timeouts import JOB_POLL_INTERVAL_S, JOB_REQUEST_TIMEOUT_MS
+from holdfast.backup.rules import plan_expiry
+from holdfast.backup.summary import BackupListing, BackupStatus, BackupSummary, ExpiryPlan, build_status
+from holdfast.backup.types import (
+    JOB_PATH,
+    LISTING_PATH,
+    BackupKind,
+    BackupRecord,
+    BackupRequest,
+    JobKind,
+    JobProgress,
+    JobStatus,
+    VerificationRecord,
+)
+from holdfast.config.timeouts import BACKUP_LISTING_TIMEOUT_MS, JOB_POLL_INTERVAL_S, JOB_REQUEST_TIMEOUT_MS
+from holdfast.model.archive import ArchiveState
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import BackupError
+from holdfast.model.errors import BackupError, ConfigurationError, DcsUnavailableError, StoredStateError
 from holdfast.model.json_record import get_adapter
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
 
 T = TypeVar("T")
+MAX_RESTORE_POINT_BYTES = 63
 
 
 async def run_job(
@@ -44,7 +65,7 @@ async def run_job(
                 "See `holdfast status`, and run the command again"
             )
         if last.error is not None:
-            raise BackupError(last.error)
+            raise (ConfigurationError if last.is_refused else BackupError)(last.error)
         result: T = get_adapter(result_type).validate_python(last.result)
         return result
 
@@ -72,8 +93,9 @@ async def list_jobs(cluster: ClusterClient) -> list[JobStatus]:
     return [JobStatus.from_json(entry.value) for entry in snapshot.entries]
 
 
-async def cancel_job(cluster: ClusterClient, job: JobStatus) -> None:
-    await _call(cluster, job.node, "DELETE", {"id": job.id})
+async def cancel_jobs(cluster: ClusterClient) -> list[JobStatus]:
+    """Cancel the running jobs, and return them."""
+    return [await _call(cluster, job.node, "DELETE", {"id": job.id}) for job in await list_jobs(cluster)]
 
 
 async def _call(
@@ -81,3 +103,102 @@ async def _call(
 ) -> JobStatus:
     client = cluster.agent_client(node)
     return await client.call(method, JOB_PATH, JobStatus.from_json, BackupError, JOB_REQUEST_TIMEOUT_MS, query, body)
+
+
+async def create_backup(
+    cluster: ClusterClient, kind: BackupKind, databases: Sequence[str], progress: JobProgress
+) -> BackupRecord:
+    """Take a physical backup on the primary, or a logical one on a standby if there is one. See `run_job`."""
+    request = BackupRequest(kind, tuple(databases))
+    if kind is not BackupKind.LOGICAL:
+        return await run_job(cluster, await _find_primary(cluster), JobKind.BACKUP, request, BackupRecord, progress)
+    summary = await read_summary(cluster)
+    if summary is None or not (summary.newest or summary.newest_logical or await list_jobs(cluster)):
+        await run_job(cluster, await _find_primary(cluster), JobKind.PREPARATION, BackupRequest(), NoneType, progress)
+    if (standby := await _find_standby(cluster)) is not None:
+        try:
+            return await run_job(cluster, standby, JobKind.DUMP, request, BackupRecord, progress)
+        except BackupError as error:
+            if "conflict with recovery" not in str(error):
+                raise
+            progress(f"replay on {standby} has cancelled the dump; repeating it on the primary", None)
+    return await run_job(cluster, await _find_primary(cluster), JobKind.DUMP, request, BackupRecord, progress)
+
+
+async def request_verification(
+    cluster: ClusterClient, label: str | None, node: str | None, progress: JobProgress
+) -> VerificationRecord:
+    """Test a backup on the host of ``node``, by default a standby's if there is one. See `run_job`."""
+    if node is not None and node not in cluster.nodes:
+        raise ConfigurationError(f"--node {node}: there is no such node. Choose from {', '.join(cluster.nodes)}")
+    node = node or await _find_standby(cluster) or await _find_primary(cluster)
+    return await run_job(cluster, node, JobKind.VERIFICATION, BackupRequest(name=label), VerificationRecord, progress)
+
+
+async def expire_backups(cluster: ClusterClient, progress: JobProgress, *, dry_run: bool) -> ExpiryPlan:
+    if not dry_run:
+        return await run_job(
+            cluster, await _find_primary(cluster), JobKind.EXPIRY, BackupRequest(), ExpiryPlan, progress
+        )
+    listing, policy = await fetch_listing(cluster), await cluster.read_policy()
+    if await list_jobs(cluster):  # an expiry would wait for the running backup
+        listing = replace(listing, incomplete=())
+    return plan_expiry(listing, policy.backup_retention_days, round(time.time() * 1000))
+
+
+async def create_restore_point(cluster: ClusterClient, name: str, progress: JobProgress) -> str:
+    """Return the LSN of a new restore point, once it is archived. See `run_job`."""
+    if not (name.isprintable() and 0 < len(name.encode()) <= MAX_RESTORE_POINT_BYTES):
+        raise ConfigurationError(f"invalid name of a restore point: use 1 to {MAX_RESTORE_POINT_BYTES} bytes of text")
+    request = BackupRequest(name=name)
+    return await run_job(cluster, await _find_primary(cluster), JobKind.RESTORE_POINT, request, str, progress)
+
+
+async def fetch_listing(cluster: ClusterClient) -> BackupListing:
+    """Have an agent, preferably the primary's, list the backups. Raises `AgentUnavailableError` and `BackupError`."""
+    reports = await cluster.fetch_known_reports() if cluster.is_running() else {}
+    running = [report for report in reports.values() if report is not None and report.cluster_id is not None]
+    if not running:
+        raise AgentUnavailableError("no agent responds: to read the repository itself, use an agent's file as --config")
+    client = cluster.agent_client(max(running, key=lambda report: report.status is ServerStatus.PRIMARY).node)
+    timeout_ms = BACKUP_LISTING_TIMEOUT_MS + JOB_REQUEST_TIMEOUT_MS
+    return await client.call("GET", LISTING_PATH, BackupListing.from_json, BackupError, timeout_ms)
+
+
+async def read_summary(cluster: ClusterClient) -> BackupSummary | None:
+    """Return the summary in the DCS, or None if there is no readable one."""
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).backup_summary)
+    with suppress(StoredStateError):
+        return None if entry is None else BackupSummary.from_json(entry.value)
+    return None
+
+
+async def read_backup_status(cluster: ClusterClient, primary: NodeReport | None) -> BackupStatus | None:
+    """Describe the backups without contacting the repository; return None if the DCS is unavailable."""
+    try:
+        summary, jobs = await read_summary(cluster) or BackupSummary(), await list_jobs(cluster)
+        entry = await cluster.dcs().get(DcsKeys(cluster.name).archive)
+        archive = (primary and primary.archive) or (entry and ArchiveState.from_json(entry.value))
+    except (DcsUnavailableError, StoredStateError):
+        return None
+    end_lsn = primary.position.lsn if primary and primary.position else None
+    return build_status(summary, archive, end_lsn, jobs, round(time.time() * 1000))
+
+
+async def _find_primary(cluster: ClusterClient) -> str:
+    """Return the leader in the cluster state. Its agent refuses a job if it is not the primary."""
+    state = await cluster.read_cluster_state()
+    if state is None or state.leader is None:
+        raise BackupError("the cluster has no primary: see `holdfast status`, and run the command again")
+    return state.leader.node
+
+
+async def _find_standby(cluster: ClusterClient) -> str | None:
+    """Return a streaming standby, preferably one that is not meant to be promoted."""
+    policy, reports = await cluster.read_policy(), await cluster.fetch_required_reports(*cluster.nodes)
+    names = [
+        name
+        for name, report in reports.items()
+        if report and report.status is ServerStatus.STANDBY and report.streaming and report.isolation_reason is None
+    ]
+    return min(names, key=policy.is_promotable, default=None)

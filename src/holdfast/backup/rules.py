@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.backup.summary import BackupListing, BackupSummary, ExpiryPlan, ListedBackup
-from holdfast.backup.types import BackupKind, JobKind
+from holdfast.backup.types import DUMP_LABEL_SUFFIX, BackupKind, JobKind
 from holdfast.config.policy import Policy
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.findings import HealthFinding, Severity
@@ -147,12 +147,14 @@ def select_kept(backups: Sequence[ListedBackup], retention_days: int, now_ms: in
 
 def plan_expiry(listing: BackupListing, retention_days: int, now_ms: int) -> ExpiryPlan:
     kept = select_kept(listing.backups, retention_days, now_ms)
-    labels = (*(entry.backup.label for entry in listing.backups), *listing.incomplete)
+    has_physical = any(entry.is_physical for entry in listing.backups)  # pgBackRest keeps its only full backup
+    incomplete = [label for label in listing.incomplete if has_physical or label.endswith(DUMP_LABEL_SUFFIX)]
+    labels = (*(entry.backup.label for entry in listing.backups), *incomplete)
     return ExpiryPlan(tuple(label for label in labels if label not in kept), dict(sorted(kept.items())))
 
 
 def find_backup(backups: Sequence[ListedBackup], label: str | None) -> ListedBackup:
-    """Return the backup ``label``, by default the newest physical one or else the newest. Raises `ConfigurationError`."""
+    """Return the backup ``label``, or else the newest, preferably a physical one. Raises `ConfigurationError`."""
     matches = [entry for entry in backups if label in (None, entry.backup.label)]
     if not matches and label is None:
         raise ConfigurationError("the cluster has no backup: run `holdfast backup create`")

@@ -167,7 +167,9 @@ class BackupService:
 
     async def _refresh_summary(self, repository: Repository, **changes: Any) -> None:
         listing = await catalog.read_listing(repository)
-        await self._write_summary(lambda old: replace(old.with_backups(listing.backups), windows=listing.windows, **changes))
+        await self._write_summary(
+            lambda old: replace(old.with_backups(listing.backups), windows=listing.windows, **changes)
+        )
 
     async def _run_recorded(
         self, kind: JobKind, function: _JobFunction, request: BackupRequest, progress: JobProgress
@@ -186,14 +188,18 @@ class BackupService:
         except HoldfastError as error:
             reason = str(error)[:_MAX_ERROR_LENGTH]
             self._record("backup.failed", job=kind.value, reason=reason)
-            is_fault = not isinstance(error, NotPrimaryError if request.is_scheduled else (NotPrimaryError, ConfigurationError))
+            is_fault = not isinstance(
+                error, NotPrimaryError if request.is_scheduled else (NotPrimaryError, ConfigurationError)
+            )
             failed = replace(attempts, at_ms=self._get_time_ms(), error=reason) if is_fault else previous
             await self._write_summary(lambda old: old.with_attempts(kind, failed))
             raise
         except asyncio.CancelledError:
             with contextlib.suppress(TimeoutError):  # so that the schedule does not restart it at once
                 async with asyncio.timeout(1):
-                    await self._write_summary(lambda old: old.with_attempts(kind, replace(attempts, at_ms=self._get_time_ms())))
+                    await self._write_summary(
+                        lambda old: old.with_attempts(kind, replace(attempts, at_ms=self._get_time_ms()))
+                    )
             raise
         else:
             await self._write_summary(lambda old: old.with_attempts(kind, None))
@@ -239,21 +245,27 @@ class BackupService:
         await repository.add_backup(backup)
         return await self._finish_backup(repository, backup)
 
-    async def _copy_data_directory(self, request: BackupRequest, progress: JobProgress) -> tuple[Repository, BackupRecord]:
+    async def _copy_data_directory(
+        self, request: BackupRequest, progress: JobProgress
+    ) -> tuple[Repository, BackupRecord]:
         """Return a backup whose WAL is archived, and which therefore survives every failover."""
         progress("opening the repository", None)
         instance, repository = self._instance, await self._archiver.enable()
         engine = repository.engine
         kind = request.kind or rules.choose_scheduled_kind(self._build_view(), engine.kinds)
         if kind not in engine.kinds:
-            raise ConfigurationError(f"the engine of this repository, {engine.name}, has no {kind} backups: use --type full")
+            raise ConfigurationError(
+                f"the engine of this repository, {engine.name}, has no {kind} backups: use --type full"
+            )
         if kind is not BackupKind.FULL and not rules.has_usable_base(
             await catalog.read_backups(repository), await engine.list_labels()
         ):
             kind = BackupKind.FULL
         progress("waiting for a checkpoint", None)
         await self._fetch("CHECKPOINT")  # after a promotion, pg_control names the old timeline until one has ended
-        source = BackupSource(instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password)
+        source = BackupSource(
+            instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password
+        )
         backup = await engine.backup(source, kind, partial(progress, "copying files"))
         progress("archiving the backup's WAL", None)
         archive = await self._archiver.wait_until_archived(backup.stop_lsn)
@@ -266,13 +278,17 @@ class BackupService:
         if not (agent.serves_reads() or agent.serves_writes()):
             raise NotPrimaryError(f"{self._instance.node} is neither the primary nor streaming: run the command again")
         with low_priority():
-            backup = await logical.dump_databases(repository.store, self._instance, agent.epoch, request.databases, progress)
+            backup = await logical.dump_databases(
+                repository.store, self._instance, agent.epoch, request.databases, progress
+            )
         await repository.add_backup(backup)
         return await self._finish_backup(repository, backup)
 
     async def _finish_backup(self, repository: Repository, backup: BackupRecord) -> BackupRecord:
         duration_ms = backup.finished_ms - backup.started_ms
-        self._record("backup.done", type=backup.kind.value, label=backup.label, bytes=backup.size_bytes, duration_ms=duration_ms)
+        self._record(
+            "backup.done", type=backup.kind.value, label=backup.label, bytes=backup.size_bytes, duration_ms=duration_ms
+        )
         await self._refresh_summary(repository)
         return backup
 
@@ -286,7 +302,11 @@ class BackupService:
             if entry.is_physical:
                 await self._has_cleaned_up.wait()
                 await self._require_space(entry.backup)
-                queries = [(database, query) for database, texts in self._settings.verification_queries.items() for query in texts]
+                queries = [
+                    (database, query)
+                    for database, texts in self._settings.verification_queries.items()
+                    for query in texts
+                ]
                 test = await verify_backup(
                     repository, entry.backup, instance.installation, self._scratch_dir, progress,
                     user=instance.user, queries=queries,

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field, replace
 
 from pydantic import computed_field
 
-from holdfast.backup.types import BackupKind, BackupRecord, VerificationRecord
+from holdfast.backup.types import BackupKind, BackupRecord, JobStatus, VerificationRecord
+from holdfast.model.archive import ArchiveState
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn
 
@@ -117,3 +118,42 @@ class BackupSummary(JsonRecord):
 
 def _find_last(entries: Sequence[ListedBackup]) -> ListedBackup | None:
     return entries[-1] if entries else None
+
+
+@dataclass(frozen=True, slots=True)
+class BackupStatus:
+    """The part of ``holdfast status`` about backups. ``newest`` is a logical backup only if there is no other."""
+
+    newest: ListedBackup | None
+    state: str | None
+    """The state of ``newest``."""
+    windows: tuple[WindowBounds, ...]
+    archive_lag_bytes: int | None
+    archive_lag_ms: int | None
+    """The age of the oldest commit that may not be archived."""
+    restore_duration_ms: int | None
+    jobs: tuple[str, ...]
+
+
+def build_status(
+    summary: BackupSummary, archive: ArchiveState | None, end_lsn: int | None, jobs: Sequence[JobStatus], now_ms: int
+) -> BackupStatus:
+    """Extend the summary's last window by what has been archived since. ``end_lsn`` is the primary's end of WAL."""
+    windows, newest = summary.windows, summary.newest or summary.newest_logical
+    if windows and windows[-1].missing_segment is None and archive is not None:
+        last = windows[-1]
+        if gap_lsns := [gap.start_lsn for gap in archive.gaps if gap.start_lsn >= last.start_lsn]:
+            last = replace(last, end_ms=None, end_lsn=min(gap_lsns), missing_segment="the following WAL")
+        else:
+            last = replace(last, end_ms=archive.archived_until_ms, end_lsn=archive.archived_lsn)
+        windows = (*windows[:-1], last)
+    until_ms = None if archive is None else archive.archived_until_ms
+    return BackupStatus(
+        newest,
+        None if newest is None else newest.state,
+        windows,
+        None if archive is None or end_lsn is None else max(0, end_lsn - archive.archived_lsn),
+        None if until_ms is None else max(0, now_ms - until_ms),
+        summary.restore_duration_ms,
+        tuple(f"{job.kind} on {job.node}" for job in jobs),
+    )

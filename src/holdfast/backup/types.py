@@ -12,6 +12,7 @@ from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn
 
 REPOSITORY_FORMAT = 1
+DUMP_LABEL_SUFFIX = "L"
 JOB_PATH = "/job"
 LISTING_PATH = "/backups"
 
@@ -121,6 +122,8 @@ class JobStatus(JsonRecord):
     fraction: float | None = None
     is_finished: bool = False
     error: str | None = None
+    is_refused: bool = False
+    """True if ``error`` is about the request or the host's setup."""
     result: JsonValue = None
 
     def conflicts_with(self, other: JobStatus) -> bool:

@@ -17,6 +17,7 @@ _COMMANDS = {
     "adopt": "holdfast.cli.adoption:adopt",
     "agent": "holdfast.cli.daemons:agent",
     "approve": "holdfast.cli.policy:approve",
+    "backup": "holdfast.cli.backup:backup",
     "capture": "holdfast.cli.capture:capture",
     "certificates": "holdfast.cli.certificates:certificates",
     "check": "holdfast.cli.check:check",

@@ -52,6 +52,21 @@ def read_voter_settings() -> NodeSettings | WitnessSettings | None:
     return None if source == "--dir" else parse_voter_settings(read_config(path, source), path)
 
 
+def read_node_settings() -> NodeSettings | None:
+    """Return the settings in the selected agent's file, or those of a local cluster's first node."""
+    from holdfast.config.settings import NodeSettings
+
+    source, path = _select_source()
+    if source == "--dir":
+        from holdfast.sandbox.configs import build_node_settings
+        from holdfast.sandbox.layout import ClusterLayout
+
+        layout = ClusterLayout.from_directory(path)
+        return build_node_settings(layout, file := layout.load(), file.nodes[0])
+    settings = read_voter_settings()
+    return settings if isinstance(settings, NodeSettings) else None
+
+
 def read_config(path: Path, source: str = "--config") -> str:
     """Return the text of a configuration file. Raises `ConfigurationError`, which names ``source``."""
     try:

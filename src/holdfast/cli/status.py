@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from holdfast.cli.backup import format_backup_status
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, expand_commands, json_option, print_json
@@ -99,6 +100,7 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
         f"tolerates   {snapshot.tolerates}",
         *(Text(escape_for_terminal(expand_commands(f"            but {blocker}"))) for blocker in snapshot.blockers),
         *map(Text, _format_section("zones", [_format_zone(zone) for zone in snapshot.zones])),
+        *map(Text, _format_section("backups", list(format_backup_status(snapshot)))),
         *map(Text, _format_policy(snapshot)),
         *_format_caches(snapshot),
         *_format_scheduled_switchover(snapshot),

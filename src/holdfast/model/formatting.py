@@ -23,3 +23,9 @@ def format_count(count: int) -> str:
 
 def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def format_bytes(size_bytes: int) -> str:
+    """Return text such as ``512 B`` or ``1.5 GiB``."""
+    exponent = min(4, max(0, size_bytes.bit_length() - 1) // 10)
+    return f"{size_bytes / 1024**exponent:.1f} {'KMGT'[exponent - 1]}iB" if exponent else f"{size_bytes} B"

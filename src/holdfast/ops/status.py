@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import ProxyResponse, query_proxies
+from holdfast.backup.operations import read_backup_status
+from holdfast.backup.summary import BackupStatus
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.ha.durability import is_async
 from holdfast.ha.failover_blockers import has_alarm
@@ -124,6 +126,8 @@ class ClusterStatus:
     """Findings about proxies, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
     zones: tuple[ZoneLossForecast, ...] = ()
     """The effect of losing each zone; empty without zones or without a primary."""
+    backups: BackupStatus | None = None
+    """None while the DCS is unavailable."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -200,6 +204,9 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         policy=policy.flatten() if running and reachable else {},
         zones=forecast_zone_losses(snapshot) if snapshot else (),
         policy_changes=policy.get_non_default_values(),
+        backups=await read_backup_status(cluster, reports.get(leader.node) if leader else None)
+        if cluster_state and reachable
+        else None,
         metrics=_build_metrics_urls(topology) if running else {},
     )
 

@@ -19,9 +19,9 @@ import structlog
 
 from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.programs import build_environment, build_user_arguments
-from holdfast.system.priority import apply_priority
 from holdfast.system.account import OsUser
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
+from holdfast.system.priority import apply_priority
 from holdfast.system.procfs import read_kernel_file, read_process_state
 
 _log = structlog.get_logger(__name__)

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import psutil
 import psycopg
@@ -54,13 +55,13 @@ def running(installation: Installation, parameters: Mapping[str, str]) -> Iterat
 
 
 @contextlib.contextmanager
-def run_cluster(installation: Installation, parameters: Mapping[str, str]) -> Iterator[Path]:
+def run_cluster(installation: Installation, parameters: Mapping[str, str], **backup: Any) -> Iterator[Path]:
     """Yield the directory of a running three-node cluster, and remove it on exit."""
     next_window()
     os.environ["HOLDFAST_PG_BINDIR"] = str(installation.bin_dir)
     try:
         root = make_temporary_root(3, find_server_user())
-        cluster = LocalCluster.create(root, nodes=3, temporary=True, parameters=parameters)
+        cluster = LocalCluster.create(root, nodes=3, temporary=True, parameters=parameters, backup=backup)
     finally:
         del os.environ["HOLDFAST_PG_BINDIR"]
 

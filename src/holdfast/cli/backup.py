@@ -1,0 +1,280 @@
+"""``holdfast backup``."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+import click
+
+from holdfast.cli.cluster_lookup import read_node_settings, run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED, run_async
+from holdfast.cli.output import (
+    StepPrinter,
+    cluster_options,
+    echo,
+    expand_commands,
+    format_timestamp,
+    json_option,
+    print_json,
+)
+from holdfast.model.errors import ConfigurationError
+from holdfast.model.formatting import format_bytes, format_duration
+
+if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
+    from holdfast.backup.repository import Repository
+    from holdfast.backup.summary import BackupListing, ListedBackup, WindowBounds
+    from holdfast.backup.types import JobProgress
+    from holdfast.model.json_record import JsonRecord
+    from holdfast.ops.status import ClusterStatus
+
+T = TypeVar("T")
+_PROGRESS_INTERVAL_S = 5
+_cluster_id_option = click.option(
+    "--cluster-id", help="Read the repository directly, and choose among several clusters of the same name in it."
+)
+
+
+@click.group()
+def backup() -> None:
+    """Take, list, test and expire backups."""
+
+
+@backup.command()
+@cluster_options
+@click.option(
+    "--type",
+    "kind",
+    type=click.Choice(["full", "differential", "incremental", "logical"]),
+    default="full",
+    show_default=True,
+    help="Kind of backup.",
+)
+@click.option("--database", "databases", multiple=True, help="Limit a logical backup to this database; repeatable.")
+@json_option
+def create(kind: str, databases: tuple[str, ...], as_json: bool) -> None:
+    """Take a backup. The first one also starts WAL archiving.
+
+    An agent runs the backup, which continues if this command ends. Run the command again to follow it.
+    """
+    from holdfast.backup.operations import create_backup
+    from holdfast.backup.types import BackupKind
+
+    if databases and kind != "logical":
+        raise click.UsageError("a physical backup contains all databases: omit --database, or add --type logical.")
+    record = _follow(lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress))
+    if record.kind != kind:
+        echo(f"NOTICE: this is a full backup, because there is no usable one for a {kind} backup to build on", err=True)
+    sizes = f"{format_bytes(record.size_bytes)}, {format_bytes(record.stored_bytes)} in the repository"
+    hint = f"It is unverified until it has been restored: `holdfast backup verify {record.label}`"
+    _report(record, as_json, f"{record.kind} backup {record.label} is complete ({sizes})", hint)
+
+
+@backup.command("list")
+@cluster_options
+@_cluster_id_option
+@json_option
+def list_backups(cluster_id: str | None, as_json: bool) -> None:
+    """List the backups and the recoverable windows. With an agent's file or --dir, this needs no running cluster."""
+    from holdfast.api.agent_client import AgentUnavailableError
+    from holdfast.backup.operations import fetch_listing
+    from holdfast.model.errors import DcsUnavailableError
+
+    listing = None
+    if cluster_id is None:
+        try:
+            listing = run_with_cluster(fetch_listing)
+        except (AgentUnavailableError, DcsUnavailableError, ConfigurationError):
+            if read_node_settings() is None:
+                raise
+    if listing is None:
+        from holdfast.backup.catalog import read_listing
+
+        listing = _use_repository(cluster_id, read_listing)
+    _report(listing, as_json, *_format_listing(listing))
+
+
+@backup.command()
+@cluster_options
+@click.argument("label", required=False)
+@click.option("--node", help="Node on whose host the test runs.  [default: a standby]")
+@json_option
+@click.pass_context
+def verify(ctx: click.Context, label: str | None, node: str | None, as_json: bool) -> None:
+    """Restore a backup, by default the newest physical one, and check it. Exit with status 1 if it fails the test."""
+    from holdfast.backup.operations import request_verification
+
+    test = _follow(lambda cluster, progress: request_verification(cluster, label, node, progress))
+    result = f"FAILED its test: {test.error}" if test.error else f"is verified ({format_duration(test.duration_ms)})"
+    _report(test, as_json, f"backup {test.label} {result}")
+    ctx.exit(EXIT_FAILED if test.error else 0)
+
+
+@backup.command()
+@cluster_options
+@click.option("--dry-run", is_flag=True, help="List the backups that would be removed.")
+@json_option
+def expire(dry_run: bool, as_json: bool) -> None:
+    """Remove the backups and the WAL that the policy's backup_retention_days no longer requires."""
+    from holdfast.backup.operations import expire_backups
+
+    plan = _follow(lambda cluster, progress: expire_backups(cluster, progress, dry_run=dry_run))
+    removed = [f"{'would remove' if dry_run else 'removed'} {label}" for label in plan.expired]
+    kept = [f"keeping {label}: {reason}" for label, reason in plan.kept.items()]
+    _report(plan, as_json, *kept, *(removed or ["no backup has expired"]))
+
+
+@backup.command()
+@cluster_options
+@click.argument("name")
+@json_option
+def mark(name: str, as_json: bool) -> None:
+    """Create the restore point NAME, and wait until it is archived."""
+    from holdfast.backup.operations import create_restore_point
+
+    lsn = _follow(lambda cluster, progress: create_restore_point(cluster, name, progress))
+    if as_json:
+        print_json({"name": name, "lsn": lsn})
+    else:
+        echo(f'restore point "{name}" at {lsn} is archived')
+
+
+@backup.command()
+@cluster_options
+@json_option
+def cancel(as_json: bool) -> None:
+    """Cancel the running backup, test restore, expiry or rescue."""
+    from holdfast.backup.operations import cancel_jobs
+
+    jobs = run_with_cluster(cancel_jobs)
+    if as_json:
+        print_json({"cancelled": [{"kind": job.kind, "node": job.node} for job in jobs]})
+    else:
+        echo("; ".join(f"cancelled the {job.kind} on {job.node}" for job in jobs) or "no job is running")
+
+
+@backup.command()
+@cluster_options
+@click.argument("label")
+@click.option("--to", "directory", required=True, type=click.Path(path_type=Path), help="A new or empty directory.")
+@_cluster_id_option
+@json_option
+def fetch(label: str, directory: Path, cluster_id: str | None, as_json: bool) -> None:
+    """Write a logical backup to files for psql and pg_restore. This needs an agent's file or --dir, but no cluster."""
+    from holdfast.backup.catalog import read_backups
+    from holdfast.backup.logical import fetch_dumps
+    from holdfast.backup.rules import find_backup
+
+    async def run(repository: Repository) -> list[Path]:
+        entry = find_backup(await read_backups(repository), label)
+        if entry.is_physical:
+            raise ConfigurationError(f"{label} is a physical backup: use `holdfast restore`")
+        return await fetch_dumps(repository.store, entry.backup, directory, _ProgressPrinter())
+
+    paths = _use_repository(cluster_id, run)
+    if as_json:
+        print_json({"label": label, "files": list(map(str, paths))})
+        return
+    for path in paths:
+        echo(f"wrote {path}")
+    echo("Load the roles with psql --file globals.sql, and then each database with pg_restore --create.")
+
+
+class _ProgressPrinter:
+    """Prints each phase, and its progress every few seconds, on standard error."""
+
+    def __init__(self) -> None:
+        self._print = StepPrinter(err=True)
+        self._phase, self._printed_s = "", 0.0
+
+    def __call__(self, phase: str, fraction: float | None) -> None:
+        if phase != self._phase or time.monotonic() - self._printed_s >= _PROGRESS_INTERVAL_S:
+            self._phase, self._printed_s = phase, time.monotonic()
+            self._print(phase[:1].lower() + phase[1:] + (f": {100 * fraction:.0f} %" if fraction else ""))
+
+
+def _follow(operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) -> T:
+    try:
+        return run_with_cluster(lambda cluster: operation(cluster, _ProgressPrinter()))
+    except KeyboardInterrupt as interrupt:
+        hint = "a job that has started continues. Follow it with the same command, or run `holdfast backup cancel`"
+        interrupt.add_note(expand_commands(hint))
+        raise
+
+
+def _use_repository(cluster_id: str | None, operation: Callable[[Repository], Awaitable[T]]) -> T:
+    from holdfast.backup.catalog import open_cluster
+
+    settings = read_node_settings()
+    if settings is None:
+        raise ConfigurationError("the selected file does not describe the repository: use an agent's file as --config")
+
+    async def run() -> T:
+        async with open_cluster(settings.backup, settings.cluster.name, cluster_id) as repository:
+            return await operation(repository)
+
+    return run_async(run())
+
+
+def _report(record: JsonRecord, as_json: bool, *lines: str) -> None:
+    if as_json:
+        print_json(json.loads(record.to_json()))
+    else:
+        for line in lines:
+            echo(expand_commands(line))
+
+
+def _format_listing(listing: BackupListing) -> Iterator[str]:
+    yield f"repository  {listing.repository}" + (f" ({listing.engine})" if listing.backups else "")
+    if not listing.backups:
+        yield "There is no backup: run `holdfast backup create`"
+    else:
+        rows = [("label", "type", "finished", "size", "stored", "state")]
+        for entry in listing.backups:
+            record = entry.backup
+            sizes = format_bytes(record.size_bytes), format_bytes(record.stored_bytes)
+            rows.append((record.label, record.kind, format_timestamp(record.finished_ms), *sizes, _format_state(entry)))
+        widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
+        yield from ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    yield from (f"incomplete  {label} (running or interrupted)" for label in listing.incomplete)
+    yield from (f"recoverable {_format_window(window)}" for window in listing.windows)
+    if listing.problem is not None or (not listing.windows and any(entry.is_physical for entry in listing.backups)):
+        yield f"NOT RECOVERABLE: {listing.problem or 'every physical backup has failed its test or lacks WAL'}"
+
+
+def _format_state(entry: ListedBackup) -> str:
+    test = entry.verification
+    if test is None:
+        return entry.state
+    return f"{entry.state} {format_timestamp(test.finished_ms)}" + (f": {test.error}" if test.error else "")
+
+
+def _format_window(window: WindowBounds) -> str:
+    end = f"LSN {window.end_lsn}" if window.end_ms is None else format_timestamp(max(window.start_ms, window.end_ms))
+    gap = "" if window.missing_segment is None else f", where {window.missing_segment} is missing"
+    return f"from {format_timestamp(window.start_ms)} to {end}{gap}"
+
+
+def format_backup_status(status: ClusterStatus) -> Iterator[str]:
+    """Yield the lines of ``holdfast status`` about backups."""
+    backups = status.backups
+    if backups is None:
+        return
+    if backups.newest is None:
+        yield expand_commands("none: run `holdfast backup create`")
+    else:
+        record = backups.newest.backup
+        yield f"newest: {record.label} ({record.kind}, {format_timestamp(record.finished_ms)}), {backups.newest.state}"
+        yield from (f"recoverable {_format_window(window)}" for window in backups.windows)
+        if not backups.windows and backups.newest.is_physical:
+            yield expand_commands("NOT RECOVERABLE: see `holdfast backup list`")
+    if backups.archive_lag_bytes is not None:
+        age = "" if backups.archive_lag_ms is None else f", {format_duration(backups.archive_lag_ms)}"
+        yield f"archive lag: {format_bytes(backups.archive_lag_bytes)}{age}"
+    if backups.restore_duration_ms is not None:
+        yield f"the last successful test restore took {format_duration(backups.restore_duration_ms)}"
+    yield from (f"running: {job}" for job in backups.jobs)
