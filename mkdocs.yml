@@ -74,7 +74,7 @@ nav:
   - Internals:
       - internals/protocol.md
       - internals/proxy.md
-      - internals/replication-gate.md
+      - internals/replication-connections.md
       - internals/simulator.md
       - internals/drills.md
       - internals/benchmarks.md

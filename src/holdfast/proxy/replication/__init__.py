@@ -1,1 +1,1 @@
-"""Replication connections, whose output is held until the quorum has its WAL (docs/internals/replication-gate.md)."""
+"""Replication connections, whose output waits for the quorum (docs/internals/replication-connections.md)."""

@@ -24,7 +24,7 @@ from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX
 from holdfast.proxy.pool.server_connection import ServerConnection, send_cancel
 from holdfast.proxy.protocol.session_state import ReplayStep
-from holdfast.proxy.replication.gate import ReplicationGate
+from holdfast.proxy.replication.output_queue import OutputQueue
 from holdfast.proxy.replication.sampler import QuorumLsnError, QuorumLsnSampler
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.system.tasks import cancel_and_wait
@@ -103,7 +103,7 @@ class ReplicationSessions:
         sessions, now_s = list(self), time.monotonic()
         return {
             "connections": len(sessions),
-            "held_bytes": sum(session.gate.held_bytes for session in sessions),
+            "held_bytes": sum(session.queue.held_bytes for session in sessions),
             "held_ms": max((1000 * (now_s - (session.waiting_since_s or now_s)) for session in sessions), default=0),
         }
 
@@ -113,7 +113,7 @@ class ReplicationSessions:
 
 
 class ReplicationSession:
-    """Relay between a client and a walsender. The server's output passes through a `ReplicationGate`."""
+    """Relay between a client and a walsender. The server's output passes through an `OutputQueue`."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class ReplicationSession:
     ) -> None:
         self._endpoint, self._sampler, self._client = sessions.endpoint, sessions.sampler, client
         self.server, self.login, self.process_id, self.cancel_key = server, login, process_id, cancel_key
-        self.gate = ReplicationGate()
+        self.queue = OutputQueue()
         self.has_ended = False
         self._decoder = FrameDecoder(frozenset((m.COPY_DATA, m.QUERY)))
         self._start_lsn = 0
@@ -138,7 +138,7 @@ class ReplicationSession:
 
     @property
     def waiting_since_s(self) -> float | None:
-        return self.gate.held_since_s
+        return self.queue.held_since_s
 
     def start(self) -> asyncio.Task[None]:
         """Begin to relay, and return the task that runs until the session ends."""
@@ -164,10 +164,10 @@ class ReplicationSession:
 
     def on_server_data(self, data: bytes) -> None:
         try:
-            self._deliver(self.gate.receive(data, time.monotonic()))
+            self._deliver(self.queue.receive(data, time.monotonic()))
         except ProtocolViolationError as violation:
             self.server.abort(str(violation))
-        if self.gate.held_bytes:
+        if self.queue.held_bytes:
             self._has_work.set()
 
     def on_client_lost(self) -> None:
@@ -175,8 +175,8 @@ class ReplicationSession:
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         text = f"terminating replication connection because the connection to {server.target.node} was lost"
-        report = self.gate.fatal_error or m.fatal("08006", text, detail=reason, hint=_RESUME_HINT)
-        self.terminate(None if self.gate.fatal_error and not self.gate.held_bytes else report)
+        report = self.queue.fatal_error or m.fatal("08006", text, detail=reason, hint=_RESUME_HINT)
+        self.terminate(None if self.queue.fatal_error and not self.queue.held_bytes else report)
 
     def on_client_backpressure(self, is_backlogged: bool) -> None:
         self._is_client_backlogged = is_backlogged
@@ -194,15 +194,15 @@ class ReplicationSession:
         if self._task is not None:
             self._task.cancel()
         self.server.drop()
-        self._client.close(None if self.gate.is_inside_message else report)
+        self._client.close(None if self.queue.is_inside_message else report)
         self._client.abort()
         if report is not None:
-            user, discarded_bytes = self.login.user, self.gate.held_bytes
+            user, discarded_bytes = self.login.user, self.queue.held_bytes
             log.info("replication.terminated", user=user, reason=report.text, discarded_bytes=discarded_bytes)
 
     def _fail(self, report: m.ErrorReport) -> None:
         """End the running command and the session. libpq's PQexec would report only the disconnection after FATAL."""
-        if not (self.gate.delivered.is_streaming or self.gate.is_inside_message):
+        if not (self.queue.delivered.is_streaming or self.queue.is_inside_message):
             self._client.write(replace(report, severity="ERROR").encode() + m.ready_for_query(m.IDLE))
             self._client.close()
         self.terminate(report)
@@ -213,7 +213,7 @@ class ReplicationSession:
         self._update_reading()
 
     def _update_reading(self) -> None:
-        self.server.pause_reading(self._is_client_backlogged or self.gate.held_bytes >= REPLICATION_HELD_BYTES_MAX)
+        self.server.pause_reading(self._is_client_backlogged or self.queue.held_bytes >= REPLICATION_HELD_BYTES_MAX)
         self._client.pause_reading(self._is_server_backlogged or bool(self._start_lsn))
 
     async def _run(self) -> None:
@@ -222,13 +222,13 @@ class ReplicationSession:
             while True:
                 await self._has_work.wait()
                 await self._sampler.pace()
-                self.gate.seal()
+                self.queue.seal()
                 start_lsn = self._start_lsn
                 progress = await self._sample()
-                self._deliver(self.gate.release(progress))
+                self._deliver(self.queue.release(progress))
                 if start_lsn:
                     self._check_start(progress.flush_lsn)
-                if not (self.gate.held_bytes or self._start_lsn):
+                if not (self.queue.held_bytes or self._start_lsn):
                     self._has_work.clear()
         except QuorumLsnError as error:
             text = "terminating replication connection because the quorum LSN is unknown"
@@ -269,6 +269,6 @@ class ReplicationSession:
         """Request replies, which keep both ends from timing out during a hold and show that the client is reading."""
         while True:
             await asyncio.sleep(_TIMEOUTS.replication_keepalive_interval_ms / 1000)
-            state = self.gate.delivered
-            if state.is_streaming and not (self.gate.is_inside_message or self._is_client_backlogged):
+            state = self.queue.delivered
+            if state.is_streaming and not (self.queue.is_inside_message or self._is_client_backlogged):
                 self._client.write(build_keepalive(state.keepalive_lsn, time.time()))

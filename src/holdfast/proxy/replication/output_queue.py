@@ -42,7 +42,7 @@ class _Chunk:
     """A sample has been requested, which does not cover later messages."""
 
 
-class ReplicationGate:
+class OutputQueue:
     """Queue of one connection's output. Call `seal`, then request a sample, and pass the result to `release`."""
 
     def __init__(self) -> None:

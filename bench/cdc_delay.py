@@ -1,12 +1,12 @@
-"""Benchmark of the delay that the proxy's replication gate adds to change data capture.
+"""Benchmark of the delay that the proxy adds to change data capture.
 
-    python bench/cdc_gate.py [--seconds 10] [--rates 50 500] [--output FILE]
+    python bench/cdc_delay.py [--seconds 10] [--rates 50 500] [--output FILE]
 
 Creates a temporary cluster of three nodes. A writer commits single rows on the primary at each rate, while two
 pg_recvlogical processes receive them: one directly, and one through the proxy. Reported for each rate are the time by
-which the second receives a commit after the first ("gate"), and after the writer has received the acknowledgement
+which the second receives a commit after the first ("added"), and after the writer has received the acknowledgement
 ("after_ack"). The first includes the wait for a synchronous standby. Exits with status 1 if the 99th percentile of
-"gate" exceeds 10 ms.
+"added" exceeds 10 ms.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ async def consume(cluster: LocalCluster, dsn: str, slot: str) -> AsyncIterator[T
 
 async def write(writer: psycopg.AsyncConnection, rate: int, seconds: float, consumers: tuple[Times, ...]) -> Times:
     """Commit rows at random intervals, wait until the consumers have them, and return the acknowledgement times."""
-    acknowledged, due_s = {}, time.monotonic()
+    acknowledged: Times = {}
+    due_s = time.monotonic()
     number, until_s = max(consumers[0], default=0), due_s + seconds
     while time.monotonic() < until_s or len(acknowledged) < 2:
         number += 1
@@ -99,18 +100,18 @@ async def measure(cluster: LocalCluster, rates: list[int], seconds: float) -> li
     proxy_dsn = cluster.dsn(cluster.file.ports.write, "postgres", "superuser", "app")
     async with await psycopg.AsyncConnection.connect(direct_dsn, autocommit=True) as writer:
         await writer.execute("CREATE TABLE changes (n int)")
-        for slot in ("direct", "gated"):
+        for slot in ("direct", "proxied"):
             await writer.execute("SELECT pg_create_logical_replication_slot(%s, 'test_decoding')", (slot,))
-        async with consume(cluster, direct_dsn, "direct") as direct, consume(cluster, proxy_dsn, "gated") as gated:
-            await write(writer, 100, 1.0, (direct, gated))
+        async with consume(cluster, direct_dsn, "direct") as direct, consume(cluster, proxy_dsn, "proxied") as proxied:
+            await write(writer, 100, 1.0, (direct, proxied))
             for rate in rates:
-                acknowledged = await write(writer, rate, seconds, (direct, gated))
+                acknowledged = await write(writer, rate, seconds, (direct, proxied))
                 results.append(
                     {
                         "commits": len(acknowledged),
                         "commits_per_s": round(len(acknowledged) / seconds),
-                        "gate": summarize(gated, direct, acknowledged),
-                        "after_ack": summarize(gated, acknowledged, acknowledged),
+                        "added": summarize(proxied, direct, acknowledged),
+                        "after_ack": summarize(proxied, acknowledged, acknowledged),
                     }
                 )
     return results
@@ -132,14 +133,14 @@ def main() -> int:
     arguments = parser.parse_args()
     console = Console(stderr=True)
     results = asyncio.run(run(arguments, console))
-    table = Table("commits/s", "commits", "gate p50, ms", "gate p99, ms", "after ack p50, ms", "after ack p99, ms")
+    table = Table("commits/s", "commits", "added p50, ms", "added p99, ms", "after ack p50, ms", "after ack p99, ms")
     for result in results:
-        figures = result["commits_per_s"], result["commits"], *result["gate"].values(), *result["after_ack"].values()
+        figures = result["commits_per_s"], result["commits"], *result["added"].values(), *result["after_ack"].values()
         table.add_row(*map(str, figures))
     console.print(table)
     if arguments.output is not None:
         arguments.output.write_text(json.dumps(results, indent=2) + "\n")
-    return 1 if any(result["gate"]["p99_ms"] > TARGET_P99_MS for result in results) else 0
+    return 1 if any(result["added"]["p99_ms"] > TARGET_P99_MS for result in results) else 0
 
 
 if __name__ == "__main__":

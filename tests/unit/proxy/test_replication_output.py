@@ -16,7 +16,7 @@ from holdfast.pgwire.replication import (
     get_replication_mode,
     read_logical_start_lsn,
 )
-from holdfast.proxy.replication.gate import ReplicationGate, StreamState
+from holdfast.proxy.replication.output_queue import OutputQueue, StreamState
 
 START = m.message(COPY_BOTH, b"\0\0\0")
 
@@ -31,51 +31,51 @@ def progress(flush_lsn: int, quorum_lsn: int) -> QuorumProgress:
 
 
 def test_sample_covers_only_the_messages_that_arrived_before_its_request() -> None:
-    gate = ReplicationGate()
-    assert gate.receive(START + change(b"a"), 1.0) == START
-    gate.seal()
-    assert gate.receive(change(b"b"), 2.0) == b""
-    assert gate.release(progress(100, 100)) == change(b"a")
-    assert (gate.held_bytes, gate.held_since_s) == (len(change(b"b")), 2.0)
+    queue = OutputQueue()
+    assert queue.receive(START + change(b"a"), 1.0) == START
+    queue.seal()
+    assert queue.receive(change(b"b"), 2.0) == b""
+    assert queue.release(progress(100, 100)) == change(b"a")
+    assert (queue.held_bytes, queue.held_since_s) == (len(change(b"b")), 2.0)
 
 
 def test_messages_keep_their_first_flush_lsn_while_the_quorum_lags() -> None:
-    gate = ReplicationGate()
+    queue = OutputQueue()
     for number, expected in enumerate((b"", b"", change(b"0"), change(b"1"))):
-        gate.receive(change(b"%d" % number), 0.0)
-        gate.seal()
-        assert gate.release(progress(100 + number, 98 + number)) == expected
+        queue.receive(change(b"%d" % number), 0.0)
+        queue.seal()
+        assert queue.release(progress(100 + number, 98 + number)) == expected
 
 
 def test_position_of_a_held_keepalive_is_not_repeated_to_the_client() -> None:
-    gate = ReplicationGate()
-    gate.receive(START + build_keepalive(50, 0.0), 0.0)
-    gate.seal()
-    gate.receive(build_keepalive(200, 0.0) + m.message(m.COPY_DONE), 0.0)
-    assert gate.delivered == StreamState(True, 0)
-    gate.release(progress(100, 100))
-    assert gate.delivered == StreamState(True, 50)
-    gate.seal()
-    gate.release(progress(200, 200))
-    assert not gate.delivered.is_streaming
+    queue = OutputQueue()
+    queue.receive(START + build_keepalive(50, 0.0), 0.0)
+    queue.seal()
+    queue.receive(build_keepalive(200, 0.0) + m.message(m.COPY_DONE), 0.0)
+    assert queue.delivered == StreamState(True, 0)
+    queue.release(progress(100, 100))
+    assert queue.delivered == StreamState(True, 50)
+    queue.seal()
+    queue.release(progress(200, 200))
+    assert not queue.delivered.is_streaming
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_fragmented_output_is_complete_and_is_held_only_between_messages(seed: int) -> None:
-    rng, gate = random.Random(seed), ReplicationGate()
+    rng, queue = random.Random(seed), OutputQueue()
     messages = [START, *(change(rng.randbytes(rng.choice((0, 50, BUFFERED_BYTES_MAX + 1)))) for _ in range(20))]
     stream, boundaries = b"".join(messages), {sum(map(len, messages[:i])) for i in range(len(messages) + 1)}
     position, delivered = 0, bytearray()
     while len(delivered) < len(stream):
         is_sampling, size = rng.random() < 0.5, rng.choice((3, 60, 100_000))
         if is_sampling:
-            gate.seal()
-        delivered += gate.receive(stream[position : position + size], 0.0)
+            queue.seal()
+        delivered += queue.receive(stream[position : position + size], 0.0)
         position += size
         if is_sampling:
-            delivered += gate.release(progress(1, rng.randrange(2)))
-        assert gate.is_inside_message is (len(delivered) not in boundaries)
-        assert not (gate.is_inside_message and gate.held_bytes)
+            delivered += queue.release(progress(1, rng.randrange(2)))
+        assert queue.is_inside_message is (len(delivered) not in boundaries)
+        assert not (queue.is_inside_message and queue.held_bytes)
     assert delivered == stream
 
 
