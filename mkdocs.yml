@@ -35,6 +35,7 @@ nav:
       - admin/configuration.md
       - admin/switchover.md
       - admin/membership.md
+      - admin/cdc.md
       - admin/backup.md
       - admin/security.md
       - admin/doctor.md

@@ -105,6 +105,9 @@ class RunningServer:
         query = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = ANY(%s)"
         await self.fetch(f"{query} AND slot_type = 'physical' AND NOT active", (list(names),))
 
+    async def drop_copied_slots(self, names: Sequence[str]) -> None:
+        await self.fetch("SELECT pg_drop_replication_slot(name) FROM unnest(%s::name[]) name", (list(names),))
+
     async def read_facts(self) -> ServerFacts:
         """Inspect the server without changing it. Raises `PostgresError` and OSError."""
         layout = self.instance.layout

@@ -17,6 +17,7 @@ from holdfast.adoption.queries import RunningServer, wait_until
 from holdfast.adoption.types import Plan, ServerFacts
 from holdfast.agent.config_service import COPY_FILE
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE
+from holdfast.cdc.queries import list_marked
 from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.config.settings import NodeSettings
 from holdfast.dcs.interface import Dcs
@@ -78,6 +79,10 @@ async def plan_release(settings: NodeSettings, server: RunningServer, dcs: Dcs) 
     if unused := [name for name in own if facts.is_standby or name in AGENT_SLOTS]:
         drop = partial(server.drop_unused_slots, unused)
         plan.add(f"drop replication slots {', '.join(unused)}, which only the agent advances", drop)
+    if facts.is_standby and (logical := list_marked(layout)):
+        drop_copies = partial(server.drop_copied_slots, logical)
+        plan.add(f"drop the copies of logical slots {', '.join(logical)}, which only the agent advances", drop_copies)
+        plan.notes.append("hot_standby_feedback remains on: turn it off in postgresql.conf unless queries need it")
     plan.notes += [f"replication slot {name} is kept for a standby that is down" for name in own if name not in unused]
     plan.add(
         "move the rule for role postgres on the Unix socket to the end of pg_hba.conf; reload",

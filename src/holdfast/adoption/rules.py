@@ -45,7 +45,7 @@ def check_server(facts: ServerFacts) -> list[str]:
         if facts.is_standby and facts.get_value(name)
     ]
     reasons += [
-        f"{name} is set, but Holdfast renames the standbys' slots and does not synchronize logical slots, so logical "
+        f"{name} is set, but Holdfast renames the standbys' slots and copies logical slots itself, so logical "
         "replication would stall or retain WAL: reset it, and drop the synchronized slots on the standbys"
         for name in ("synchronized_standby_slots", "sync_replication_slots")
         if name in facts.parameters and facts.get_value(name) not in ("", "off")

@@ -8,6 +8,7 @@ from typing import Any, Final
 from holdfast.api.openapi import Operation
 from holdfast.backup.summary import BackupListing
 from holdfast.backup.types import JobStatus
+from holdfast.cdc.types import SlotsReport
 from holdfast.config.policy import Policy
 from holdfast.doctor.types import HostFacts
 from holdfast.model.capture import CaptureManifest
@@ -55,6 +56,8 @@ OPERATIONS: Final = {
     ),
     "GET /host": Operation("Return the facts about the host that `holdfast doctor` checks.", response=HostFacts),
     "GET /hot": Operation("Return the list of blocks that standbys prewarm.", media_type="text/plain"),
+    "GET /slots": Operation("Return the logical slots. Only the primary's agent answers.", response=SlotsReport),
+    "POST /slots/sync": Operation("Exchange the state of the logical slots. Internal to the agents."),
     "GET /lost": Operation("List the node's reports of lost transactions.", response=list[LostTransactionReport]),
     "GET /lost/file": _describe_download("Download a file of lost rows."),
     "GET /captures": Operation("List the node's captures.", response=list[CaptureManifest]),
@@ -82,7 +85,7 @@ OPERATIONS: Final = {
     "GET /job": Operation("Return a job's progress or result.", {"id": "ID of the job."}, response=JobStatus),
     "DELETE /job": Operation("Cancel a job.", {"id": "ID of the job."}, response=JobStatus),
     "POST /outcomes": Operation("Resolve commit tokens. Internal to the proxies."),
-    "POST /switchover": _describe_request("Switch over. Optional keys: `target`, `dry_run`, `at_ms`, `cancel`."),
+    "POST /switchover": _describe_request("Switch over. Optional: `target`, `dry_run`, `force`, `at_ms`, `cancel`."),
     "POST /policy": _describe_request("Change the policy settings that the body names."),
     "POST /authorize": _describe_request("Confirm that the token has the operator right, and change nothing."),
     "POST /membership": _describe_request(

@@ -201,7 +201,7 @@ class Agent:
             self._wake.set()  # the standbys may just have stopped, as when a whole cluster is shut down
             while self._last_observation is o:  # noqa: ASYNC110 - the HA loop signals nothing
                 await asyncio.sleep(interval_s)
-            started, message = await self.control.switchover(None)
+            started, message = await self.control.switchover(None, force=True)
             log.info("shutdown.switchover" if started else "shutdown.no_switchover", reason=message)
         async with asyncio.timeout(switchover_timeout_ms(o) / 1000):
             while (state := self._dcs_cache.cluster_state) and state.switchover_target and not self.policy.paused:  # noqa: ASYNC110

@@ -222,18 +222,19 @@ class AgentApi:
     async def _handle_switchover(self, body: dict[str, Any]) -> ControlResult:
         to, at_ms, control = body.get("target"), body.get("at_ms"), self._backend.control
         field_types = {"target": (str, type(None)), "dry_run": (bool,), "cancel": (bool,), "at_ms": (int, type(None))}
+        field_types["force"], force = (bool,), bool(body.get("force"))
         if any(name not in field_types or not isinstance(value, field_types[name]) for name, value in body.items()):
             raise ConfigurationError(
-                'the body must be JSON such as {"target": "n2"}, optionally with "dry_run": true, '
+                'the body must be JSON such as {"target": "n2"}, optionally with "dry_run": true, "force": true, '
                 '"at_ms": 1795260000000 or "cancel": true'
             )
         if body.get("cancel"):
             return await control.cancel_scheduled_switchover()
         if body.get("dry_run"):
-            return control.dry_run_switchover(to)
+            return await control.dry_run_switchover(to, force=force)
         if at_ms is not None:
             return await control.schedule_switchover(PlannedSwitchover(to, at_ms))
-        return await control.switchover(to)
+        return await control.switchover(to, force=force)
 
     async def _handle_approve(self, body: dict[str, Any]) -> ControlResult:
         return await self._backend.control.approve()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol
@@ -72,6 +72,8 @@ class ClusterControl:
         self._event_log = event_log
         self._timeouts = timeouts
         self._last_observation = last_observation
+        self.list_slots_not_ready: Callable[[str], Awaitable[list[str]]] | None = None
+        """Describes the logical slots that a switchover to a node would lose. The slot service sets it."""
 
     def _record(self, kind: str, epoch: int, timestamp: HlcTimestamp, **detail: JsonValue) -> None:
         """Record an event with its requester, if any. ``timestamp`` must be taken before the change is visible."""
@@ -117,10 +119,12 @@ class ClusterControl:
         self,
         to: str | None,
         select_target: Callable[[Observation, str | None], tuple[str | None, str]] = select_switchover_target,
+        *,
+        force: bool = False,
     ) -> tuple[bool, str]:
-        """Start a switchover from this node to ``to``, or to the best standby if None."""
+        """Start a switchover to ``to``, or to the best standby if None. With ``force``, it may lose logical slots."""
         o = self._last_observation()
-        target, message = select_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
+        target, message = await self._select_target(o, to, select_target, force=force)
         if o is None or target is None or o.cluster_state is None:
             return False, message
         try:
@@ -142,6 +146,30 @@ class ClusterControl:
         self._dcs_cache.update_cluster_state(new_state, new_revision)
         return True, f"switching over to {target}: {message}"
 
+    async def _select_target(
+        self,
+        o: Observation | None,
+        to: str | None,
+        select_target: Callable[[Observation, str | None], tuple[str | None, str]],
+        *,
+        force: bool,
+    ) -> tuple[str | None, str]:
+        """Select a target, preferring one that has all logical slots."""
+        target, message = select_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
+        if o is None or o.cluster_state is None or target is None or target == o.node:
+            return target, message
+        if self.list_slots_not_ready is None or not (problems := await self.list_slots_not_ready(target)):
+            return target, message
+        for other, reason in (select_target(o, node) for node in o.cluster_state.data_nodes if to is None):
+            if other is not None and not await self.list_slots_not_ready(other):
+                return other, reason
+        if force:
+            return target, "; ".join((message, *problems))
+        return None, (
+            f"the switchover would lose logical slots: {'; '.join(problems)}. "
+            "Wait until `holdfast slots` shows them as ready, or use --force to lose them"
+        )
+
     async def _prepare_stop(self, epoch: int) -> None:
         """Shorten the outage: write dirty buffers, and announce the switchover so that proxies close idle sessions."""
         await self._server.checkpoint()
@@ -149,10 +177,10 @@ class ClusterControl:
         await asyncio.sleep(self._timeouts.switchover_notice_ms / 1000)
         await self._server.checkpoint()
 
-    def dry_run_switchover(self, to: str | None) -> tuple[bool, str]:
+    async def dry_run_switchover(self, to: str | None, *, force: bool = False) -> tuple[bool, str]:
         """Describe the steps of a switchover without changing anything."""
         o = self._last_observation()
-        target, message = select_switchover_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
+        target, message = await self._select_target(o, to, select_switchover_target, force=force)
         if o is None or target is None:
             return False, message
         return True, "\n".join((message, *describe_switchover_steps(o, target)))

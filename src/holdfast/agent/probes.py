@@ -117,6 +117,16 @@ class HttpPeerClient:
         except aiohttp.ClientError as error:
             raise OSError(str(error)) from error
 
+    async def exchange(self, api_url: str, path: str, body: bytes) -> bytes:
+        """Post ``body`` to a service's route, and return the response. Raises OSError or TimeoutError."""
+        timeout = aiohttp.ClientTimeout(total=self._timeouts.agent_statement_timeout_ms / 1000)
+        try:
+            async with self._get_session().post(build_api_url(api_url, path), data=body, timeout=timeout) as response:
+                response.raise_for_status()
+                return await response.read()
+        except aiohttp.ClientError as error:
+            raise OSError(str(error)) from error
+
     def _update_clock(self, response: aiohttp.ClientResponse) -> None:
         if (header := response.headers.get(CLOCK_HEADER)) is not None:
             try:

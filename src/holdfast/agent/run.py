@@ -38,6 +38,7 @@ from holdfast.backup import jobs
 from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
 from holdfast.backup.segments import build_segment_route
+from holdfast.cdc import service as cdc
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
@@ -95,7 +96,9 @@ async def run_node(
     warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token, tls=settings.tls))
     agent.cache_report = lambda: warmer.report
     backups = _create_backup_services(agent, instance, token)
+    slots = _create_slot_service(agent, instance, token, configuration)
     services = (
+        slots,
         *backups,
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
@@ -112,7 +115,7 @@ async def run_node(
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
     routes = build_service_routes(
-        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups
+        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots
     )
     try:
         api = AgentApi(
@@ -146,6 +149,17 @@ def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> 
     return _BackupServices(job_runner, archiver, service)
 
 
+def _create_slot_service(
+    agent: Agent, instance: Instance, token: Tokens, configuration: config_service.ConfigService
+) -> cdc.SlotService:
+    client = HttpPeerClient(agent.settings.timeouts, token, tls=agent.settings.tls)
+    report = partial(agent.findings.replace, "logical slots")
+    restart = partial(configuration.restarts.request, "standby")
+    service = cdc.SlotService(agent, instance, client, lambda: agent.observation, report, restart)
+    agent.control.list_slots_not_ready = service.list_not_ready
+    return service
+
+
 def _create_node_dependencies(
     settings: NodeSettings, dcs: Dcs, token: Tokens, server: Server, collector: CaptureCollector
 ) -> AgentDependencies:
@@ -175,6 +189,7 @@ def build_service_routes(
     warmer: prewarm.PrewarmService | None = None,
     configuration: config_service.ConfigService | None = None,
     backups: _BackupServices | None = None,
+    slots: cdc.SlotService | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     if isinstance(settings, NodeSettings):
@@ -202,6 +217,7 @@ def build_service_routes(
         build_quorum_lsn_route(instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),
+        *cdc.build_routes(slots),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),

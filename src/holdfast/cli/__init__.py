@@ -44,6 +44,7 @@ _COMMANDS = {
     "resume": "holdfast.cli.policy:resume",
     "rules": "holdfast.cli.rules:rules",
     "sim": "holdfast.cli.sim:sim",
+    "slots": "holdfast.cli.slots:slots",
     "status": "holdfast.cli.status:status",
     "supervise": "holdfast.cli.daemons:supervise",
     "switchover": "holdfast.cli.switchover:switchover",

@@ -35,13 +35,22 @@ def failover(ctx: click.Context, report_dir: Path, as_json: bool) -> None:
     The failover rules are applied to the agents' current reports; nothing is changed. Exit with status 1 if no standby
     could be promoted.
     """
+    from holdfast.cdc.operations import list_slots_at_risk
     from holdfast.ops.failover_check import read_forecast
 
-    forecast = run_with_cluster(lambda c: read_forecast(c, _estimate_from_drills(c, report_dir)))
+    async def read(cluster: ClusterClient) -> tuple[ClusterForecast, list[str]]:
+        return await read_forecast(cluster, _estimate_from_drills(cluster, report_dir)), await list_slots_at_risk(
+            cluster
+        )
+
+    forecast, slots = run_with_cluster(read)
     if as_json:
-        print_json(asdict(forecast))
+        print_json(asdict(forecast) | {"slots_not_ready": slots})
     else:
-        for line in _format_forecast(forecast):
+        slot_lines = (
+            ["", "Logical slots that a promotion would lose:", *(f"  {text}" for text in slots)] if slots else []
+        )
+        for line in (*_format_forecast(forecast), *slot_lines):
             echo(expand_commands(line))
     ctx.exit(0 if forecast.on_primary_loss.candidate is not None else EXIT_FAILED)
 

@@ -17,8 +17,11 @@ from holdfast.cli.output import StepPrinter, cluster_options, json_option, print
 @click.option("--dry-run", is_flag=True, help="Show the steps, or why the switchover would be refused.")
 @click.option("--at", "when", default=None, help="Schedule the switchover for HH:MM or an ISO 8601 time, and exit.")
 @click.option("--cancel", is_flag=True, help="Cancel the switchover scheduled with --at.")
+@click.option(
+    "--force", is_flag=True, help="Switch over even if logical slots are not ready on the target and are lost."
+)
 @json_option
-def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool, as_json: bool) -> None:
+def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool, force: bool, as_json: bool) -> None:
     """Switch the primary role to a standby. The proxy holds new statements until the switchover completes.
 
     A transaction that is still open after the drain timeout fails, as does a session whose state cannot be moved
@@ -29,6 +32,8 @@ def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool
 
     if sum((dry_run, when is not None, cancel)) > 1 or (cancel and target is not None):
         raise click.UsageError("--dry-run, --at and --cancel are mutually exclusive, and --cancel takes no --to.")
+    if force and (cancel or when is not None):
+        raise click.UsageError("--force applies only to an immediate switchover: omit --at and --cancel.")
     at = switching.parse_time(when, datetime.now(UTC)) if when is not None else None
     if cancel:
         _print_result(as_json, run_with_cluster(switching.cancel_switchover))
@@ -36,22 +41,22 @@ def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool
         planned = run_with_cluster(lambda cluster: switching.schedule_switchover(cluster, target, at))
         _print_result(as_json, planned, at=at.isoformat())
     elif dry_run:
-        lines = run_with_cluster(lambda cluster: switching.dry_run_switchover(cluster, target))
+        lines = run_with_cluster(lambda cluster: switching.dry_run_switchover(cluster, target, force=force))
         if as_json:
             print_json({"ok": True, "dry_run": True, "message": lines[0], "steps": lines[1:]})
         else:
             click.echo("\n".join(lines))
     else:
-        _switch_over(target, as_json)
+        _switch_over(target, force, as_json)
 
 
-def _switch_over(target: str | None, as_json: bool) -> None:
+def _switch_over(target: str | None, force: bool, as_json: bool) -> None:
     from holdfast.ops.switchover import switch_over
 
     steps = StepPrinter(quiet=as_json)
     steps(f"requesting a switchover to {target or 'the most suitable standby'}")
     started_at = time.monotonic()
-    message = run_with_cluster(lambda cluster: switch_over(cluster, target))
+    message = run_with_cluster(lambda cluster: switch_over(cluster, target, force=force))
     if as_json:
         duration_ms = round((time.monotonic() - started_at) * 1000)
         print_json({"ok": True, "message": message, "duration_ms": duration_ms})

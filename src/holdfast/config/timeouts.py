@@ -209,6 +209,24 @@ class Timeouts(Section):
     """Interval at which the primary's agent checks for new deadlocks."""
     prewarm_interval_ms: ClassVar[int] = 60_000
     """Interval between comparisons of buffer caches for prewarming. A scan takes about 1 s per 8 GB."""
+    slot_sample_interval_ms: ClassVar[int] = 500
+    """Interval at which the primary's agent samples the logical slots."""
+    slot_sync_interval_ms: ClassVar[int] = 900
+    """Minimum interval at which a standby advances its copies of the logical slots."""
+    slot_report_timeout_ms: ClassVar[int] = 5000
+    """Age at which a standby's report of its copies is no longer trusted."""
+    slot_creation_timeout_ms: ClassVar[int] = 30_000
+    """Time that a standby waits for the consumer to reach a new copy, before it restarts to load the slot's files."""
+    slot_ready_timeout_ms: ClassVar[int] = 60_000
+    """Time that a standby may take to copy a logical slot before a warning is raised."""
+    slot_restart_interval_ms: ClassVar[int] = 300_000
+    """Delay before a standby restarts again for a logical slot that the previous restart did not make ready."""
+    slot_promotion_timeout_ms: ClassVar[int] = 500
+    """Time that dropping unusable copies of logical slots may delay a promotion."""
+    consumer_silence_timeout_ms: ClassVar[int] = 3000
+    """Time after which a consumer that has disconnected, or that used to reply frequently, counts as stalled."""
+    consumer_confirm_timeout_ms: ClassVar[int] = 60_000
+    """Time after which a consumer that confirms nothing counts as stalled."""
     index_advice_timeout_ms: ClassVar[int] = 5000
     """Time for planning a repeatedly cancelled statement to suggest an index."""
     consistency_stall_timeout_ms: ClassVar[int] = 30_000

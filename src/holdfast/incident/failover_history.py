@@ -311,6 +311,8 @@ _FAILOVER_TEMPLATES = {
     "archive.incomplete": "lacks WAL segments from {first} to {last}, which archive_command may not have archived",
     "archive.skipped": "stopped offering {file} to archive_command, which refused it twice while accepting other "
     "files: check that the archive has it",
+    "slots.restart": "restarts its standby to load logical slots: {slots}",
+    "slots.gap_cleared": "cleared the gap of logical slot {slot}{requested_by}",
     "cache.cold": "cannot prewarm its cache: {reason}",
     "ramp.requested": "received a ramp request{requested_by}: {action}",
     "wal.analyzed": "found {transactions} transactions ({lost_bytes} bytes of WAL) after the divergence point "

@@ -26,6 +26,7 @@ class DcsKeys:
         self.policy = f"{self.prefix}policy"
         self.config = f"{self.prefix}config"
         self.rolling_restart = f"{self.prefix}rolling-restart"
+        self.logical_slots = f"{self.prefix}logical-slots"
         self.lease = f"{self.prefix}leader-lease"
         self.planned_switchover = f"{self.prefix}planned-switchover"
         self.approval = f"{self.prefix}approval"

@@ -20,20 +20,22 @@ from holdfast.model.scheduled_switchover import PlannedSwitchover
 _TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
 
 
-async def switch_over(cluster: ClusterClient, target: str | None) -> str:
-    """Switch over to ``target`` or the most suitable standby, wait for completion, and describe the result."""
+async def switch_over(cluster: ClusterClient, target: str | None, *, force: bool = False) -> str:
+    """Switch over to ``target`` or the most suitable standby, wait for completion, and describe the result.
+
+    With ``force``, logical slots that are not ready on the target are lost.
+    """
     _check_target(cluster, target)
     cluster_state = await _require_serving(cluster)
-    await _request_switchover(cluster, cluster_state, {"target": target})
+    await _request_switchover(cluster, cluster_state, {"target": target} | ({"force": True} if force else {}))
     return await _wait_for_switchover(cluster, cluster_state, target)
 
 
-async def dry_run_switchover(cluster: ClusterClient, target: str | None) -> list[str]:
+async def dry_run_switchover(cluster: ClusterClient, target: str | None, *, force: bool = False) -> list[str]:
     """Return the steps that a switchover would take."""
     _check_target(cluster, target)
-    return (
-        await _request_switchover(cluster, await _require_serving(cluster), {"target": target, "dry_run": True})
-    ).splitlines()
+    body = {"target": target, "dry_run": True} | ({"force": True} if force else {})
+    return (await _request_switchover(cluster, await _require_serving(cluster), body)).splitlines()
 
 
 async def schedule_switchover(cluster: ClusterClient, target: str | None, at: datetime) -> str:

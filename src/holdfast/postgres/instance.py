@@ -9,7 +9,7 @@ import pwd
 import shutil
 import signal
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -96,6 +96,10 @@ class Instance:
         """The last postmaster that was found in a smart shutdown."""
         self.restart_pid: int | None = None
         """The postmaster of a standby that the operator wants restarted."""
+        self.before_standby_start: Callable[[], None] | None = None
+        """Blocking function that changes the data directory while the server is stopped."""
+        self.before_promotion: Callable[[], Awaitable[None]] | None = None
+        """Coroutine function that limits its own duration and raises nothing."""
         self.promoted_externally = False
         """The result of `is_promoted_externally` at the last `inspect_data_dir`."""
         self.log_cursor: ServerLogCursor | None = None
@@ -548,6 +552,8 @@ class Instance:
         if standby:
             write_durably(data_dir / "standby.signal", b"", self.user)
             record_standby(self.layout)
+            if self.before_standby_start is not None:
+                self.before_standby_start()
         else:
             clear_record(self.layout)
             remove_durably(data_dir / "standby.signal")

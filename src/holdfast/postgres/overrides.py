@@ -32,7 +32,7 @@ async def find_restart_reason(instance: Instance, *, replay_paused: bool, deadli
     if instance.smart_shutdown_pid is not None and instance.smart_shutdown_pid == instance.postmaster_pid:
         return "it refuses new connections, and its smart shutdown cannot end while Holdfast is connected"
     if instance.startup_settings is None:
-        names = [*RECOVERY_PARAMETERS, *_CONFIG_FILES, "data_directory"]
+        names = [*RECOVERY_PARAMETERS, *_CONFIG_FILES, "data_directory", "wal_level"]
         rows = await instance.get_session("poll").fetch(_STARTUP_SETTINGS_QUERY, (names,), deadline_ms=deadline_ms)
         values = {name: value for name, value, _ in rows}
         if instance.is_adopted:

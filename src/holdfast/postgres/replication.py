@@ -51,9 +51,12 @@ SELECT CASE WHEN state = 'active' THEN pg_cancel_backend(pid) ELSE pg_terminate_
 """
 """This includes the agent's own sessions, since inspecting a large buffer cache takes seconds."""
 _SLOTS_QUERY = f"""
-SELECT slot_name, coalesce(wal_status, 'lost') = 'lost', active FROM pg_replication_slots
+SELECT slot_name, coalesce(wal_status, 'lost') = 'lost'
+                  OR (pg_is_in_recovery() AND coalesce(xmin, catalog_xmin) IS NOT NULL), active
+  FROM pg_replication_slots
  WHERE slot_type = 'physical' AND slot_name LIKE 'holdfast\\_%' AND NOT starts_with(slot_name, '{ARCHIVE_SLOT}')
 """
+"""A former primary's slots keep the standbys' last feedback, which it would pass on to its primary forever."""
 _TERMINATE_LOGICAL_WALSENDERS_QUERY = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_get_wal_senders()
  WHERE pid IN (SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical')
@@ -209,6 +212,8 @@ async def promote(instance: Instance, epoch: int) -> None:
         raise PostgresError(
             f"cannot promote: synchronous_standby_names is {poll.synchronous_names!r}, which is not the barrier"
         )
+    if instance.before_promotion is not None:
+        await instance.before_promotion()
     ((archiving,),) = await session.fetch("SELECT current_setting('archive_mode') <> 'off'")
     try:
         written = await asyncio.to_thread(

@@ -491,7 +491,7 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
     [
         "status", "events", "check failover", "check consistency", "capture list", "incident list", "incident verify",
         "incident export --everything", "index list", "index drop-invalid", "lost show", "outcome 3", "policy show",
-        "quarantine list", "ramp show", "resume", "switchover --dry-run", "up",
+        "quarantine list", "ramp show", "resume", "slots", "switchover --dry-run", "up",
     ],
 )  # fmt: skip
 def test_json_option_prints_only_json_on_stdout(running: Running, command: str) -> None:

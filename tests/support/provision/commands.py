@@ -10,6 +10,7 @@ ROUTINE = (
     ("status", "health +ok"),
     ("doctor", "etcd: \\d+ passed"),
     ("check failover", "pg-prod-0"),
+    ("slots", "has no logical slots"),
     ("check consistency", "pg-prod-0"),
     ("policy set objective_rto_ms=20000", "policy changed"),
     ("policy show", "objective_rto_ms.*20,?000"),

@@ -13,6 +13,7 @@ from typing import Final
 import psycopg
 
 from holdfast.api.client import ClusterClient
+from holdfast.cdc.operations import read_slots
 from holdfast.config.settings import parse_client_settings
 from holdfast.drill.adoption.hosts import HOLDFAST, NODES, Hosts, open_hosts, wait_for
 from holdfast.drill.adoption.sources import HandBuiltCluster, PatroniCluster, SourceCluster
@@ -22,6 +23,7 @@ from holdfast.system.tasks import cancel_and_wait
 _WRITE_INTERVAL_S: Final = 0.01
 _HEALTHY_TIMEOUT_S: Final = 120
 _SLOTS_QUERY: Final = "SELECT slot_name FROM pg_replication_slots WHERE slot_name NOT LIKE 'holdfast%' ORDER BY 1"
+_ADVANCE_QUERY: Final = "SELECT end_lsn > '0/0' FROM pg_replication_slot_advance('changes', pg_current_wal_flush_lsn())"
 _TIMELINE_QUERY: Final = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 
 
@@ -130,14 +132,16 @@ class _Scenario:
                 ("failover", self._fail_over),
                 ("release", self._release),
             ):
-                pids = [hosts.read_postmaster_pid(node) for node in NODES]
+                pids = {node: hosts.read_postmaster_pid(node) for node in NODES}
                 self._writer.errors, self._writer.max_stall_s = [], 0.0
                 await perform()
                 await self._writer.wait_for_writes()
                 self._result.max_stall_ms[phase] = stall_ms = round(self._writer.max_stall_s * 1000)
                 self._report(f"{phase} complete; longest pause between writes: {stall_ms} ms")
                 if phase != "failover":  # no dry run announces a restart
-                    self._expect(f"postmasters after the {phase}", [*map(hosts.read_postmaster_pid, NODES)], pids)
+                    restarted = {node for node, pid in pids.items() if hosts.read_postmaster_pid(node) != pid}
+                    expected = await self._list_slot_restarts() if phase == "adoption" else set()
+                    self._expect(f"servers that restarted during the {phase}", restarted, expected)
                     self._expect(f"client errors during the {phase}", self._writer.errors, [])
                 await self._check_settings(phase)
             await self._restart_without_holdfast()
@@ -179,9 +183,24 @@ class _Scenario:
         state = await self._cluster.read_cluster_state()
         self._expect("epoch after the adoption", state and state.epoch, timeline)
         self._expect("slots of other users", await hosts.fetch(primary, _SLOTS_QUERY), ["backup", "changes"])
+        await self._wait_for_slot_copies()
         for node in NODES[1:]:
-            self._expect(f"slots of other users on {node}", await hosts.fetch(node, _SLOTS_QUERY), [])
+            self._expect(f"slots of other users on {node}", await hosts.fetch(node, _SLOTS_QUERY), ["changes"])
         await self._use_holdfast()
+
+    async def _wait_for_slot_copies(self) -> None:
+        """Advance the logical slot, as its consumer would, until both standbys have it."""
+
+        async def is_copied() -> bool:
+            await self._hosts.fetch(self._primary, _ADVANCE_QUERY)
+            return not (await read_slots(self._cluster)).list_not_ready()
+
+        await wait_for(is_copied, "the standbys to copy the logical slot")
+        await self._wait_until_healthy()
+
+    async def _list_slot_restarts(self) -> set[str]:
+        """Return the standbys that restarted to load the logical slot, as they must before PostgreSQL 16."""
+        return {event.source for event in await self._cluster.events() if event.kind == "slots.restart"}
 
     async def _use_holdfast(self) -> None:
         """Change parameters that the adoption preserved, advance the logical slot, and log in through a proxy."""
@@ -191,8 +210,7 @@ class _Scenario:
         proxy = await hosts.spawn("proxy.log", (*HOLDFAST, "proxy", "--config", directory / "proxy.toml"))
         await hosts.run_command(self._primary, "config", "set", *map("=".join, values.items()))
         self._source.settings |= values
-        advance = "SELECT end_lsn > '0/0' FROM pg_replication_slot_advance('changes', pg_current_wal_flush_lsn())"
-        self._expect("the logical slot advances", await hosts.fetch(self._primary, advance), [True])
+        self._expect("the logical slot advances", await hosts.fetch(self._primary, _ADVANCE_QUERY), [True])
         options = {"port": hosts.proxy_port, "sslmode": "verify-full", "sslrootcert": directory / "ca.crt"}
 
         async def can_query() -> bool:
@@ -235,6 +253,7 @@ class _Scenario:
         self._report(f"cloning {former} again, which needs the configuration in the primary's data directory")
         await self._hosts.run_command(self._primary, "node", "reinit", former)
         await self._wait_until_healthy()
+        await self._wait_for_slot_copies()
 
     async def _release(self) -> None:
         hosts = self._hosts
@@ -256,6 +275,9 @@ class _Scenario:
         agent = await hosts.start_command(self._primary, "agent")
         self._expect("the agent refuses to start", b"was released" in (await agent.communicate())[1], True)
         await hosts.wait_for_standbys(self._primary)
+        for node in NODES:
+            has_slot = "changes" in await hosts.fetch(node, _SLOTS_QUERY)
+            self._expect(f"{node} has the logical slot after the release", has_slot, node == self._primary)
 
     async def _restart_without_holdfast(self) -> None:
         """Check that commits need no standby, and that all servers start and replicate without Holdfast's files."""

@@ -1,0 +1,185 @@
+"""Logical slots on a real cluster: copies, switchovers, gaps and the command."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.cdc.operations import read_slots
+from holdfast.cdc.types import SlotsReport
+from holdfast.model.errors import HoldfastError
+from holdfast.ops.switchover import dry_run_switchover, switch_over
+from holdfast.sandbox.cluster import LocalCluster
+from tests.support.cli.runner import holdfast
+from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, other_node, wait_until_healthy
+from tests.support.e2e.health import wait_for_new_leader
+from tests.support.e2e.scenarios import wait_for_report
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+CREATE = "SELECT pg_create_logical_replication_slot('orders_cdc', 'test_decoding')"
+ADVANCE = "SELECT pg_replication_slot_advance('orders_cdc', pg_current_wal_flush_lsn())"
+NAMES = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' ORDER BY 1"
+
+
+@pytest.fixture(scope="module")
+def parameters() -> Mapping[str, str]:
+    return {"wal_level": "logical"}
+
+
+@pytest.fixture(autouse=True)
+async def _drop_slots(cluster: LocalCluster) -> AsyncIterator[None]:
+    await fetch(cluster, "DROP TABLE IF EXISTS orders; CREATE TABLE orders (id int)")
+    yield
+    await fetch(cluster, f"SELECT pg_drop_replication_slot(slot_name) FROM ({NAMES}) slots")
+
+
+async def fetch(cluster: LocalCluster, query: str, node: str | None = None, database: str = "app") -> list[Any]:
+    """Return the first column of a query on ``node``, by default the primary."""
+    async with await connect(cluster.superuser_dsn(node or await current_leader(cluster), database)) as connection:
+        cursor = await connection.execute(query.encode())
+        return [row[0] for row in await cursor.fetchall()] if cursor.description else []
+
+
+async def wait_for(condition: Callable[[], Awaitable[object]]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            with contextlib.suppress(HoldfastError, psycopg.OperationalError):  # a standby may be restarting
+                if await condition():
+                    return
+            await asyncio.sleep(0.1)
+
+
+async def wait_for_rows(cluster: LocalCluster, query: str, node: str, expected: list[Any]) -> None:
+    async def has_rows() -> bool:
+        return await fetch(cluster, query, node) == expected
+
+    await wait_for(has_rows)
+
+
+async def wait_for_slots(cluster: LocalCluster, wanted: Callable[[SlotsReport], object], *, step: str = "") -> None:
+    """Wait for a report, and meanwhile run the consumer's statement ``step``."""
+    last = None
+
+    async def is_wanted() -> object:
+        nonlocal last
+        if step:
+            await fetch(cluster, step)
+        return wanted(last := await read_slots(cluster))
+
+    try:
+        await wait_for(is_wanted)
+    except TimeoutError:
+        pytest.fail(f"timed out; the last report was {last}")
+
+
+def is_ready(report: SlotsReport) -> bool:
+    return bool(report.slots) and all(len(slot.ready_on) == 2 for slot in report.slots)
+
+
+async def switch_when_possible(cluster: LocalCluster, *, force: bool = False) -> None:
+    await wait_until_healthy(cluster)
+    await wait_for(lambda: dry_run_switchover(cluster, None, force=force))
+    await switch_over(cluster, None, force=force)
+
+
+async def read_orders(cluster: LocalCluster) -> list[int]:
+    changes = await fetch(cluster, "SELECT data FROM pg_logical_slot_peek_changes('orders_cdc', NULL, NULL)")
+    return [int(change.rpartition(":")[2]) for change in changes if change.startswith("table public.orders")]
+
+
+async def test_slot_follows_switchover_with_unconsumed_changes(cluster: LocalCluster) -> None:
+    await fetch(cluster, CREATE)
+    await wait_for_slots(cluster, is_ready, step=ADVANCE)
+    await fetch(cluster, "INSERT INTO orders VALUES (1)")
+    shown = await asyncio.to_thread(holdfast, "slots", "--dir", cluster.layout.root)
+    assert "orders_cdc  app" in shown.stdout
+    await switch_when_possible(cluster)
+    await fetch(cluster, "INSERT INTO orders VALUES (2)")
+    assert await read_orders(cluster) == [1, 2]
+    await wait_until_healthy(cluster)
+
+
+@pytest.mark.extended
+async def test_copied_files_decode_transaction_that_spans_the_restart_lsn(cluster: LocalCluster) -> None:
+    """At the slot's restart_lsn a transaction is running, so only the saved snapshot makes decoding consistent."""
+    leader = await current_leader(cluster)
+    for node in cluster.nodes:
+        await wait_for_rows(cluster, NAMES, node, [])
+    assert (await asyncio.to_thread(holdfast, "pause", "--dir", cluster.layout.root)).returncode == 0
+    await wait_for_report(cluster, leader, lambda report: report.goal_state == "paused")
+    await fetch(cluster, "SELECT pg_create_logical_replication_slot('orders_cdc', 'test_decoding', false, true)")
+    dsn = cluster.superuser_dsn(leader, "app")
+    async with await connect(dsn) as first, await connect(dsn) as second:
+        await first.execute("BEGIN; INSERT INTO orders VALUES (1)")
+        await fetch(cluster, "CHECKPOINT")  # writes a record of the running transactions
+        await second.execute("BEGIN; INSERT INTO orders VALUES (2)")
+        await first.execute("COMMIT")
+        for _ in range(2):
+            await fetch(cluster, "CHECKPOINT")
+            await fetch(cluster, "SELECT count(*) FROM pg_logical_slot_get_changes('orders_cdc', NULL, NULL)")
+        await second.execute("COMMIT")
+    await wait_for_slots(cluster, lambda report: str(report.list_not_ready()).count("cluster is paused") == 2)
+    assert (await asyncio.to_thread(holdfast, "resume", "--dir", cluster.layout.root)).returncode == 0
+    await wait_for_slots(cluster, is_ready)
+    await wait_until_healthy(cluster)
+    await cluster.kill_postgres(leader)
+    await wait_for_new_leader(cluster, leader)
+    assert await read_orders(cluster) == [2]
+    assert await fetch(cluster, "SELECT two_phase FROM pg_replication_slots WHERE slot_name = 'orders_cdc'") == [True]
+    await wait_for_slots(cluster, is_ready, step=ADVANCE)
+
+
+@pytest.mark.extended
+async def test_slot_that_is_not_ready_blocks_switchover_and_is_reported_as_gap(cluster: LocalCluster) -> None:
+    place, target = ("--dir", cluster.layout.root), other_node(cluster, await current_leader(cluster))
+
+    async def configure(statement: str) -> bool:
+        for node in cluster.nodes:
+            await fetch(cluster, statement, node)
+            await fetch(cluster, "SELECT pg_reload_conf()", node)
+        return True
+
+    await configure("ALTER SYSTEM SET hot_standby_feedback = off")
+    await fetch(cluster, CREATE)
+    await wait_for_slots(cluster, lambda r: str(r.list_not_ready()).count("hot_standby_feedback") == 2, step=ADVANCE)
+    await wait_until_healthy(cluster)
+    await wait_for(lambda: dry_run_switchover(cluster, target, force=True))
+    for command in (("switchover", "--to", target), ("switchover", "--dry-run"), ("check", "failover"), ("slots",)):
+        done = await asyncio.to_thread(holdfast, *command, *place)
+        assert 'slot "orders_cdc" is not ready on n' in done.stdout + done.stderr
+    assert (await asyncio.to_thread(holdfast, "switchover", "--force", "--to", target, *place)).returncode == 0
+    assert await fetch(cluster, NAMES) == []
+    await wait_for_report(cluster, target, lambda report: "slot_lost" in [f.code for f in report.findings])
+    await fetch(cluster, CREATE)
+    shown = await asyncio.to_thread(holdfast, "slots", "--json", *place)
+    assert (shown.returncode, [gap["name"] for gap in json.loads(shown.stdout)["gaps"]]) == (1, ["orders_cdc"])
+    assert (await asyncio.to_thread(holdfast, "slots", "--clear-gap", "orders_cdc", *place)).returncode == 0
+    await wait_for_slots(cluster, lambda report: not report.gaps)
+    await wait_for(lambda: configure("ALTER SYSTEM RESET hot_standby_feedback"))
+
+
+@pytest.mark.extended
+async def test_recreated_slot_replaces_copies_and_dropped_slots_release_everything(cluster: LocalCluster) -> None:
+    await fetch(cluster, "CREATE DATABASE other")
+    await fetch(cluster, "SELECT pg_create_logical_replication_slot('other_cdc', 'test_decoding')", database="other")
+    await fetch(cluster, CREATE)
+    await wait_for_slots(cluster, is_ready, step=ADVANCE)  # other_cdc has no consumer
+    await switch_when_possible(cluster)
+    await fetch(cluster, "DROP DATABASE other")
+    await fetch(
+        cluster, f"SELECT pg_drop_replication_slot('orders_cdc'); {CREATE.replace('test_decoding', 'pgoutput')}"
+    )
+    await wait_for_slots(cluster, lambda report: is_ready(report) and not report.gaps, step=ADVANCE)
+    for node in cluster.nodes:
+        await wait_for_rows(cluster, "SELECT plugin FROM pg_replication_slots WHERE datoid > 0", node, ["pgoutput"])
+    await fetch(cluster, "SELECT pg_drop_replication_slot('orders_cdc')")
+    for node in cluster.nodes:  # this includes the feedback that the former primary had received
+        held = "SELECT slot_name FROM pg_replication_slots WHERE coalesce(xmin, catalog_xmin) IS NOT NULL"
+        await wait_for_rows(cluster, held, node, [])
+    assert (await read_slots(cluster)).gaps == ()
