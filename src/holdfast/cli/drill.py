@@ -24,6 +24,7 @@ from holdfast.model.formatting import format_duration
 if TYPE_CHECKING:
     from holdfast.drill.adoption.scenario import AdoptionDrill, AdoptionResult
     from holdfast.drill.backup.context import BackupDrill, BackupDrillResult, RepositoryKind
+    from holdfast.drill.cdc.scenario import CdcDrill, CdcResult
     from holdfast.drill.results.archive import ArchiveEntry
     from holdfast.drill.scenario import Drill
 
@@ -44,12 +45,13 @@ def _load_catalogue() -> dict[str, Drill]:
     return CATALOGUE
 
 
-def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill]:
+def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill]:
     """Return the drills that build their own servers."""
     from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
+    from holdfast.drill.cdc.scenario import CDC_FAILOVER
 
-    return {**ADOPTION_DRILLS, **BACKUP_DRILLS}
+    return {**ADOPTION_DRILLS, **BACKUP_DRILLS, CDC_FAILOVER.name: CDC_FAILOVER}
 
 
 def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
@@ -150,14 +152,17 @@ def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryK
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.drill.adoption.scenario import run_adoption_drill
     from holdfast.drill.backup.context import BackupDrill, run_backup_drill
+    from holdfast.drill.cdc.scenario import CdcDrill, run_cdc_drill
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
     scenario = _load_scenarios()[name]
-    result: AdoptionResult | BackupDrillResult
+    result: AdoptionResult | BackupDrillResult | CdcResult
     if isinstance(scenario, BackupDrill):
         result = run_async(run_backup_drill(scenario, repository, drill_args.seed, steps))
+    elif isinstance(scenario, CdcDrill):
+        result = run_async(run_cdc_drill(steps))
     else:
         result = run_async(run_adoption_drill(scenario, steps))
     for problem in result.problems:

@@ -1,0 +1,1 @@
+"""The drill ``cdc-failover``: logical replication consumers across failovers."""
