@@ -22,14 +22,15 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import WalPosition
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
+from holdfast.postgres.wal.retention import AGENT_SLOTS
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
 STANDBY_DECODING_MAJOR: Final = 16
-_RESERVED_SLOTS: Final = 2
-"""Slots that copies leave unused: one for the rewind slot of a primary, and one for a new node."""
+_RESERVED_SLOTS: Final = len(AGENT_SLOTS)
+"""Slots that copies leave unused, because the agent needs them after a promotion."""
 _IDLE_FACTOR: Final = 4
 """Ratio of pause to work. Each advance decodes all WAL from the slot's ``restart_lsn`` again."""
 _UNDEFINED_FILE: Final = "58P01"
