@@ -118,21 +118,27 @@ async def run_node(
         settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots
     )
     try:
-        api = AgentApi(
-            settings.api,
-            token,
-            agent,
-            routes,
-            events=agent.event_log.counts,
-            clock=dcs.clock.tick,
-            read_token=_load_read_token(settings.api),
-            progress=server.commit_waits.sample,
-            feature_metrics=backups.service.render_metrics,
-        )
+        api = _create_node_api(agent, server, token, routes, backups)
         remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
         return await _run_until_stopped(process, api, remove_request, *(service.run for service in services))
     finally:
         await outcomes.close()
+
+
+def _create_node_api(
+    agent: Agent, server: Server, token: Tokens, routes: list[ServiceRoute], backups: _BackupServices
+) -> AgentApi:
+    return AgentApi(
+        agent.settings.api,
+        token,
+        agent,
+        routes,
+        events=agent.event_log.counts,
+        clock=agent.dcs.clock.tick,
+        read_token=_load_read_token(agent.settings.api),
+        progress=server.commit_waits.sample,
+        feature_metrics=backups.service.render_metrics,
+    )
 
 
 class _BackupServices(NamedTuple):
