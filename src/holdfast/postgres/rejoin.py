@@ -32,6 +32,7 @@ from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession
 from holdfast.postgres.startup_errors import NO_SPACE, ParametersTooLowError, classify_log_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.volumes import Volumes
+from holdfast.postgres.wal import archive_slots
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import format_history_name, parse_history, read_history
 from holdfast.system.files import remove_durably, write_durably
@@ -137,13 +138,16 @@ async def _run_rewind(
     progress("rewinding", 0.0)
     try:
         await run_in_thread(operator_files.protect_from_rewind, layout, instance.installation.major)
-        return await run_program(
+        slot_states = await run_in_thread(archive_slots.read_slot_states, layout)
+        result = await run_program(
             instance.installation,
             ["pg_rewind", "-D", str(layout.data_dir), "--source-server", conninfo, "-R", "-P"],
             instance.user,
             on_line=lambda line: _report_progress(progress, "rewinding", line),
             working_dir=layout.agent_dir,
         )
+        await run_in_thread(archive_slots.write_slot_states, layout, slot_states)
+        return result
     finally:
         await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
 

@@ -135,8 +135,8 @@ class BackupDrillContext:
             await self.s3.start()
             return
         path = Path(self.settings["repository"])
-        away = path.rename(path.with_name("unmounted"))
-        path.mkdir()
+        away = await asyncio.to_thread(path.rename, path.with_name("unmounted"))
+        await asyncio.to_thread(path.mkdir)
         yield
         away.rename(path)  # fails if a node has written below the mount point
 

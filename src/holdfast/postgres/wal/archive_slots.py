@@ -6,7 +6,10 @@ from dataclasses import dataclass
 
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.session import SuperuserSession
+from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT
+from holdfast.system.files import make_directory, write_durably
 
 SESSION = "archive"
 
@@ -46,3 +49,20 @@ class RetentionSlot:
 
     async def drop(self, session: SuperuserSession) -> None:
         await session.fetch(_DROP_QUERY, (self.name,))
+
+
+def read_slot_states(layout: InstanceLayout) -> dict[str, bytes]:
+    """Return the state files of a stopped server's retention slots, by slot name. Raises `OSError`."""
+    paths = {name: layout.data_dir / "pg_replslot" / name / "state" for name in (ARCHIVE_SLOT, ARCHIVE_COMMAND_SLOT)}
+    return {name: path.read_bytes() for name, path in paths.items() if path.is_file() and not path.is_symlink()}
+
+
+def write_slot_states(layout: InstanceLayout, states: dict[str, bytes]) -> None:
+    """Put the slots back after pg_rewind, which removes all slots but copies the source's unarchived WAL.
+
+    A new slot could not retain that WAL, because it starts at the last checkpoint. Raises `OSError`.
+    """
+    for name, state in states.items():
+        directory = layout.data_dir / "pg_replslot" / name
+        make_directory(directory, layout.owner)
+        write_durably(directory / "state", state, layout.owner)
