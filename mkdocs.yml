@@ -76,6 +76,7 @@ nav:
       - internals/protocol.md
       - internals/proxy.md
       - internals/replication-connections.md
+      - internals/archiving.md
       - internals/simulator.md
       - internals/drills.md
       - internals/benchmarks.md

@@ -193,7 +193,7 @@ class Archiver:
         if self._agent.epoch != epoch or not self._instance.running:  # one slow poll must not fail a backup
             raise NotPrimaryError(f"{self._instance.node} is no longer the primary: run the command again")
         error, since_ms = self._errors.get("archive", (None, 0))
-        if error is not None and monotonic_ms() - max(since_ms, began_ms) >= self._timeouts.archive_segment_wait_ms:
+        if error is not None and monotonic_ms() - max(since_ms, began_ms) >= 2 * self._timeouts.archive_segment_wait_ms:
             raise BackupError(f"could not archive WAL: {error}")
 
     def _get_cluster_id(self) -> str:

@@ -70,7 +70,7 @@ class Timeouts(Section):
     is this plus the time to upload a segment. A lag of three intervals raises an alarm."""
     archive_segment_wait_ms: int = Field(60_000, ge=1000, le=86_400_000)
     """Time that the primary waits for a node that is down and may have the only copy of an unarchived WAL segment.
-    Backups wait equally long for a failing archive."""
+    A backup waits twice as long for a failing archive."""
     slow_connect_threshold_ms: int = Field(500, ge=10, le=60_000)
     """Connection time above which the primary is reported as overloaded. This never causes a failover."""
     slow_commit_threshold_ms: int = Field(500, ge=10, le=60_000)

@@ -14,6 +14,7 @@ from holdfast.backup.archiver import Archiver
 from holdfast.backup.segments import build_segment_route
 from holdfast.config.settings import BackupSettings
 from holdfast.config.timeouts import Timeouts
+from holdfast.model.api_version import VERSION_HEADERS
 from holdfast.model.errors import DcsUnavailableError, PostgresError
 from holdfast.model.findings import HealthFinding
 from holdfast.postgres.server import Server
@@ -29,6 +30,10 @@ async def wait_until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(DEADLINE_S):
         while not condition():  # noqa: ASYNC110  # polling
             await asyncio.sleep(0.02)
+
+
+async def _add_version(request: web.Request, response: web.StreamResponse) -> None:
+    response.headers.update(VERSION_HEADERS)
 
 
 class ArchivingNode:
@@ -76,6 +81,7 @@ class ArchivingNode:
     async def _run(self) -> None:
         route, application = build_segment_route(self.archiver.find_local_wal), web.Application()
         application.router.add_get(f"/v1{route.path}", route.handler)
+        application.on_response_prepare.append(_add_version)
         runner = web.AppRunner(application)
         await runner.setup()
         try:

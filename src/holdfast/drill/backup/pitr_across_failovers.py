@@ -223,13 +223,12 @@ class _Scenario:
                 "xid": (str(commit.xid), commit.position),
                 "name": (f"after-{point}", point),
             }[kind]
-            yield (f"--target-{kind}", value), last_position
+            yield (f"--to-{kind}", value), last_position
         yield (), commits[-1].position
 
     async def _check_restore(self, options: tuple[str, ...], expected: list[Commit]) -> None:
         context, target = self._context, " ".join(options) or "the end of the archive"
-        async with context.restore(*options) as dsn:
-            actual = await read_commits(dsn)
+        actual = await context.restore(*options)
         missing, extra = set(expected) - set(actual), set(actual) - set(expected)
         context.report(f"restore to {target}: {len(actual)} commits, {len(missing)} missing, {len(extra)} unexpected")
         context.expect(f"missing and unexpected commits in the restore to {target}", (len(missing), len(extra)), (0, 0))
