@@ -136,14 +136,15 @@ class ArchiveWriter:
     async def _push_history(self, timeline: int) -> None:
         """Push a history file. PostgreSQL finds the latest timeline only if the skipped ones have a file too."""
         name = format_history_name(timeline)
-        if timeline == self.epoch or any(switch.timeline == timeline for switch in self._wal.history):
-            await self.repository.engine.push_wal(self._wal.directory / name)
-            return
-        path = self._spool_dir / name
+        engine, path = self.repository.engine, self._spool_dir / name
         try:
-            if not await self.repository.engine.fetch_wal(name, path):
+            if await engine.fetch_wal(name, path):  # after a forced promotion, it can differ from this node's file
+                return
+            if timeline == self.epoch or any(switch.timeline == timeline for switch in self._wal.history):
+                await engine.push_wal(self._wal.directory / name)
+            else:
                 await run_on_disk_thread(partial(path.write_text, build_placeholder(timeline)))
-                await self.repository.engine.push_wal(path)
+                await engine.push_wal(path)
         finally:
             await run_on_disk_thread(partial(path.unlink, missing_ok=True))
 
