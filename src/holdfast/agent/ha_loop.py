@@ -43,7 +43,7 @@ from holdfast.model import errors
 from holdfast.model.cluster_state import EpochPhase, Member, NodeRecord
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.event import Event
-from holdfast.model.node_report import CacheReport, NodeReport
+from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.system import systemd
 from holdfast.system.clock import monotonic_ms
@@ -115,8 +115,7 @@ class Agent:
         self.retries_first_start = False  # instead of exiting, if the settings or the host prevent it
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
-        self.extend_report: Callable[[NodeReport], NodeReport] = lambda report: report  # replaced by the archiver
-        self.cache_report: Callable[[], CacheReport | None] = lambda: None  # replaced by the prewarm service
+        self.report_extensions: list[Callable[[NodeReport], NodeReport]] = []  # filled by services
         self.pending_restart: Callable[[], tuple[str, ...]] = tuple  # replaced by the configuration service
         self.is_draining: Callable[[], bool] = bool  # replaced by the restart handler
         self._slot_manager = SlotManager(server, timeouts, self._peers, event_log, lambda: self._last_observation)
@@ -609,10 +608,12 @@ class Agent:
         health, identifier = self._health_monitor.get_health(), self._server.get_system_identifier()
         report = build_node_report(
             self.settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health,
-            identifier, self._isolation.description, self.cache_report(), self.findings.current,
+            identifier, self._isolation.description, self.findings.current,
         )  # fmt: skip
+        for extend in self.report_extensions:
+            report = extend(report)
         return replace(
-            self.extend_report(report),
+            report,
             pending_restart=self.pending_restart(),
             disk_low_bytes=self.settings.thresholds.disk_low_bytes,
         )

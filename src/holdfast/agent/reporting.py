@@ -11,7 +11,7 @@ from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState
 from holdfast.model.cluster_state import Member, NodeRecord, NodeState
 from holdfast.model.findings import HealthFinding
 from holdfast.model.node_health import NodeHealth
-from holdfast.model.node_report import CacheReport, NodeReport, ReplicaReport
+from holdfast.model.node_report import NodeReport, ReplicaReport
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 
 NO_INCARNATION = "00000000"
@@ -46,7 +46,6 @@ def build_node_report(
     health: NodeHealth | None,
     system_identifier: str | None,
     isolated: str | None = None,
-    cache: CacheReport | None = None,
     findings: tuple[HealthFinding, ...] = (),
 ) -> NodeReport:
     server = o.server if o is not None else ABSENT_SERVER
@@ -78,7 +77,6 @@ def build_node_report(
         wait_reason=executor.wait_reason,
         waiting_ms=_compute_wait_ms(executor, o),
         isolation_reason=isolated,
-        cache=cache,
         findings=findings,
         membership=o.membership if o is not None else None,
     )

@@ -94,7 +94,7 @@ async def run_node(
     outcomes = outcome.OutcomeService(agent, instance, lost_reports, token)
     advisor = IndexAdvisor(agent, instance)
     warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token, tls=settings.tls))
-    agent.cache_report = lambda: warmer.report
+    agent.report_extensions.append(warmer.extend_report)
     backups = _create_backup_services(agent, instance, token)
     slots = _create_slot_service(agent, instance, token, configuration)
     services = (
@@ -150,7 +150,7 @@ class _BackupServices(NamedTuple):
 def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> _BackupServices:
     job_runner = jobs.JobRunner(agent)
     archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, partial(agent.findings.replace, "archive"))
-    agent.extend_report = archiver.extend_report
+    agent.report_extensions.append(archiver.extend_report)
     service = backup.BackupService(agent, instance, archiver, job_runner, partial(agent.findings.replace, "backup"))
     return _BackupServices(job_runner, archiver, service)
 

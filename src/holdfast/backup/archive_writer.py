@@ -16,9 +16,9 @@ from holdfast.backup.types import BackupKind
 from holdfast.model.archive import ArchiveState, WalGap
 from holdfast.model.errors import BackupError
 from holdfast.model.lsn import Lsn
+from holdfast.postgres.archive_slots import SESSION
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import sample_quorum_progress
-from holdfast.postgres.wal.archive_slots import SESSION
 from holdfast.postgres.wal.timelines import build_placeholder, format_history_name
 from holdfast.postgres.wal.waldump_runner import run_waldump
 from holdfast.system.clock import monotonic_ms

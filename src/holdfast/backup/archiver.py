@@ -33,8 +33,8 @@ from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
+from holdfast.postgres.archive_slots import SESSION, RetentionSlot
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.wal.archive_slots import SESSION, RetentionSlot
 from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT
 from holdfast.security.tokens import Tokens
 from holdfast.system.clock import monotonic_ms

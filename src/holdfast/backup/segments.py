@@ -94,10 +94,9 @@ class SegmentFetcher:
         async with create_session(self.settings.tls, timeout) as session:
             for node, url in self.list_peers().items():
                 try:
-                    with await run_on_disk_thread(partial(target.open, "wb")) as file:
-                        async for chunk in AgentClient(session, url, self.tokens.headers).download(
-                            SEGMENT_PATH, target.name
-                        ):
+                    client = AgentClient(session, url, self.tokens.headers)
+                    with await run_on_disk_thread(lambda: target.open("wb")) as file:
+                        async for chunk in client.download(SEGMENT_PATH, target.name):
                             await asyncio.to_thread(file.write, chunk)
                 except HostEnvironmentError:
                     continue

@@ -21,7 +21,7 @@ from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisF
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.model.server_view import Upstream
 from holdfast.model.session_options import build_options
-from holdfast.postgres import operator_files, volumes
+from holdfast.postgres import archive_slots, operator_files, volumes
 from holdfast.postgres.config import BARRIER, RuntimeConfig, build_upstream_conninfo
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import WORK_DIR, read_system_identifier
@@ -32,7 +32,6 @@ from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession
 from holdfast.postgres.startup_errors import NO_SPACE, ParametersTooLowError, classify_log_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.volumes import Volumes
-from holdfast.postgres.wal import archive_slots
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import format_history_name, parse_history, read_history
 from holdfast.system.files import remove_durably, write_durably

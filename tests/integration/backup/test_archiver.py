@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import AsyncIterator
 
 import aiohttp
@@ -11,15 +10,15 @@ import pytest
 from holdfast.api.service import NotPrimaryError
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.model.archive import ArchiveState, WalGap
-from holdfast.model.cluster_state import Quorum
+from holdfast.model.cluster_state import NO_QUORUM, Quorum
 from holdfast.model.lsn import Lsn
 from holdfast.model.server_view import ServerStatus
-from holdfast.postgres.wal.archive_slots import RetentionSlot
+from holdfast.postgres.archive_slots import RetentionSlot
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT
 from holdfast.postgres.wal.timelines import build_placeholder
 from tests.support.backup.archiving import ArchivingCluster, ArchivingNode, open_archiving_cluster, wait_until
 from tests.support.postgres.fixtures import installation, lab, template
-from tests.support.postgres.lab import NO_QUORUM, PARAMETERS, Lab, ignore_progress
+from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = pytest.mark.live
@@ -159,8 +158,8 @@ async def test_different_copy_of_an_archived_segment_does_not_stop_the_successor
     name, _ = await finish_segment(lab, "a")
     await finish_segment(lab, "a")
     await lab.until_equal(old.server, new.server)
-    copy = shutil.copy(lab.data_dir("a") / "pg_wal" / name, lab.root / name)
-    copy.write_bytes(copy.read_bytes()[:-1] + b"x")
+    copy = lab.root / name
+    copy.write_bytes((lab.data_dir("a") / "pg_wal" / name).read_bytes()[:-1] + b"x")
     await repository.engine.push_wal(copy)
     await new.server.stop_streaming()
     await lab.replace(old.server, new.server)

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from holdfast.api.service import AgentContext, ServiceRoute
 from holdfast.model.errors import PostgresError
-from holdfast.model.node_report import CacheReport
+from holdfast.model.node_report import CacheReport, NodeReport
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import NoResponseError
 from holdfast.system.clock import monotonic_ms
@@ -55,6 +55,9 @@ class PrewarmService:
         """Missing-extension messages already recorded in the event log."""
         self.hot_blocks = ""
         self.report: CacheReport | None = None
+
+    def extend_report(self, report: NodeReport) -> NodeReport:
+        return report if self.report is None else replace(report, cache=self.report)
 
     async def run(self) -> None:
         try:
