@@ -386,22 +386,23 @@ class ActionExecutor(Coordinator):
 
     async def _create_cluster_state(self, action: a.CreateClusterState, rule: str, o: Observation) -> bool:
         system_id = self._server.get_system_identifier()
-        if o.member is None or o.cluster_id is None or system_id is None:
+        saved = self._state_store.current
+        if o.member is None or saved is None or system_id is None:
             raise PostgresError("could not read the new data directory")
         witnesses = self._settings.cluster.witnesses
         voters = (*(self._settings.cluster.nodes or (self._node,)), *witnesses)
         initial = LeaderConfiguration(o.member, 0, NO_QUORUM)
-        name = self._settings.cluster.name
+        name, cluster_id, epoch = self._settings.cluster.name, saved.cluster_id, saved.first_epoch
         new_state = ClusterState(
-            name, o.cluster_id, system_id, 1, EpochPhase.PROMOTING, o.member, voters, initial, witnesses=witnesses
+            name, cluster_id, system_id, epoch, EpochPhase.PROMOTING, o.member, voters, initial, witnesses=witnesses
         )
         timestamp = self._event_log.take_timestamp()
         revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), ABSENT_REVISION)
         self.bootstrapping = False
         if revision is not None:
-            await self._state_store.advance_epoch(1)
+            await self._state_store.advance_epoch(epoch)
             self._dcs_cache.update_cluster_state(new_state, revision)
-            self._event_log.record("cluster.created", 1, rule, timestamp=timestamp, node=self._node)
+            self._event_log.record("cluster.created", epoch, rule, timestamp=timestamp, node=self._node)
         return True
 
     async def _commit_configuration(self, action: a.CommitConfiguration, rule: str, o: Observation) -> bool:

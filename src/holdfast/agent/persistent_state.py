@@ -41,6 +41,8 @@ class PersistentState:
     membership: Membership | None = None
     replaced_incarnation: str | None = None
     """The incarnation of the data directory that a clone in progress will replace."""
+    first_epoch: int = 1
+    """The epoch with which this node creates the cluster: the timeline of its data directory, after a restore."""
 
 
 _STATE_ADAPTER = TypeAdapter(PersistentState)

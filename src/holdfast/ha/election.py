@@ -345,7 +345,7 @@ def detect_trigger(o: Observation, state: ClusterState) -> CoordinationTrigger:
                 return CoordinationTrigger.LEASE_ACTIVE
             return _check_phase_timeout(o, state)
         case EpochPhase.PROMOTING:
-            if state.epoch == 1:
+            if state.committed.epoch == 0:
                 return CoordinationTrigger.IDLE  # a new cluster has no other node to promote
             if o.leader_or_candidate != o.member and is_leader_suspected(o, state):
                 return CoordinationTrigger.LEADER_FAILED

@@ -51,7 +51,11 @@ def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
                 if prevote_blocker is None
                 else _merge_blockers(snapshot, majority_blocker, prevote_blocker)
             )
-    if state.phase is EpochPhase.PROMOTING and state.epoch == 1 and snapshot.reports.get(subject.node) is None:
+    if (
+        state.phase is EpochPhase.PROMOTING
+        and state.committed.epoch == 0
+        and snapshot.reports.get(subject.node) is None
+    ):
         message = f"{subject.node}, which is to be the first primary, does not answer"
         return FailoverBlocker(message, (subject.node,), format_restore_hint([subject.node]))
     return _find_prevote_blocker(snapshot)

@@ -293,7 +293,7 @@ _ALL = (
     NodeRule("bootstrap.initdb", "create the first data directory", lambda o: (Initialize(),)),
     NodeRule(
         "bootstrap.cluster-state",
-        "create the cluster state with this node as the candidate of epoch 1",
+        "create the cluster state with this node as the candidate of the first epoch",
         lambda o: (CreateClusterState(),),
         EpochPhase.PROMOTING,
     ),
