@@ -7,11 +7,9 @@ LSN into its ``pg_wal``.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import shutil
 from pathlib import Path
-from typing import Any
 
 import psycopg
 
@@ -20,11 +18,9 @@ from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.config import MAX_SOCKET_PATH_BYTES
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.layout import get_free_bytes
-from holdfast.postgres.process import Postmaster
 from holdfast.postgres.recovery_parameters import build_recovery_options
-from holdfast.postgres.session import connect
-from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, is_placeholder, list_timelines
 from holdfast.system.files import make_directory, supports_reflink
 from holdfast.system.threads import run_in_thread
@@ -38,17 +34,10 @@ _POLL_S = 0.005
 _SESSION_SETTINGS = {"lock_timeout": "100ms", "constraint_exclusion": "off"}
 """Only replay holds locks, and it is paused. Constraint exclusion would run the functions in CHECK constraints."""
 
-_ISOLATION_SETTINGS = {
-    "listen_addresses": "", "unix_socket_permissions": "0700", "ssl": "off", "cluster_name": "holdfast_salvage",
-    "logging_collector": "off", "log_destination": "stderr", "log_min_messages": "fatal", "archive_mode": "off",
-    "restore_command": "", "archive_cleanup_command": "", "recovery_end_command": "", "primary_conninfo": "",
-    "primary_slot_name": "", "recovery_min_apply_delay": "0", "hot_standby": "on", "max_standby_archive_delay": "-1",
-    "max_standby_streaming_delay": "-1", "wal_retrieve_retry_interval": "5", "synchronous_standby_names": "",
-    "autovacuum": "off", "fsync": "off", "full_page_writes": "off", "shared_buffers": "32MB", "huge_pages": "off",
-    "session_preload_libraries": "", "local_preload_libraries": "", "restart_after_crash": "off",
+_STANDBY_SETTINGS = {
+    "log_min_messages": "fatal", "hot_standby": "on", "max_standby_archive_delay": "-1", "shared_buffers": "32MB",
+    "max_standby_streaming_delay": "-1", "wal_retrieve_retry_interval": "5",
 }  # fmt: skip
-
-Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 
 class IsolatedCopy:
@@ -61,8 +50,10 @@ class IsolatedCopy:
         self._work_dir = instance.salvage_dir
         self._data_dir = self._work_dir / "data"
         self._socket_dir = instance.layout.socket_dir / "salvage"
-        self._postmaster: Postmaster | None = None
-        self._sessions: dict[tuple[str, str], Connection] = {}
+        self._server = IsolatedServer(
+            "salvage", instance.installation, instance.user, self._data_dir, self._work_dir, self._socket_dir,
+            instance.settings.port,
+        )  # fmt: skip
         self._copied_lsn = Lsn(0)
 
     async def create(self, redo: Lsn, limit: Lsn) -> None:
@@ -91,21 +82,14 @@ class IsolatedCopy:
 
     async def start(self) -> None:
         """Start the server and wait until it accepts connections. Raises `PostgresError` or `HostEnvironmentError`."""
-        options = [part for name, value in self._build_settings().items() for part in ("-c", f"{name}={value}")]
-        options += await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
-        self._postmaster = Postmaster.spawn(
-            [self._instance.installation.get_program_path("postgres"), "-D", str(self._data_dir), *options],
-            self._work_dir / "startup.log",
-            self._instance.user,
-            self._data_dir,
-            asyncio.Event(),
-        )
+        options = await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
+        self._server.spawn({**_STANDBY_SETTINGS, "recovery_target_timeline": str(self._timeline)}, options)
         while True:
             try:
                 await self.connect("postgres")
                 return
-            except psycopg.OperationalError as error:
-                self._require_alive(error)
+            except psycopg.OperationalError:
+                self._server.require_alive()
             await asyncio.sleep(_POLL_S)
 
     async def replay_to(self, limit: Lsn, past_lsn: Lsn) -> None:
@@ -117,7 +101,7 @@ class IsolatedCopy:
                 cursor = await session.execute("SELECT pg_last_wal_replay_lsn()::text")
                 row = await cursor.fetchone()
             except psycopg.OperationalError as error:
-                self._require_alive(error)
+                self._server.require_alive()
                 raise PostgresError(f"salvage server does not respond: {error}") from error
             if row is not None and row[0] is not None and Lsn.parse(row[0]) > past_lsn:
                 return
@@ -125,14 +109,7 @@ class IsolatedCopy:
 
     async def connect(self, database: str, user: str = "postgres") -> Connection:
         """Return a cached connection whose output settings match those of the recovery script."""
-        session = self._sessions.get((database, user))
-        if session is None or session.closed:
-            session = self._sessions[database, user] = await connect(
-                "", _SESSION_SETTINGS, major=self._instance.installation.major, host=str(self._socket_dir),
-                port=self._instance.settings.port, user=user, dbname=database, application_name="holdfast_salvage",
-                gssencmode="disable", prepare_threshold=None,
-            )  # fmt: skip
-        return session
+        return await self._server.connect(database, user, _SESSION_SETTINGS)
 
     async def promote(self) -> None:
         session = await self.connect("postgres")
@@ -142,15 +119,7 @@ class IsolatedCopy:
 
     async def close(self) -> None:
         """Kill the server and remove its files."""
-        for session in self._sessions.values():
-            await session.close()
-        self._sessions.clear()
-        postmaster = self._postmaster
-        pids = [] if postmaster is None else [postmaster.pid, *(child.pid for child in postmaster.list_children())]
-        shared = find_mapped_shared_memory(*pids) | find_orphaned_shared_memory(self._data_dir)
-        await self._instance.kill_processes(self._data_dir, postmaster)
-        self._postmaster = None
-        remove_shared_memory(shared)
+        await self._server.kill()
         for directory in (self._work_dir, self._socket_dir):
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
@@ -167,7 +136,6 @@ class IsolatedCopy:
                     wal_dir / format_history_name(timeline), (source / format_history_name(timeline)).read_bytes()
                 )
         self._write_file(self._data_dir / "standby.signal", b"")
-        self._write_file(self._work_dir / "hba.conf", b"local all all trust\n")
 
     def _write_file(self, path: Path, content: bytes) -> None:
         path.write_bytes(content)
@@ -225,27 +193,6 @@ class IsolatedCopy:
             if (source / name).exists():
                 return timeline, name
         raise PostgresError(f"WAL at {lsn} is missing from {source}")
-
-    def _build_settings(self) -> dict[str, str]:
-        settings = {
-            **_ISOLATION_SETTINGS,
-            "unix_socket_directories": str(self._socket_dir),
-            "port": str(self._instance.settings.port),
-            "hba_file": str(self._work_dir / "hba.conf"),
-            "recovery_target_timeline": str(self._timeline),
-        }
-        if self._instance.installation.major >= 15:
-            settings["recovery_prefetch"] = "off"
-        return settings
-
-    def _require_alive(self, error: Exception) -> None:
-        if self._postmaster is None or self._postmaster.is_alive():
-            return
-        with contextlib.suppress(OSError):
-            lines = (self._work_dir / "startup.log").read_text(errors="replace").strip().splitlines()
-            if lines:
-                raise PostgresError(f"salvage server exited: {lines[-1]}") from error
-        raise PostgresError("salvage server exited without a log message") from error
 
 
 def _measure_copy_size(directory: Path) -> int:

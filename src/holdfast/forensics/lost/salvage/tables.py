@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 import psycopg
 from psycopg.errors import LockNotAvailable
 
-from holdfast.forensics.lost.salvage.isolated_server import Connection, IsolatedCopy
+from holdfast.forensics.lost.salvage.isolated_server import IsolatedCopy
 from holdfast.forensics.lost.types import RowValues, TableColumn, TableDefinition
 from holdfast.model.errors import PostgresError
 from holdfast.model.quoting import format_name, quote_identifier
+from holdfast.postgres.isolated_server import Connection
 from holdfast.postgres.session import format_error
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, TupleLocation
 
