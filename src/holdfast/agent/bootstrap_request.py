@@ -9,6 +9,7 @@ from pathlib import Path
 from holdfast.system.files import remove_durably
 from holdfast.system.threads import run_in_thread
 
+REQUEST_FILE = "bootstrap"
 _POLL_INTERVAL_S = 1
 
 
@@ -16,7 +17,7 @@ class BootstrapRequest:
     """The file ``bootstrap`` in the state directory, so that it is lost together with the promised epoch."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._path = state_dir / "bootstrap"
+        self._path = state_dir / REQUEST_FILE
         self.exists = self._path.exists()
 
     async def remove_when(self, cluster_exists: Callable[[], bool]) -> None:

@@ -161,8 +161,11 @@ def check_history(archive: Archive) -> None:
     is_ordered = timelines == sorted(set(timelines)) and all(
         a.switch_lsn <= b.switch_lsn for a, b in pairwise(switches)
     )
-    if timelines[0] != 1 or not is_ordered:
-        raise BackupError(f"{damaged}: it does not lead from timeline 1 to timeline {timeline}. {_COPY_HINT}")
+    oldest = min(
+        (backup.timeline for backup in archive.backups if backup.kind is not BackupKind.LOGICAL), default=timeline
+    )
+    if timelines[0] > oldest or not is_ordered:
+        raise BackupError(f"{damaged}: it does not lead from timeline {oldest} to timeline {timeline}. {_COPY_HINT}")
     newest = max(int(max(archive.segments, default="0")[:8], 16), archive.mark.timeline if archive.mark else 0)
     if newest > timeline:
         raise BackupError(

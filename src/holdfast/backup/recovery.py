@@ -49,12 +49,12 @@ _PREFETCH_SEGMENTS = 8
 _PAGE_BYTES = 8192
 _MIN_PREPARED_TRANSACTIONS = 1000
 """Replay needs room for every prepared transaction, and the source may have raised its limit since the backup."""
-_REPLAY_SETTINGS = {
+REPLAY_SETTINGS = {
     "hot_standby": "off", "recovery_target_action": "promote", "shared_buffers": "128MB", "max_connections": "50",
     "superuser_reserved_connections": "0", "log_min_messages": "log", "log_line_prefix": "", "log_statement": "none",
     "log_min_duration_statement": "-1", "log_min_error_statement": "panic", "lc_messages": "C", "log_timezone": "UTC",
     # Background workers of extensions, such as a job scheduler, must not act on a copy.
-    "max_worker_processes": "0",
+    "max_worker_processes": "0", "max_prepared_transactions": str(_MIN_PREPARED_TRANSACTIONS),
 }  # fmt: skip
 _STALE_FILES = ("postmaster.pid", "standby.signal", "tablespace_map", "holdfast.incarnation")
 _SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
@@ -172,7 +172,7 @@ class Recovery:
         position = plan.stop.position
         kind, value = ("lsn", position) if isinstance(position, Lsn) else ("time", position.astimezone(UTC))
         return {
-            **_REPLAY_SETTINGS,
+            **REPLAY_SETTINGS,
             "max_prepared_transactions": str(
                 max(required.get("max_prepared_transactions", 0), _MIN_PREPARED_TRANSACTIONS)
             ),

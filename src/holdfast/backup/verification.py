@@ -83,9 +83,9 @@ async def _check_heartbeat(recovery: Recovery) -> None:
 
 async def _check_query(server: IsolatedServer, database: str, query: str) -> None:
     try:
-        cursor = await (await server.connect(database, settings={"search_path": '"$user", public'})).execute(
-            query.encode()
-        )
+        session = await server.connect(database)
+        await session.execute("SET search_path = public")
+        cursor = await session.execute(query.encode())
         row = await cursor.fetchone()
     except psycopg.Error as error:
         raise BackupError(f"the query {query!r} failed in the restored database {database}: {error}") from error
@@ -96,7 +96,9 @@ async def _check_query(server: IsolatedServer, database: str, query: str) -> Non
 async def _check_structures(server: IsolatedServer) -> None:
     """Check tables and B-tree indexes, if the installation includes pg_amcheck and its extension."""
     session = await server.connect()
-    available = await (await session.execute("SELECT 1 FROM pg_available_extensions WHERE name = 'amcheck'")).fetchone()
+    available = await (
+        await session.execute("SELECT 1 FROM pg_catalog.pg_available_extensions WHERE name = 'amcheck'")
+    ).fetchone()
     if available and (server.installation.bin_dir / "pg_amcheck").exists():
         address = ["--host", str(server.socket_dir), "--port", str(server.port), "--username", "postgres"]
         await _run_check(server, ["pg_amcheck", *address, "--all", "--install-missing"])

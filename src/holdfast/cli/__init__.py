@@ -41,6 +41,7 @@ _COMMANDS = {
     "ramp": "holdfast.cli.ramp:ramp",
     "release": "holdfast.cli.adoption:release",
     "restart": "holdfast.cli.restart:restart",
+    "restore": "holdfast.cli.restore:restore",
     "resume": "holdfast.cli.policy:resume",
     "rules": "holdfast.cli.rules:rules",
     "sim": "holdfast.cli.sim:sim",

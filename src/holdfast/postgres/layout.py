@@ -88,6 +88,11 @@ class InstanceLayout:
         return self.agent_dir / "adopting"
 
     @property
+    def restore_marker(self) -> Path:
+        """A file that exists while `holdfast restore` fills the data directory, and after it was killed."""
+        return self.agent_dir / "restoring"
+
+    @property
     def standby_record(self) -> Path:
         return self.agent_dir / "standby-record"
 

@@ -79,11 +79,12 @@ class LocalCluster(ClusterClient):
         witness: bool = False,
         tls: bool = False,
         backup: Mapping[str, JsonValue] | None = None,
+        major: int | None = None,
     ) -> LocalCluster:
         """Create the directory of a new cluster without starting it.
 
-        A ``temporary`` cluster avoids the default proxy port. With a ``witness``, two nodes are enough. Raises
-        `ConfigurationError` or `HostEnvironmentError`, and then leaves no files behind.
+        A ``temporary`` cluster avoids the default proxy port. With a ``witness``, two nodes are enough. PostgreSQL
+        ``major`` is preferred. Raises `ConfigurationError` or `HostEnvironmentError`, and then leaves no files behind.
         """
         layout = ClusterLayout.from_directory(directory)
         names = make_node_names(nodes, witness=witness)
@@ -93,7 +94,7 @@ class LocalCluster(ClusterClient):
         prerequisites.check_directory(layout.root, nodes, os_user)
         with claim_directory(layout):
             ports = allocate_ports(names, port, any_port=temporary, witness=witness)
-            postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
+            postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user, major)
             file = ClusterFile("main", names, ports, postgresql, etcd, os_user, parameters=dict(parameters or {}))
             file = replace(file, witness=WITNESS_NAME if witness else None, tls=tls, backup=dict(backup or {}))
             file = make_directories(layout, file, prerequisites.get_owner_ids(os_user))

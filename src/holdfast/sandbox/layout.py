@@ -240,6 +240,11 @@ class ClusterLayout:
         return self.secrets / "users"
 
     @property
+    def restore_marker(self) -> Path:
+        """A file that exists until `holdfast restore` has filled the first node."""
+        return self.root / "restoring"
+
+    @property
     def run_dir(self) -> Path:
         return self.root / "run"
 

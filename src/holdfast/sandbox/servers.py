@@ -17,19 +17,21 @@ def _format_version(version: object) -> str:
     return ".".join(str(part) for part in version) if isinstance(version, tuple) else str(version)
 
 
-def find_servers(private_copy_dir: Path, os_user: str | None) -> tuple[ServerProgram, ServerProgram]:
+def find_servers(
+    private_copy_dir: Path, os_user: str | None, major: int | None = None
+) -> tuple[ServerProgram, ServerProgram]:
     """Find PostgreSQL and etcd. Raises `ConfigurationError` or `HostEnvironmentError`.
 
     The searches must not run concurrently. Each may copy a program and run it, and a child forked during the other's
     copy would keep that file open for writing, so that executing it fails with "text file busy".
     """
-    return find_postgresql(private_copy_dir, os_user), find_etcd(private_copy_dir, os_user)
+    return find_postgresql(private_copy_dir, os_user, major), find_etcd(private_copy_dir, os_user)
 
 
-def find_postgresql(private_copy_dir: Path, os_user: str | None) -> ServerProgram:
+def find_postgresql(private_copy_dir: Path, os_user: str | None, major: int | None = None) -> ServerProgram:
     from holdfast.postgres.installation import find_installation
 
-    installation = find_installation(None, private_copy_dir, os_user)
+    installation = find_installation(None, private_copy_dir, os_user, major)
     return ServerProgram(_format_version(installation.version), installation.source, str(installation.bin_dir))
 
 

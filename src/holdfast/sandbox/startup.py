@@ -103,6 +103,8 @@ def report_components(cluster: LocalCluster, progress: StartupProgressCallback) 
 def _reopen(layout: ClusterLayout, nodes: int | None, port: int | None, witness: bool) -> LocalCluster:
     """Open an existing cluster, check the options against it, and locate server programs that have moved."""
     file = layout.load()
+    if layout.restore_marker.exists():
+        raise ConfigurationError(f"--dir {layout.root}: the restore has not finished; wait for it, or run it again")
     if witness and file.witness is None:
         raise ConfigurationError(
             f"--witness: the cluster in {layout.root} was created without one; omit --witness, or use another --dir"

@@ -118,7 +118,7 @@ async def test_each_kind_of_target_restores_exactly_the_committed_history(lab: L
     await source.insert(3)
     await source.archive()
     await lab.until_equal(source.server, standby)
-    await standby.detach()
+    await standby.stop_streaming()
     divergence = source.archived_lsn
     discarded_xid = await source.insert(-1)
     discarded = await source.back_up()

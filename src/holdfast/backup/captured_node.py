@@ -1,0 +1,150 @@
+"""An isolated server with the state of a failed node, including the commits that the failover discarded."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from holdfast.backup.archived_wal import ArchivedWal, StageCallback, open_archived_wal, read_archive
+from holdfast.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint, choose_backup, parse_segment_number
+from holdfast.backup.recovery import REPLAY_SETTINGS, Recovery, change_owner, open_isolated_server
+from holdfast.backup.repository import CommittedHistory, Repository
+from holdfast.forensics.capture.repository import FILES_DIR, decrypt_capture, verify_capture
+from holdfast.forensics.lost.salvage.directory_copy import copy_tree
+from holdfast.model.capture import CaptureFileKind, CaptureManifest
+from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.layout import read_system_identifier
+from holdfast.postgres.process import PidFile
+from holdfast.postgres.volumes import list_entries
+from holdfast.postgres.wal.control_file import ControlFile, read_control
+from holdfast.postgres.wal.timelines import format_history_name
+from holdfast.system.account import OsUser
+from holdfast.system.threads import run_in_thread
+
+_POLL_S = 0.05
+_SETTINGS = {"default_transaction_read_only": "on"}
+_EXCLUDED = ("pg_wal", "pg_replslot", "postmaster.pid", "standby.signal", "recovery.signal", "tablespace_map")
+_DIRECTORIES = (
+    "pg_commit_ts", "pg_dynshmem", "pg_logical/mappings", "pg_logical/snapshots", "pg_multixact/members",
+    "pg_multixact/offsets", "pg_notify", "pg_replslot", "pg_serial", "pg_snapshots", "pg_stat", "pg_stat_tmp",
+    "pg_subtrans", "pg_tblspc", "pg_twophase", "pg_wal",
+)  # fmt: skip
+"""Directories that a server needs, and that a capture lacks if they are empty or their content is temporary."""
+
+
+def has_data_files(capture: CaptureManifest) -> bool:
+    """Return whether a capture has a complete copy of the data directory, apart from WAL."""
+    needed = (CaptureFileKind.CONTROL, CaptureFileKind.STATE, CaptureFileKind.DATA)
+    return capture.is_finished and not any(item.kind in needed for item in capture.omitted)
+
+
+def unpack_capture(directory: Path, identity_file: Path | None, work_dir: Path) -> tuple[CaptureManifest, Path]:
+    """Verify a capture, and return it with its readable data directory. Blocks, and raises `HoldfastError`."""
+    capture, problems = verify_capture(directory)
+    if problems:
+        raise BackupError(
+            f"capture {directory} is damaged: {problems[0].path}: {problems[0].message}. Download it again"
+        )
+    if not capture.encrypted_to:
+        return capture, directory / FILES_DIR / "data"
+    if identity_file is None:
+        raise ConfigurationError(f"capture {directory} is encrypted: name the private key with --identity")
+    decrypt_capture(directory, identity_file, work_dir / "decrypted")
+    return capture, work_dir / "decrypted" / "data"
+
+
+@asynccontextmanager
+async def start_captured_node(
+    capture: CaptureManifest, source: Path, repository: Repository | None, installation: Installation,
+    user: OsUser | None, work_dir: Path, progress: StageCallback,
+) -> AsyncIterator[IsolatedServer]:  # fmt: skip
+    """Yield a server that has replayed all WAL of the capture whose data directory is ``source``, which is only read.
+
+    ``repository`` supplies the backup and the WAL that the capture lacks. Raises `HoldfastError`.
+    """
+    if (end := capture.end_of_wal) is None:
+        raise BackupError(f"the capture of {capture.node} does not record its end of WAL, so it cannot be replayed")
+    if repository is not None and repository.record.cluster.system_identifier != read_system_identifier(source):
+        raise ConfigurationError(f"the capture does not belong to {repository.store.url}: correct --from or --cluster")
+    control = await read_control(installation, source, None)
+    archive = await _merge_archives(source / "pg_wal", end, control.segment_bytes, repository)
+
+    async def fetch(name: str, target: Path) -> bool:
+        if (source / "pg_wal" / name).exists():
+            return bool(await run_in_thread(shutil.copyfile, source / "pg_wal" / name, target))
+        return repository is not None and await repository.engine.fetch_wal(name, target)
+
+    async with (
+        open_isolated_server(installation, user, work_dir) as server,
+        open_archived_wal(archive, fetch, installation, server.work_dir / "wal") as wal,
+    ):
+        if has_data_files(capture):
+            await _recover_data_files(source, server, wal, control, end.lsn, progress)
+        elif repository is None:
+            raise ConfigurationError(
+                "the capture has no data files, so a backup is needed: name the repository with --from"
+            )
+        else:
+            backup, _ = choose_backup(archive, RestoreTarget(lsn=end.lsn))
+            last = await wal.find_last(backup.start_lsn, end.lsn, None, lambda _: True, progress)
+            plan = RestorePlan(archive, backup, StopPoint(last.lsn if last else end.lsn), end.lsn)
+            recovery = Recovery(repository, wal, server, progress)
+            await recovery.restore_files(plan)
+            await recovery.replay(plan, _SETTINGS)
+        yield server
+
+
+async def _merge_archives(
+    wal_dir: Path, end: WalPosition, segment_bytes: int, repository: Repository | None
+) -> Archive:
+    """Return the archive as it would be if the node's own timeline were the committed one."""
+    history_file = wal_dir / format_history_name(end.timeline)
+    history = CommittedHistory(end.timeline, history_file.read_text() if history_file.exists() else "")
+    archive = Archive(history, segment_bytes, frozenset(), ()) if repository is None else await read_archive(repository)
+    names = archive.segments | {path.name for path in list_entries(wal_dir) if not path.suffix}
+    segments = frozenset(name for name in names if parse_segment_number(name, segment_bytes) * segment_bytes < end.lsn)
+    backups = tuple(backup for backup in archive.backups if backup.stop_lsn <= end.lsn)
+    return replace(archive, history=history, segments=segments, backups=backups, mark=None)
+
+
+async def _recover_data_files(
+    source: Path, server: IsolatedServer, wal: ArchivedWal, control: ControlFile, end_lsn: Lsn, progress: StageCallback
+) -> None:
+    """Copy the data directory, and run crash recovery on it."""
+    data_dir, size = server.data_dir, wal.archive.segment_bytes
+    numbers = range(control.redo // size, (end_lsn - 1) // size + 1)
+    if missing := [wal.archive.get_segment_name(number) for number in numbers if number not in wal.archive.numbers]:
+        raise BackupError(f"WAL segment {missing[0]} is not in the capture: name a repository that has it with --from")
+    progress("Copying the capture", 0)
+    data_dir.mkdir(0o700)
+    await copy_tree(source, data_dir, _EXCLUDED)
+    for name in _DIRECTORIES:
+        (data_dir / name).mkdir(0o700, parents=True, exist_ok=True)
+    for number in numbers:
+        progress("Copying the capture", (number - numbers[0]) / len(numbers))
+        (await wal.get(number)).rename(data_dir / "pg_wal" / wal.archive.get_segment_name(number))
+    if wal.archive.history.text:
+        (data_dir / "pg_wal" / format_history_name(wal.archive.history.timeline)).write_text(wal.archive.history.text)
+    await run_in_thread(change_owner, data_dir, server.user)
+    # Tablespaces are directories in pg_tblspc, which CREATE TABLESPACE must not replace with a link to the original.
+    (data_dir / "pg_tblspc").chmod(0o500)
+    try:
+        server.spawn({**REPLAY_SETTINGS, **_SETTINGS})
+        while (pid_file := PidFile.read(data_dir)) is None or pid_file.status != "ready":
+            server.require_alive()
+            await asyncio.sleep(_POLL_S)
+    finally:
+        (data_dir / "pg_tblspc").chmod(0o700)
+    # Crash recovery takes a bad record for the end of WAL, and then writes its checkpoint there.
+    reached_lsn = (await read_control(server.installation, data_dir, server.user)).checkpoint
+    if control.state != "shut down" and reached_lsn < end_lsn:
+        raise BackupError(
+            f"replay ended at {reached_lsn}, before the capture's end of WAL at {end_lsn}: its WAL is damaged"
+        )

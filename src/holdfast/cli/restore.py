@@ -1,0 +1,363 @@
+"""``holdfast restore``."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import tempfile
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast.cli.cluster_lookup import read_config
+from holdfast.cli.exit_status import run_async
+from holdfast.cli.output import ProgressBars, echo, expand_commands, format_timestamp, json_option, print_json
+from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError
+from holdfast.model.formatting import format_duration
+from holdfast.model.lsn import Lsn
+
+if TYPE_CHECKING:
+    from holdfast.adoption.restore import RestoreReport
+    from holdfast.backup.archived_wal import StageCallback
+    from holdfast.backup.planning import RestoreTarget
+    from holdfast.backup.repository import Repository
+    from holdfast.config.settings import BackupSettings, NodeSettings
+    from holdfast.postgres.installation import Installation
+
+_FILE = click.Path(dir_okay=False, path_type=Path)
+_DIRECTORY = click.Path(file_okay=False, path_type=Path)
+_PROGRESS_STEPS = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class _Options:
+    source: str | None
+    cluster: str | None
+    key_file: Path | None
+    directory: Path | None
+    config: Path | None
+    label: str | None
+    tablespace_dir: Path | None
+    nodes: int
+    tls: bool
+    capture: Path | None
+    identity: Path | None
+    dry_run: bool
+    as_json: bool
+
+
+@click.command()
+@click.option(
+    "--from",
+    "source",
+    metavar="SOURCE",
+    help="A repository's directory, a local cluster's directory, or a TOML file with a [backup] section.  "
+    "[default: [backup] of --config]",
+)
+@click.option("--cluster", metavar="NAME|ID", help="The cluster to restore, if the repository has several.")
+@click.option("--key-file", type=_FILE, help="File with the repository's passphrase.")
+@click.option("--dir", "directory", type=_DIRECTORY, help="Directory of a new local cluster.")
+@click.option("--config", type=_FILE, help="Configuration file of the agent whose data directory is filled.")
+@click.option("--to-time", metavar="TIME", help="Include commits up to this time, such as '2026-03-01 14:30:00Z'.")
+@click.option("--to-lsn", metavar="LSN", help="Include the WAL before this LSN.")
+@click.option("--to-xid", metavar="[EPOCH:]XID", help="Stop after this transaction's commit (a 64-bit ID).")
+@click.option("--before-xid", metavar="[EPOCH:]XID", help="Stop just before this transaction's commit.")
+@click.option("--to-name", metavar="NAME", help="Stop at the most recent restore point of this name.")
+@click.option("--backup", "label", metavar="LABEL", help="Backup to start from.  [default: the newest suitable one]")
+@click.option("--tablespace-dir", type=_DIRECTORY, help="Directory for tablespaces.  [default: DATA_DIR.tablespaces]")
+@click.option("--nodes", type=int, default=3, show_default=True, help="Nodes of a new local cluster.")
+@click.option("--tls", is_flag=True, help="Use verified TLS on every link of a new local cluster.")
+@click.option(
+    "--capture", type=_DIRECTORY, help="Start this capture as an isolated server, with its files below --dir."
+)
+@click.option("--identity", type=_FILE, help="File with the age private key of an encrypted capture.")
+@click.option("--dry-run", is_flag=True, help="Check the repository and the destination, and show the plan.")
+@json_option
+def restore(
+    to_time: str | None,
+    to_lsn: str | None,
+    to_xid: str | None,
+    before_xid: str | None,
+    to_name: str | None,
+    **values: Any,
+) -> None:
+    """Restore a backup and the WAL archive into a new cluster.
+
+    Only the repository is needed. Without a target, the whole archive is replayed. The destination must be empty, and
+    an interrupted restore can be run again.
+    """
+    from holdfast.backup.planning import RestoreTarget
+    from holdfast.system.logging_setup import configure_quiet_logs
+
+    configure_quiet_logs()
+    options, target = _Options(**values), _parse_target(to_time, to_lsn, to_xid, before_xid, to_name)
+    if options.capture is not None:
+        if target != RestoreTarget() or options.dry_run or options.label:
+            raise click.UsageError(
+                "--capture replays all of the capture's WAL: omit the target, --backup and --dry-run."
+            )
+        run_async(_serve_capture(options, options.capture))
+        return
+    if (options.directory is None) == (options.config is None):
+        raise click.UsageError("Name the destination: either --dir for a local cluster, or --config for this host.")
+    report = run_async(_restore(options, target))
+    if options.as_json:
+        print_json(json.loads(report.to_json()))
+    else:
+        _print_report(report, options, target)
+
+
+def _parse_target(
+    to_time: str | None, to_lsn: str | None, to_xid: str | None, before_xid: str | None, to_name: str | None
+) -> RestoreTarget:
+    from holdfast.backup.planning import RestoreTarget
+
+    if sum(value is not None for value in (to_time, to_lsn, to_xid, before_xid, to_name)) > 1:
+        raise click.UsageError("--to-time, --to-lsn, --to-xid, --before-xid and --to-name are mutually exclusive.")
+    try:
+        if to_time is not None:
+            moment = datetime.fromisoformat(to_time.strip().replace(" UTC", "Z"))
+            if moment.tzinfo is None:
+                raise click.UsageError(
+                    f"--to-time {to_time} has no time zone: append Z for UTC, or an offset like +02."
+                )
+            return RestoreTarget(time=moment)
+        if (transaction := before_xid if to_xid is None else to_xid) is not None:
+            epoch, _, xid = transaction.rpartition(":")
+            return RestoreTarget(xid=int(xid), epoch=int(epoch) if epoch else None, inclusive=before_xid is None)
+        return RestoreTarget(lsn=None if to_lsn is None else Lsn.parse(to_lsn), name=to_name)
+    except ValueError as error:
+        raise click.UsageError(f"The target is not valid: {error}.") from error
+
+
+async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
+    from holdfast.adoption.files import find_owner
+    from holdfast.adoption.restore import RestoreRequest, check_destination, restore_node
+    from holdfast.config.settings import NodeSettings, parse_settings
+
+    started_s, request = time.time(), None
+    if options.config is not None:
+        settings = parse_settings(read_config(options.config), NodeSettings, str(options.config))
+        owner = find_owner(settings.node.state_dir if settings.node.state_dir.exists() else options.config)
+        request = RestoreRequest(settings, target, options.label, options.tablespace_dir, owner)
+        check_destination(request)
+    elif options.directory is not None:
+        _check_directory(options.directory)
+    with _make_scratch_dir(None) as scratch_dir, _show_progress(options) as progress:
+        repository = await _open_source(options, scratch_dir)
+        if options.dry_run:
+            bin_dir = None if request is None else request.settings.postgres.bin_dir
+            return await _plan(repository, options, target, bin_dir, scratch_dir, progress)
+        if request is not None:
+            return await restore_node(repository, request, progress, started_s)
+        async with _create_local_cluster(options, repository) as settings:
+            request = RestoreRequest(settings, target, options.label, options.tablespace_dir)
+            return await restore_node(repository, request, progress, started_s)
+
+
+async def _plan(
+    repository: Repository,
+    options: _Options,
+    target: RestoreTarget,
+    bin_dir: Path | None,
+    scratch_dir: Path,
+    progress: StageCallback,
+) -> RestoreReport:
+    from holdfast.adoption.restore import describe_plan
+    from holdfast.backup.recovery import open_recovery
+
+    installation = _find_installation(bin_dir, scratch_dir, repository.record.cluster.major)
+    async with open_recovery(repository, installation, None, scratch_dir / "plan", progress) as recovery:
+        return describe_plan(repository, target, await recovery.plan(target, options.label))
+
+
+def _find_installation(bin_dir: Path | None, scratch_dir: Path, major: int | None) -> Installation:
+    from holdfast.postgres.installation import find_installation
+
+    return find_installation(bin_dir, scratch_dir / "programs", None, major)
+
+
+def _check_directory(directory: Path) -> None:
+    from holdfast.sandbox.layout import ClusterLayout
+
+    layout = ClusterLayout.from_directory(directory)
+    if layout.root.is_dir() and not layout.restore_marker.exists() and any(layout.root.iterdir()):
+        raise ConfigurationError(f"--dir {layout.root} is not empty, and a restore overwrites nothing: choose another")
+
+
+@asynccontextmanager
+async def _create_local_cluster(options: _Options, repository: Repository) -> AsyncIterator[NodeSettings]:
+    """Yield the first node of a new local cluster, or of an unfinished one. A failure removes the cluster."""
+    from holdfast.adoption.restore import RestoreInProgressError
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.sandbox.configs import build_node_settings
+    from holdfast.sandbox.layout import ClusterLayout, remove_cluster
+
+    assert options.directory is not None
+    layout, source = ClusterLayout.from_directory(options.directory), ClusterLayout.from_directory(options.source or "")
+    existed = layout.root.is_dir()
+    if layout.restore_marker.exists():
+        cluster = LocalCluster.open(layout.root)
+    else:
+        parameters = source.load().parameters if source.cluster_file.is_file() else None
+        major = repository.record.cluster.major
+        cluster = LocalCluster.create(
+            layout.root, nodes=options.nodes, parameters=parameters, tls=options.tls, major=major
+        )
+        layout.restore_marker.touch()
+    await cluster.close()
+    try:
+        yield build_node_settings(layout, cluster.file, cluster.file.nodes[0])
+    except BaseException as error:
+        if not isinstance(error, RestoreInProgressError):
+            remove_cluster(layout)
+            if existed:
+                layout.root.mkdir(exist_ok=True)
+        raise
+    layout.restore_marker.unlink()
+
+
+def _read_backup_settings(options: _Options) -> BackupSettings:
+    from pydantic import create_model
+
+    from holdfast.config.settings import BackupSettings, parse_settings
+    from holdfast.sandbox.configs import build_node_settings
+    from holdfast.sandbox.layout import ClusterLayout
+
+    def read_section(path: Path) -> BackupSettings:
+        model = create_model("File", backup=(BackupSettings, BackupSettings()))  # ignores the other sections
+        section: BackupSettings = dict(parse_settings(read_config(path, "--from"), model, str(path)))["backup"]
+        return section
+
+    settings, source = read_section(options.config) if options.config else BackupSettings(), options.source
+    layout = ClusterLayout.from_directory(source or "")
+    if source is None:
+        if settings.repository is None:
+            raise click.UsageError("Name the repository with --from.")
+    elif source.startswith("s3://"):
+        if not settings.is_s3:
+            raise click.UsageError("For S3, --from must name a TOML file whose [backup] section has the S3 settings.")
+        settings = settings.model_copy(update={"repository": source})
+    elif layout.root.is_file():
+        settings = read_section(layout.root)
+    elif layout.exists():
+        file = layout.load()
+        settings = build_node_settings(layout, file, file.nodes[0]).backup
+    else:
+        settings = settings.model_copy(update={"repository": str(layout.root)})
+    return (
+        settings.model_copy(update={"key_file": options.key_file, "key_command": ()}) if options.key_file else settings
+    )
+
+
+async def _open_source(options: _Options, work_dir: Path) -> Repository:
+    from holdfast.backup.repository import list_clusters, open_repository
+
+    settings, wanted = _read_backup_settings(options), options.cluster
+    records = await list_clusters(settings)
+    if not records:
+        raise BackupError(
+            f"{settings.repository} contains no backups. Check --from, and that the repository is mounted"
+        )
+    matching = [
+        r.cluster for r in records if wanted in (None, r.cluster.name) or r.cluster.cluster_id.startswith(wanted or "")
+    ]
+    if len(matching) != 1:
+        choices = "; ".join(
+            f"{r.cluster.cluster_id} ({r.cluster.name}, first backup {format_timestamp(r.created_ms)})" for r in records
+        )
+        problem = "several clusters" if matching else f"no cluster {wanted}"
+        raise ConfigurationError(f"{settings.repository} contains {problem}. Choose one with --cluster: {choices}")
+    return await open_repository(settings, matching[0].name, matching[0].cluster_id, work_dir / "engine")
+
+
+async def _serve_capture(options: _Options, directory: Path) -> None:
+    from holdfast.backup.captured_node import start_captured_node, unpack_capture
+    from holdfast.postgres.layout import InstanceLayout
+    from holdfast.system.account import resolve_os_user
+    from holdfast.system.threads import run_in_thread
+
+    with _make_scratch_dir(options.directory) as scratch_dir:
+        capture, source = await run_in_thread(unpack_capture, directory, options.identity, scratch_dir)
+        repository = await _open_source(options, scratch_dir) if options.source or options.config else None
+        installation = _find_installation(None, scratch_dir, InstanceLayout(source, source, None).read_major_version())
+        bars, user = ProgressBars(hidden=options.as_json), resolve_os_user(None)
+        arguments = capture, source, repository, installation, user, scratch_dir / "server", _adapt_bars(bars)
+        async with start_captured_node(*arguments) as server:
+            bars.finish()
+            dsn = f"host={server.socket_dir} port={server.port} user=postgres dbname=postgres"
+            end_lsn = capture.end_of_wal and str(capture.end_of_wal.lsn)
+            if options.as_json:
+                click.echo(
+                    json.dumps({"node": capture.node, "epoch": capture.epoch, "end_of_wal": end_lsn, "dsn": dsn})
+                )
+            else:
+                echo(f"The server has the state of {capture.node} at its end of WAL, {end_lsn}. Connect with:")
+                echo(f"  psql {shlex.quote(dsn)}")
+                echo("Press Ctrl-C to stop the server and remove its files. The capture is not changed.")
+            assert server.postmaster is not None
+            await server.postmaster.exited.wait()
+            server.require_alive()
+
+
+@contextmanager
+def _make_scratch_dir(parent: Path | None) -> Iterator[Path]:
+    """Yield a temporary directory that the server's user can enter."""
+    try:
+        path = Path(tempfile.mkdtemp(prefix="holdfast-scratch-", dir=parent)).absolute()
+    except OSError as error:
+        raise HostEnvironmentError(f"could not create {error.filename}: {error.strerror}. Check --dir") from error
+    try:
+        path.chmod(0o711)
+        yield path
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
+
+
+@contextmanager
+def _show_progress(options: _Options) -> Iterator[StageCallback]:
+    bars = ProgressBars(hidden=options.as_json)
+    try:
+        yield _adapt_bars(bars)
+    finally:
+        bars.finish()
+
+
+def _adapt_bars(bars: ProgressBars) -> StageCallback:
+    return lambda stage, fraction: bars.show(stage, round(fraction * _PROGRESS_STEPS), _PROGRESS_STEPS)
+
+
+def _print_report(report: RestoreReport, options: _Options, target: RestoreTarget) -> None:
+    rows = {
+        "Source": report.source,
+        "Target": report.target,
+        "Backup": f"{report.backup} ({report.backup_bytes / 2**20:,.0f} MiB)",
+        "WAL": f"{report.wal_start_lsn} to {report.wal_end_lsn}",
+    }
+    if report.recovered_until_ms is not None and report.rpo_ms is not None:
+        reference = "the target" if target.time else "the start of this restore"
+        rows["RPO"] = (
+            f"{format_duration(report.rpo_ms)}: commits are restored up to "
+            f"{format_timestamp(report.recovered_until_ms)}, that long before {reference}"
+        )
+    if report.rto_ms is not None:
+        rows["RTO"] = f"{format_duration(report.rto_ms)}, plus the start of the cluster"
+        rows["Cluster"] = f"{report.cluster_id} (new), beginning with epoch {report.epoch}"
+    for name, text in (*rows.items(), *(("Note", note) for note in report.notes)):
+        echo(f"{name:8} {text}")
+    if not report.done:
+        echo("\nThe WAL has no gap up to the target. Nothing was changed: omit --dry-run to restore.")
+    elif options.directory is not None:
+        echo(expand_commands(f"\nStart the cluster with `holdfast up --dir {shlex.quote(str(options.directory))}`."))
+    else:
+        echo(
+            "\nRemove any keys of the former cluster from etcd, and empty the other nodes' data and state directories. "
+            "Then start the agents, this one first. Take a backup as soon as the cluster is running."
+        )
