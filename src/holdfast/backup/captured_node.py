@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -21,14 +20,12 @@ from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import read_system_identifier
-from holdfast.postgres.process import PidFile
 from holdfast.postgres.volumes import list_entries
 from holdfast.postgres.wal.control_file import ControlFile, read_control
 from holdfast.postgres.wal.timelines import format_history_name
 from holdfast.system.account import OsUser
 from holdfast.system.threads import run_in_thread
 
-_POLL_S = 0.05
 _SETTINGS = {"default_transaction_read_only": "on"}
 _EXCLUDED = ("pg_wal", "pg_replslot", "postmaster.pid", "standby.signal", "recovery.signal", "tablespace_map")
 _DIRECTORIES = (
@@ -137,9 +134,7 @@ async def _recover_data_files(
     (data_dir / "pg_tblspc").chmod(0o500)
     try:
         server.spawn({**REPLAY_SETTINGS, **_SETTINGS})
-        while (pid_file := PidFile.read(data_dir)) is None or pid_file.status != "ready":
-            server.require_alive()
-            await asyncio.sleep(_POLL_S)
+        await server.wait_until_ready()
     finally:
         (data_dir / "pg_tblspc").chmod(0o700)
     # Crash recovery takes a bad record for the end of WAL, and then writes its checkpoint there.

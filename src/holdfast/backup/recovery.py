@@ -35,15 +35,14 @@ from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import get_free_bytes
-from holdfast.postgres.process import PidFile
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.volumes import is_empty, read_tablespace_links
 from holdfast.postgres.wal.timelines import find_timeline_at, format_history_name, list_timelines, read_history
 from holdfast.system.account import OsUser
 from holdfast.system.files import make_directory, write_atomically
+from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
 
-_POLL_S = 0.05
 _SOCKET_PREFIX = "holdfast-restore-"
 _PREFETCH_SEGMENTS = 8
 _PAGE_BYTES = 8192
@@ -129,12 +128,10 @@ class Recovery:
         feeder = _SegmentFeeder(self.wal, plan, server, self._progress, may_create_tablespaces)
         with feeder.open_pipes() as command:
             server.spawn({**settings, "restore_command": command})
-            feeding = asyncio.create_task(feeder.run())
+            tasks = asyncio.create_task(feeder.run()), asyncio.create_task(server.wait_until_ready())
             try:
-                while (pid_file := PidFile.read(server.data_dir)) is None or pid_file.status != "ready":
-                    if (await asyncio.wait([feeding], timeout=_POLL_S))[0]:
-                        feeding.result()
-                    server.require_alive()
+                for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
+                    task.result()
             except BaseException as error:
                 await server.kill()  # before the pipes close, which it would take for the end of the archive
                 if not isinstance(error, PostgresError):
@@ -145,8 +142,7 @@ class Recovery:
                     "damaged, choose an earlier target"
                 ) from error
             finally:
-                feeding.cancel()
-                await asyncio.wait([feeding])
+                await cancel_and_wait(*tasks)
         return self._read_position(plan)
 
     async def read_heartbeat(self) -> datetime | None:

@@ -292,7 +292,7 @@ async def _serve_capture(options: _Options, directory: Path) -> None:
         arguments = capture, source, repository, installation, user, scratch_dir / "server", _adapt_bars(bars)
         async with start_captured_node(*arguments) as server:
             bars.finish()
-            dsn = f"host={server.socket_dir} port={server.port} user=postgres dbname=postgres"
+            dsn = server.build_dsn()
             end_lsn = capture.end_of_wal and str(capture.end_of_wal.lsn)
             if options.as_json:
                 click.echo(

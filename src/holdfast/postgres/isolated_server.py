@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
+from psycopg.conninfo import make_conninfo
 
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.process import Postmaster, kill_server_processes
+from holdfast.postgres.process import PidFile, Postmaster, kill_server_processes
 from holdfast.postgres.session import connect
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 from holdfast.system.account import OsUser
@@ -31,6 +32,7 @@ _ISOLATION_SETTINGS = {
     "session_preload_libraries": "", "local_preload_libraries": "", "restart_after_crash": "off",
 }  # fmt: skip
 """These override the copied configuration files, which describe another server."""
+_POLL_S = 0.02
 _SEVERITIES = ("FATAL: ", "PANIC: ")
 _REFUSED_LOGIN = "FATAL:  the database system is"
 
@@ -65,6 +67,16 @@ class IsolatedServer:
         command += [*(f"--{name}={value}" for name, value in merged.items()), *options]
         self.postmaster = Postmaster.spawn(command, self.log_file, self.user, self.data_dir, asyncio.Event())
         return self.postmaster
+
+    async def wait_until_ready(self) -> None:
+        """Wait until recovery has ended and the server accepts writes. Raises `PostgresError` if it exits."""
+        while (pid_file := PidFile.read(self.data_dir)) is None or pid_file.status != "ready":
+            self.require_alive()
+            await asyncio.sleep(_POLL_S)
+
+    def build_dsn(self, database: str = "postgres") -> str:
+        """Return a superuser's connection string, which needs no password."""
+        return make_conninfo(host=str(self.socket_dir), port=self.port, user="postgres", dbname=database)
 
     async def connect(
         self, database: str = "postgres", user: str = "postgres", settings: Mapping[str, str] | None = None

@@ -17,14 +17,18 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from holdfast.api.requests import send_request
+from holdfast.backup.recovery import open_isolated_server
 from holdfast.drill.adoption.hosts import wait_for
-from holdfast.drill.backup.load import CommitLoad, fetch
+from holdfast.drill.backup.load import Commit, CommitLoad, fetch, read_commits
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.model.archive import ArchiveState
+from holdfast.postgres.installation import find_installation
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.layout import APP_DATABASE, ClusterLayout, remove_cluster
 from holdfast.sandbox.s3_server import S3Server, run_s3_server
 from holdfast.sandbox.startup import temporary_cluster
+from holdfast.system.account import resolve_os_user
 from holdfast.system.files import write_durably
 
 RepositoryKind = Literal["directory", "s3"]
@@ -96,6 +100,30 @@ class BackupDrillContext:
             text = " ".join(map(str, arguments))
             raise FaultInjectionError(f"holdfast {text} failed: {process.stderr.strip() or process.stdout.strip()}")
         return json.loads(process.stdout)
+
+    def write_source(self) -> Path:
+        """Return a file with only the ``[backup]`` section, as an operator keeps it outside the cluster."""
+        path = self.directory / "backup.toml"
+        path.write_text(
+            "[backup]\n" + "".join(f"{name} = {json.dumps(value)}\n" for name, value in self.settings.items())
+        )
+        return path
+
+    async def restore(self, *options: object, source: Path | None = None) -> list[Commit]:
+        """Run ``holdfast restore`` with these options, return the restored commits, and remove the result."""
+        layout = ClusterLayout(self.directory / "restored")
+        try:
+            arguments = "--from", source or self.write_source(), "--dir", layout.root, *options
+            await self.run_command("restore", *arguments, on_cluster=False)
+            file = layout.load()
+            installation, user = find_installation(Path(file.postgresql.path)), resolve_os_user(file.os_user)
+            data_dir = layout.data_dir(file.nodes[0])
+            async with open_isolated_server(installation, user, self.directory / "server", data_dir) as server:
+                server.spawn({})
+                await server.wait_until_ready()
+                return await read_commits(server.build_dsn(APP_DATABASE))
+        finally:
+            remove_cluster(layout)
 
     async def wait_for_primary(self) -> str:
         """Return the primary once all standbys stream from it."""
