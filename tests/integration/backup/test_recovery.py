@@ -3,107 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import signal
+import threading
 import time
-from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from holdfast.backup.engines.interface import BackupSource
-from holdfast.backup.planning import RestoreTarget, parse_segment_number
-from holdfast.backup.recovery import Recovery, change_owner, open_recovery
-from holdfast.backup.repository import CommittedHistory, Repository, create_repository
-from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
+from holdfast.backup.planning import RestoreTarget
+from holdfast.backup.recovery import change_owner
+from holdfast.backup.repository import CommittedHistory
+from holdfast.backup.types import BackupRecord
 from holdfast.backup.verification import verify_backup
-from holdfast.config.settings import BackupSettings
-from holdfast.model.archive import ArchiveState
+from holdfast.cli.exit_status import EXIT_INTERRUPTED
+from holdfast.config.settings import CaptureSettings
+from holdfast.drill.backup import load
+from holdfast.forensics.capture.inventory import CaptureWalRange
+from holdfast.forensics.capture.repository import verify_capture
+from holdfast.forensics.capture.worker import CaptureJob, CaptureWorker
+from holdfast.model.capture import CaptureRequest, CaptureTrigger
 from holdfast.model.errors import BackupError
 from holdfast.model.lsn import Lsn
-from holdfast.postgres.server import Server
-from holdfast.postgres.wal.timelines import format_segment_name, read_history
+from tests.support.backup.source import Source, ignore, start_restore
 from tests.support.postgres.fixtures import installation, lab, template
-from tests.support.postgres.lab import PASSWORD, Lab
+from tests.support.postgres.lab import Lab
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = pytest.mark.live
-
-
-def ignore(*_: object) -> None: ...
-
-
-@dataclass
-class Source:
-    """A primary whose WAL the test archives by hand."""
-
-    lab: Lab
-    server: Server
-    repository: Repository
-    timeline: int = 1
-    archived_lsn: int = 0
-
-    @classmethod
-    async def start(cls, lab: Lab) -> Source:
-        server = await lab.primary()
-        (lab.root / "repository").mkdir()
-        segment_bytes = lab.settings_of("a").wal_segment_mib * 1024**2
-        identifier = str(server.instance.layout.read_system_identifier())
-        cluster = ClusterIdentity("main", "0a", identifier, lab.installation.major, segment_bytes)
-        settings = BackupSettings(repository=str(lab.root / "repository"))
-        source = cls(lab, server, await create_repository(settings, cluster, describe(server), lab.root / "engine"))
-        await source.query("CREATE TABLE t (n int); INSERT INTO holdfast.heartbeat VALUES (1, 1, now()); SELECT 1")
-        return source
-
-    @property
-    def segment_bytes(self) -> int:
-        return self.repository.record.cluster.wal_segment_bytes
-
-    async def query(self, sql: str) -> Any:
-        async with await self.lab.connect(self.server.instance.node) as connection:
-            cursor = await connection.execute(sql.encode())
-            row = await cursor.fetchone() if cursor.description else None
-        return row and row[0]
-
-    async def insert(self, number: int) -> int:
-        return int(await self.query(f"INSERT INTO t VALUES ({number}) RETURNING pg_current_xact_id()::text"))
-
-    async def back_up(self) -> BackupRecord:
-        backup = await self.repository.engine.backup(describe(self.server), BackupKind.FULL, ignore)
-        self.archived_lsn = self.archived_lsn or backup.start_lsn
-        await self.archive()
-        await self.repository.add_backup(backup)
-        return backup
-
-    async def archive(self) -> None:
-        now_ms, size = round(time.time() * 1000), self.segment_bytes
-        last = parse_segment_number(await self.query("SELECT pg_walfile_name(pg_switch_wal() - 1)"), size)
-        for number in range(self.archived_lsn // size, last + 1):
-            name = format_segment_name(self.timeline, number * size, size)
-            await self.repository.engine.push_wal(self.server.instance.layout.wal_dir / name)
-        self.archived_lsn = (last + 1) * size
-        await self.repository.write_archive_state(ArchiveState(self.timeline, Lsn(self.archived_lsn), now_ms))
-
-    def open(self, repository: Repository | None = None) -> AbstractAsyncContextManager[Recovery]:
-        user, work_dir = self.server.instance.user, self.lab.root / "work dir%"
-        return open_recovery(repository or self.repository, self.lab.installation, user, work_dir, ignore)
-
-    async def restore(self, target: RestoreTarget) -> list[int]:
-        async with self.open() as recovery:
-            plan = await recovery.plan(target)
-            await recovery.restore_files(plan)
-            position = await recovery.replay(plan)
-            history = read_history(recovery.server.data_dir / "pg_wal", position.timeline)
-            assert history is not None
-            assert (history[-1].timeline, history[-1].switch_lsn) == (position.end.timeline, position.end.lsn)
-            cursor = await (await recovery.server.connect()).execute("SELECT n FROM public.t ORDER BY n")
-            return [n for (n,) in await cursor.fetchall()]
-
-
-def describe(server: Server) -> BackupSource:
-    instance = server.instance
-    return BackupSource(instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, PASSWORD)
 
 
 @pytest.mark.extended
@@ -219,3 +148,32 @@ async def test_verification_reports_a_failed_query_and_a_page_that_was_damaged_b
         file.write(b"damage")
     assert "found damage" in str(await verify(await source.back_up(), "SELECT true"))
     assert not (lab.root / "scratch").exists()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("include_data_files", [False, True])
+async def test_capture_starts_with_its_unarchived_commits_and_stays_unchanged(
+    lab: Lab, include_data_files: bool
+) -> None:
+    source = await Source.start(lab)
+    await source.back_up()
+    await source.insert(1)
+    await source.archive()
+    await source.insert(2)
+    await source.server.stop("immediate", 60_000)
+    end, layout = await source.server.find_end_of_wal(), source.server.instance.layout
+    settings = CaptureSettings(include_data_files=include_data_files, wal_before_divergence_bytes=0)
+    wal_range = CaptureWalRange(1, end.lsn, Lsn(source.archived_lsn), source.segment_bytes)
+    request = CaptureRequest(2, CaptureTrigger.REWIND, end, None, 300)
+    job = CaptureJob("a", "00000001", "0", request, layout, lab.root / "captures", settings, None, wal_range, b"{}", {})
+    capture = Path(CaptureWorker(job, threading.Event(), ignore).run().directory)
+
+    arguments = "--capture", capture, "--from", lab.root / "repository", "--dir", lab.root, "--json"
+    async with start_restore(lab, *arguments) as process:
+        assert process.stdout is not None
+        dsn = json.loads(await process.stdout.readline())["dsn"]
+        assert await load.fetch(dsn, "SELECT n FROM t ORDER BY n") == [(1,), (2,)]
+        process.send_signal(signal.SIGINT)
+        assert await process.wait() == EXIT_INTERRUPTED
+    assert verify_capture(capture)[1] == []
+    assert list(lab.root.glob("holdfast-scratch-*")) == []

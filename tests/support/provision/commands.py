@@ -74,7 +74,7 @@ REMOTE = (*ROUTINE, *CONFIGURATION, *ADDED_HOST)
 
 LOCAL = {
     "runs a process on its own host": ("agent", "proxy", "witness", "supervise"),
-    "changes the data directory on its own host": ("adopt", "release"),
+    "changes the data directory on its own host": ("adopt", "release", "restore"),
     "reads the backup repository from its own host": ("backup fetch",),
     "manages a cluster on one machine": ("up", "down", "demo", "drill history", "drill list", "drill run"),
     "needs no cluster": (

@@ -213,7 +213,7 @@ async def _check_new_cluster(context: BackupDrillContext, cluster_id: str) -> No
 BACKUP_CORRUPTION: Final = BackupDrill(
     "backup-corruption",
     "Damaged repository",
-    "A segment or history file is removed, a bit is flipped in a segment, a backup or a history file, the key is wrong, "
+    "A segment or history file is removed, a bit is flipped in a segment, backup or history file, the key is wrong, "
     "the target or the repository is unreachable, or the destination is not empty.",
     "Each restore fails with an error that names the fault and overwrites nothing. The undamaged repository restores.",
     _run_backup_corruption,
