@@ -87,10 +87,15 @@ class RestoreReport(JsonRecord):
     notes: tuple[str, ...] = ()
 
 
-def describe_plan(repository: Repository, target: RestoreTarget, plan: RestorePlan) -> RestoreReport:
+async def describe_plan(repository: Repository, target: RestoreTarget, plan: RestorePlan) -> RestoreReport:
+    """Return the report of a dry run. Raises `BackupError`."""
     backup, stop = plan.backup, plan.stop.position
     end_lsn = stop if isinstance(stop, Lsn) else plan.end_lsn
-    return RestoreReport(repository.store.url, str(target), backup.label, backup.size_bytes, backup.start_lsn, end_lsn)
+    test = (await repository.list_verifications()).get(backup.label)
+    notes = (f"the last test of this backup failed, so consider --backup: {test.error}",) if test and test.error else ()
+    return RestoreReport(
+        repository.store.url, str(target), backup.label, backup.size_bytes, backup.start_lsn, end_lsn, notes=notes
+    )
 
 
 def check_destination(request: RestoreRequest) -> None:
@@ -158,6 +163,7 @@ async def _recover(
     started_s: float,
 ) -> RestoreReport:
     target, server = request.target, recovery.server
+    report = await describe_plan(recovery.repository, target, plan)
     position = await recovery.replay(plan, may_create_tablespaces=True)
     progress("Preparing the new cluster", 0)
     times = [moment for moment in (await recovery.read_heartbeat(), position.last_commit) if moment is not None]
@@ -174,13 +180,13 @@ async def _recover(
         raise HostEnvironmentError(f"could not sync {server.data_dir} to disk: {result.last_error}")
     progress("Preparing the new cluster", 1)
     return replace(
-        describe_plan(recovery.repository, target, plan),
+        report,
         wal_end_lsn=position.end.lsn,
         cluster_id=IdGenerator().new_cluster_id(),
         epoch=position.timeline,
         recovered_until_ms=until_ms,
         rpo_ms=None if until_ms is None else max(0, reference_ms - until_ms),
-        notes=tuple(notes),
+        notes=(*report.notes, *notes),
     )
 
 

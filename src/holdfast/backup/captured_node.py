@@ -69,7 +69,9 @@ async def start_captured_node(
     if (end := capture.end_of_wal) is None:
         raise BackupError(f"the capture of {capture.node} does not record its end of WAL, so it cannot be replayed")
     if repository is not None and repository.record.cluster.system_identifier != read_system_identifier(source):
-        raise ConfigurationError(f"the capture does not belong to {repository.store.url}: correct --from or --cluster")
+        raise ConfigurationError(
+            f"the capture does not belong to {repository.store.url}: correct --from or --cluster-id"
+        )
     control = await read_control(installation, source, None)
     archive = await _merge_archives(source / "pg_wal", end, control.segment_bytes, repository)
 

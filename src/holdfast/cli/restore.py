@@ -20,7 +20,7 @@ from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import ProgressBars, echo, expand_commands, format_timestamp, json_option, print_json
 from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError
-from holdfast.model.formatting import format_duration
+from holdfast.model.formatting import format_bytes, format_duration
 from holdfast.model.lsn import Lsn
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ _PROGRESS_STEPS = 1000
 @dataclass(frozen=True, slots=True)
 class _Options:
     source: str | None
-    cluster: str | None
+    cluster_id: str | None
     key_file: Path | None
     directory: Path | None
     config: Path | None
@@ -61,7 +61,7 @@ class _Options:
     help="A repository's directory, a local cluster's directory, or a TOML file with a [backup] section.  "
     "[default: [backup] of --config]",
 )
-@click.option("--cluster", metavar="NAME|ID", help="The cluster to restore, if the repository has several.")
+@click.option("--cluster-id", metavar="ID", help="The cluster to restore, if the repository has several.")
 @click.option("--key-file", type=_FILE, help="File with the repository's passphrase.")
 @click.option("--dir", "directory", type=_DIRECTORY, help="Directory of a new local cluster.")
 @click.option("--config", type=_FILE, help="Configuration file of the agent whose data directory is filled.")
@@ -175,7 +175,7 @@ async def _plan(
 
     installation = _find_installation(bin_dir, scratch_dir, repository.record.cluster.major)
     async with open_recovery(repository, installation, None, scratch_dir / "plan", progress) as recovery:
-        return describe_plan(repository, target, await recovery.plan(target, options.label))
+        return await describe_plan(repository, target, await recovery.plan(target, options.label))
 
 
 def _find_installation(bin_dir: Path | None, scratch_dir: Path, major: int | None) -> Installation:
@@ -260,21 +260,19 @@ def _read_backup_settings(options: _Options) -> BackupSettings:
 async def _open_source(options: _Options, work_dir: Path) -> Repository:
     from holdfast.backup.repository import list_clusters, open_repository
 
-    settings, wanted = _read_backup_settings(options), options.cluster
+    settings, wanted = _read_backup_settings(options), options.cluster_id
     records = await list_clusters(settings)
     if not records:
         raise BackupError(
             f"{settings.repository} contains no backups. Check --from, and that the repository is mounted"
         )
-    matching = [
-        r.cluster for r in records if wanted in (None, r.cluster.name) or r.cluster.cluster_id.startswith(wanted or "")
-    ]
+    matching = [record.cluster for record in records if wanted in (None, record.cluster.cluster_id)]
     if len(matching) != 1:
         choices = "; ".join(
             f"{r.cluster.cluster_id} ({r.cluster.name}, first backup {format_timestamp(r.created_ms)})" for r in records
         )
         problem = "several clusters" if matching else f"no cluster {wanted}"
-        raise ConfigurationError(f"{settings.repository} contains {problem}. Choose one with --cluster: {choices}")
+        raise ConfigurationError(f"{settings.repository} contains {problem}. Choose one with --cluster-id: {choices}")
     return await open_repository(settings, matching[0].name, matching[0].cluster_id, work_dir / "engine")
 
 
@@ -338,7 +336,7 @@ def _print_report(report: RestoreReport, options: _Options, target: RestoreTarge
     rows = {
         "Source": report.source,
         "Target": report.target,
-        "Backup": f"{report.backup} ({report.backup_bytes / 2**20:,.0f} MiB)",
+        "Backup": f"{report.backup} ({format_bytes(report.backup_bytes)})",
         "WAL": f"{report.wal_start_lsn} to {report.wal_end_lsn}",
     }
     if report.recovered_until_ms is not None and report.rpo_ms is not None:
