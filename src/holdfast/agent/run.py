@@ -37,6 +37,7 @@ from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.backup import jobs
 from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
+from holdfast.backup.seeding import Seeder
 from holdfast.backup.segments import build_segment_route
 from holdfast.cdc import service as cdc
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
@@ -96,6 +97,7 @@ async def run_node(
     warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token, tls=settings.tls))
     agent.report_extensions.append(warmer.extend_report)
     backups = _create_backup_services(agent, instance, token)
+    server.seed = Seeder(agent, instance, backups.archiver).seed
     slots = _create_slot_service(agent, instance, token, configuration)
     services = (
         slots,

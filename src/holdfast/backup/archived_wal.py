@@ -68,9 +68,12 @@ class ArchivedWal:
 
     async def get(self, number: int) -> Path:
         """Return the copy of a segment, fetching it if necessary."""
-        if number not in self._downloads:
-            self._downloads[number] = asyncio.create_task(self._download(number))
+        self.prefetch(range(number, number + 1))
         return await asyncio.shield(self._downloads[number])
+
+    def prefetch(self, numbers: range) -> None:
+        """Start fetching segments in the background."""
+        self._downloads |= {n: asyncio.create_task(self._download(n)) for n in numbers if n not in self._downloads}
 
     async def retain(self, numbers: range) -> None:
         """Remove the copies of all other segments."""

@@ -198,9 +198,10 @@ class Archiver:
 
     def _get_cluster_id(self) -> str:
         o = self._agent.observation
-        if o is None or o.cluster_id is None:
+        cluster_id = o and (o.cluster_id or (o.cluster_state and o.cluster_state.cluster_id))
+        if not cluster_id:
             raise BackupError(f"{self._instance.node} has not joined a cluster yet: check `holdfast status`")
-        return o.cluster_id
+        return cluster_id
 
     def _list_peer_reports(self) -> list[NodeReport]:
         o = self._agent.observation

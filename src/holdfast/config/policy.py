@@ -116,6 +116,8 @@ class Policy(validation.DynamicSettings):
     """Accepted age of a cached result by query fingerprint, unless the query specifies one."""
     capture_timeout_s: int = Field(120, ge=0, le=86_400)
     """Time that a capture may delay a failed node's rejoin. 0 disables captures."""
+    seed_from_backup: bool = False
+    """Create a new or reinitialized node from the newest backup and the archived WAL, instead of from the primary."""
     commit_tracking: bool = False
     """Add a token to each writing transaction, so that the proxy can report the outcome of an interrupted commit."""
     objective_rto_ms: int | None = Field(None, ge=0, le=86_400_000)

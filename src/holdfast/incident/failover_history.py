@@ -261,6 +261,8 @@ _FAILOVER_TEMPLATES = {
     "rewind.failed": "could not rewind: {reason}",
     "rewind.done": "finished pg_rewind; new incarnation {incarnation}",
     "clone.started": "started cloning {source}",
+    "seed.done": "restored backup {label} instead of copying the primary",
+    "seed.failed": "could not use a backup, and copies the primary instead: {error}",
     "clone.done": "finished cloning {source}; new incarnation {incarnation}",
     "walsender.ended": "terminated a stale WAL sender that prevented {node} from reconnecting",
     "objects.restored": "restored {objects}",

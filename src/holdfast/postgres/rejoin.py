@@ -70,6 +70,9 @@ BeforeRewind = Callable[
 ]
 """Hook that examines divergent WAL before the data directory is modified. The string is a conninfo for the source."""
 
+Seed = Callable[[Path, Path, ProgressCallback], Awaitable[bool]]
+"""Alternative to pg_basebackup that creates a data directory and its WAL directory, or neither and returns False."""
+
 
 async def rewind(
     instance: Instance,
@@ -326,7 +329,9 @@ async def _fetch_row(
     return row
 
 
-async def clone(instance: Instance, source: Upstream, member: Member, progress: ProgressCallback) -> None:
+async def clone(
+    instance: Instance, source: Upstream, member: Member, progress: ProgressCallback, seed: Seed | None
+) -> None:
     """Replace the data directory with a base backup of ``source``. See `Server.clone`."""
     if instance.running:
         raise PostgresError(f"could not clone into {instance.layout.data_dir}: the server is running")
@@ -344,14 +349,14 @@ async def clone(instance: Instance, source: Upstream, member: Member, progress: 
         if layout.incomplete_marker.exists():
             await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
         async with instance.prevent_postmaster_start():
-            await _install_base_backup(instance, source, member, progress)
+            await _install_base_backup(instance, source, member, progress, seed)
     except OSError as error:
         raise HostEnvironmentError(f"could not clone {source.node} into {layout.data_dir}: {error}") from error
     _log.info("cloned", node=instance.node, source=source.node, incarnation=member.incarnation)
 
 
 async def _install_base_backup(
-    instance: Instance, source: Upstream, member: Member, progress: ProgressCallback
+    instance: Instance, source: Upstream, member: Member, progress: ProgressCallback, seed: Seed | None
 ) -> None:
     """Take a base backup into a staging directory, then install it."""
     layout, major = instance.layout, instance.installation.major
@@ -376,11 +381,13 @@ async def _install_base_backup(
                 raise
             # Without tablespaces, a replication connection is sufficient.
             await _claim_volumes(instance, source, "", target_volumes, [])
-        options = [f"--waldir={volumes.get_staging_dir(target_volumes.wal)}"] if target_volumes.wal else []
+        wal_dir = volumes.get_staging_dir(target_volumes.wal) if target_volumes.wal else layout.staging_dir / "pg_wal"
+        options = [f"--waldir={wal_dir}"] if target_volumes.wal else []
         for oid, location in locations.items():
             pair = (location, str(volumes.get_staging_dir(target_volumes.tablespaces[oid])))
             options += ["-T", "=".join(path.replace("=", "\\=") for path in pair)]
-        await _run_basebackup(instance, source, target_volumes, options, progress)
+        if seed is None or locations or not await seed(layout.staging_dir, wal_dir, progress):
+            await _run_basebackup(instance, source, target_volumes, options, progress)
         target_volumes = replace(target_volumes, system_identifier=read_system_identifier(layout.staging_dir))
         _require_same_cluster(instance, target_volumes.system_identifier)
         layout.set_incarnation(member.incarnation, layout.staging_dir)

@@ -62,6 +62,7 @@ class Server:
         self.instance = Instance(settings, node, installation, timeouts, state_dir)
         self._roles = RoleManager(self.instance)
         self._before_rewind = before_rewind
+        self.seed: rejoin.Seed | None = None
         self.crashes = CrashMonitor(self.instance)
         self.commit_waits = CommitWaitMonitor(self.instance)
         self.durability = DurabilityCheck(self.instance, self.commit_waits)
@@ -395,7 +396,7 @@ class Server:
         or ConfigurationError (the directory belongs to another cluster).
         """
         try:
-            await rejoin.clone(self.instance, source, member, progress)
+            await rejoin.clone(self.instance, source, member, progress, self.seed)
         finally:
             await self.instance.inspect_data_dir()
 
