@@ -49,7 +49,7 @@ class _Copy:
     problem: str | None = _NOT_COPIED
     task: asyncio.Task[None] | None = None
     confirmed_lsn: int | None = None
-    """The position at which the agent left the copy."""
+    """The position beyond which the agent has not advanced the copy."""
     is_creating: bool = False
     wants_files: bool = False
     restart_allowed_ms: int = 0
@@ -67,6 +67,7 @@ class StandbySlots:
         self._instance = instance
         self._store = SlotStore(instance)
         self._copies: dict[str, _Copy] = {}
+        self._lock = asyncio.Lock()
         self._is_reload_pending = False
         self._staged: dict[str, tuple[SlotFiles, SlotMarker]] = {}
         """Files to install at the next start. A running server would ignore them, or overwrite them."""
@@ -106,11 +107,16 @@ class StandbySlots:
 
     async def close(self) -> None:
         """Stop all work. Staged files are kept."""
-        while self._copies:
-            await self._copies.popitem()[1].close()
+        async with self._lock:
+            while self._copies:
+                await self._copies.popitem()[1].close()
 
     async def synchronize(self, response: SyncResponse) -> None:
         """Drop obsolete copies, and start the next step for each of the primary's slots."""
+        async with self._lock:  # a promotion calls `close` from the HA loop
+            await self._synchronize(response)
+
+    async def _synchronize(self, response: SyncResponse) -> None:
         sources = {slot.name: slot for slot in response.slots}
         for name, copy in list(self._copies.items()):
             if name not in sources or copy.key != (sources[name].slot_id, sources[name].database):
@@ -236,6 +242,7 @@ class StandbySlots:
         if slot is None or slot.marker is None or slot.slot_id != source.slot_id:
             return
         target = max(slot.confirmed_lsn, min(source.confirmed_lsn, response.quorum_lsn))
+        copy.confirmed_lsn = target
         if target > slot.confirmed_lsn or not slot.marker.is_ready:  # the first call proves that the WAL is there
             try:
                 advance = (
