@@ -1,0 +1,254 @@
+"""Benchmark of backups and restores against the bare engine, and of their effect on the cluster.
+
+    python bench/backup.py [--gib 2] [--rounds 2] [--failovers 6] [--output FILE]
+
+Creates a temporary cluster of three nodes with default settings, and measures:
+
+- `holdfast backup create` and `holdfast restore`, each alternating with the engine's own commands. The bare restore
+  includes fetching the backup's WAL and replaying it. Barman's tools need S3, so both sides then use SeaweedFS.
+- The peak memory of the primary's agent during a backup, compared with the same in an empty cluster.
+- The write stall of a failover, before and after archiving has begun.
+- The delay that the proxy adds to change data capture (see cdc_delay.py).
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import cdc_delay
+import psutil
+import psycopg
+from rich.console import Console
+from tls_failover import compute_ratio, measure_failover, wait_until_healthy
+
+from holdfast.backup.engines.programs import find_program
+from holdfast.backup.recovery import change_owner
+from holdfast.backup.repository import ENGINES
+from holdfast.backup.types import BackupRecord
+from holdfast.config.settings import BackupSettings
+from holdfast.postgres.installation import find_installation
+from holdfast.postgres.programs import run_executable
+from holdfast.postgres.wal.timelines import format_history_name, format_segment_name
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.configs import build_node_settings
+from holdfast.sandbox.s3_server import run_s3_server
+from holdfast.sandbox.startup import temporary_cluster
+from holdfast.storage.s3 import S3Credentials
+from holdfast.system.account import OsUser, resolve_os_user
+from holdfast.system.files import read_secret
+from holdfast.system.logging_setup import configure_quiet_logs
+
+ROWS_PER_GIB = 2_000_000
+# A quarter of each row is random text, so that it compresses about as well as ordinary tables.
+LOAD = """
+INSERT INTO payload SELECT n, md5(n || 'a') || md5(n || 'b') || md5(n || 'c') || md5(n || 'd') || repeat('x', 370)
+  FROM generate_series(1, %s) n
+"""
+console = Console(stderr=True)
+
+
+async def run(*command: object, user: OsUser | None = None, variables: Mapping[str, str] = os.environ) -> str:
+    result = await run_executable([str(word) for word in command], user, variables=variables)
+    if result.status != 0:
+        raise SystemExit(f"{command[0]} failed: {result.combined_output}")
+    return result.stdout
+
+
+async def holdfast(*arguments: object) -> str:
+    return await run(sys.executable, "-m", "holdfast.cli", *arguments, "--json")
+
+
+async def time_call(call: Awaitable[object]) -> float:
+    os.sync()
+    started_s = time.monotonic()
+    await call
+    return round(time.monotonic() - started_s, 2)
+
+
+@dataclass(frozen=True, slots=True)
+class BareEngine:
+    """The engine's own commands, with the options that Holdfast uses. Backups go to a repository of their own."""
+
+    cluster: LocalCluster
+    primary: str
+    scratch_dir: Path
+    s3: BackupSettings | None
+
+    async def back_up(self) -> None:
+        node = build_node_settings(self.cluster.layout, self.cluster.file, self.primary).postgres
+        password = read_secret(node.superuser_password_file)
+        if self.s3 is not None:
+            options = ["--lz4", "--immediate-checkpoint", "-U", "postgres", "-h", node.socket_dir, "-p", node.port]
+            await self._run_barman("backup", "bare", "server", *options, PGPASSWORD=password)
+            return
+        options = [f"--pg1-path={node.data_dir}", f"--pg1-socket-path={node.socket_dir}", f"--pg1-port={node.port}"]
+        options += ["--pg1-user=postgres", f"--repo1-path={self.scratch_dir / 'bare'}"]
+        if not (self.scratch_dir / "bare").exists():
+            await self._run_pgbackrest("stanza-create", *options, PGPASSWORD=password)
+        options += ["--type=full", "--no-archive-check", "--start-fast", "--repo1-bundle", "--compress-type=zst"]
+        await self._run_pgbackrest("backup", "--process-max=2", *options, PGPASSWORD=password)
+
+    async def restore(self, backup: BackupRecord, target: Path) -> None:
+        state = await self.cluster.read_cluster_state()
+        assert state is not None
+        node = build_node_settings(self.cluster.layout, self.cluster.file, self.primary).postgres
+        size, directory = node.wal_segment_mib << 20, f"{state.cluster}-{state.cluster_id}"
+        starts = range(backup.start_lsn // size * size, backup.stop_lsn, size)
+        names = [format_history_name(backup.timeline)] * (backup.timeline > 1)
+        names += [format_segment_name(backup.timeline, lsn, size) for lsn in starts]
+        if self.s3 is not None:
+            await self._run_barman("restore", directory, "barman", backup.label, target)
+            for name in names:
+                await self._run_barman("wal-restore", directory, "barman", name, target / "pg_wal" / name)
+        else:
+            options = [f"--pg1-path={target}", f"--repo1-path={self.cluster.layout.backups / directory / 'pgbackrest'}"]
+            await self._run_pgbackrest("restore", "--type=none", "--process-max=2", f"--set={backup.label}", *options)
+            for name in names:
+                await self._run_pgbackrest("archive-get", *options, name, target / "pg_wal" / name)
+        await self._replay(target)
+
+    async def _replay(self, data_dir: Path) -> None:
+        for name in ("postgresql.conf", "postgresql.auto.conf"):
+            (data_dir / name).write_text(f"listen_addresses = ''\nunix_socket_directories = '{data_dir}'\n")
+        user, pg_ctl = resolve_os_user(None), Path(self.cluster.file.postgresql.path) / "pg_ctl"
+        await asyncio.to_thread(data_dir.chmod, 0o700)
+        change_owner(data_dir, user)
+        for action in ("start", "stop"):
+            await run(pg_ctl, action, "-D", data_dir, "-l", data_dir / "log", "-t", 600, user=user, variables={})
+
+    async def _run_pgbackrest(self, *arguments: object, **variables: str) -> None:
+        options = ["--stanza=holdfast", f"--config={os.devnull}", f"--lock-path={self.scratch_dir}"]
+        program = find_program("pgbackrest", "pgbackrest")
+        await run(program, *options, "--log-level-file=off", *arguments, variables=variables)
+
+    async def _run_barman(self, tool: str, directory: str, *arguments: object, **variables: str) -> None:
+        assert self.s3 is not None
+        assert self.s3.s3_key_file is not None
+        credentials = S3Credentials.read(self.s3.s3_key_file)
+        variables |= {"AWS_ACCESS_KEY_ID": credentials.access_key_id, "AWS_SECRET_ACCESS_KEY": credentials.secret}
+        variables["AWS_CA_BUNDLE"] = str(self.s3.s3_ca_file)
+        location = f"--endpoint-url={self.s3.s3_endpoint}", f"{self.s3.repository}/{directory}"
+        await run(find_program("barman", f"barman-cloud-{tool}"), *location, *arguments, variables=variables)
+
+
+async def find_primary(cluster: LocalCluster) -> str:
+    await wait_until_healthy(cluster)
+    return str(await cluster.find_serving_primary())
+
+
+async def back_up(cluster: LocalCluster, peaks_mib: list[int]) -> BackupRecord:
+    """Take a full backup, and append the peak resident memory of the primary's agent."""
+    handle = cluster.read_supervisor_state().processes[str(await cluster.find_serving_primary())].process
+    assert handle is not None
+    agent, peak_bytes = psutil.Process(handle.pid), 0
+    command = asyncio.create_task(holdfast("backup", "create", "--type=full", "--dir", cluster.layout.root))
+    while not (await asyncio.wait([command], timeout=0.1))[0]:
+        peak_bytes = max(peak_bytes, agent.memory_info().rss)
+    peaks_mib.append(peak_bytes >> 20)
+    return BackupRecord.from_json(command.result().encode())
+
+
+async def load(cluster: LocalCluster, gib: float) -> int:
+    dsn = cluster.superuser_dsn(await find_primary(cluster), "app")
+    async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
+        await connection.execute("CREATE TABLE payload (id int, content text)")
+        for _ in range(20):
+            await connection.execute(LOAD, (round(gib * ROWS_PER_GIB / 20),))
+        await cluster.wait_for_replay(connection)
+        await connection.execute("CHECKPOINT")
+        ((size_bytes,),) = await (await connection.execute("SELECT pg_database_size('app')")).fetchall()
+    return int(size_bytes)
+
+
+async def measure_stalls(cluster: LocalCluster, first: int, count: int) -> list[float]:
+    return [round((await measure_failover(cluster, n, "postgres")).stall_ms) for n in range(first, first + count)]
+
+
+async def compare_engine(
+    cluster: LocalCluster, scratch_dir: Path, s3: BackupSettings | None, rounds: int
+) -> dict[str, Any]:
+    bare, target = BareEngine(cluster, await find_primary(cluster), scratch_dir, s3), scratch_dir / "restored"
+    times: dict[str, list[float]] = {"backup": [], "bare_backup": [], "restore": [], "bare_restore": []}
+    peaks_mib: list[int] = []
+    for _ in range(rounds):
+        times["bare_backup"].append(await time_call(bare.back_up()))
+        taking = asyncio.ensure_future(back_up(cluster, peaks_mib))
+        times["backup"].append(await time_call(taking))
+        backup = taking.result()
+        times["bare_restore"].append(await time_call(bare.restore(backup, target)))
+        shutil.rmtree(target)
+        arguments = "--from", cluster.layout.root, "--dir", target, "--to-lsn", backup.stop_lsn
+        times["restore"].append(await time_call(holdfast("restore", *arguments)))
+        shutil.rmtree(target)
+        console.print(f"  seconds: {times}")
+    ratios = {
+        f"{name}_ratio": round(statistics.median(times[name]) / statistics.median(times[f"bare_{name}"]), 2)
+        for name in ("backup", "restore")
+    }
+    return {"seconds": times, **ratios, "agent_peak_mib": max(peaks_mib)}
+
+
+@contextlib.asynccontextmanager
+async def open_repository(scratch_dir: Path) -> AsyncIterator[dict[str, str]]:
+    """Yield the ``[backup]`` settings, which are empty for the local cluster's own directory."""
+    if await ENGINES["pgbackrest"].find_obstacle(BackupSettings(), find_installation(None).major) is None:
+        yield {}
+        return
+    async with run_s3_server(scratch_dir / "s3") as server:
+        yield server.settings
+
+
+async def measure(options: argparse.Namespace, scratch_dir: Path) -> dict[str, Any]:
+    def start(settings: dict[str, str]) -> contextlib.AbstractAsyncContextManager[LocalCluster]:
+        return temporary_cluster(nodes=3, progress=lambda _: None, parameters={"wal_level": "logical"}, backup=settings)
+
+    async with open_repository(scratch_dir) as settings, start(settings) as cluster:
+        results: dict[str, Any] = {"postgresql": cluster.postgresql_version}
+        results["database_bytes"] = await load(cluster, options.gib)
+        console.print(f"  loaded {results['database_bytes']:,} bytes")
+        before_ms = await measure_stalls(cluster, 0, options.failovers)
+        s3 = BackupSettings.model_validate(settings) if settings else None
+        results |= await compare_engine(cluster, scratch_dir, s3, options.rounds)
+        after_ms = await measure_stalls(cluster, options.failovers, options.failovers)
+        if options.failovers:
+            results["stall_ms"] = {"without_archiving": before_ms, "with_archiving": after_ms}
+            results["stall_ratio_and_interval"] = [round(value, 2) for value in compute_ratio(before_ms, after_ms)]
+        results["cdc"] = await cdc_delay.measure(cluster, [50, 500], 10)
+        peaks_mib: list[int] = []
+        async with start(settings) as empty:
+            await find_primary(empty)
+            await back_up(empty, peaks_mib)
+        return results | {"agent_peak_mib_when_empty": peaks_mib[0]}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--gib", type=float, default=2, help="size of the database [2]")
+    parser.add_argument("--rounds", type=int, default=2, help="backups and restores by each side [2]")
+    parser.add_argument("--failovers", type=int, default=6, help="failovers with and without archiving [6]")
+    parser.add_argument("--output", type=Path, help="also write the results to this file")
+    options = parser.parse_args()
+    configure_quiet_logs()
+    with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as name:
+        Path(name).chmod(0o711)
+        text = json.dumps(asyncio.run(measure(options, Path(name))), indent=2)
+    Console().print_json(text)
+    if options.output is not None:
+        options.output.write_text(text + "\n")
+
+
+if __name__ == "__main__":
+    main()
