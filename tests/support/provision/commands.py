@@ -45,6 +45,7 @@ ROUTINE = (
     ("! backup verify", "no backup repository is configured"),
     ("! backup expire", "no backup repository is configured"),
     ("! backup mark release", "no backup repository is configured"),
+    ("! backup fetch label --to dumps", "use an agent's file"),
     ("backup cancel", "no job is running"),
     ("! dcs rebuild --dry-run", "is valid: nothing to do"),
 )
@@ -75,7 +76,6 @@ REMOTE = (*ROUTINE, *CONFIGURATION, *ADDED_HOST)
 LOCAL = {
     "runs a process on its own host": ("agent", "proxy", "witness", "supervise"),
     "changes the data directory on its own host": ("adopt", "release", "restore"),
-    "reads the backup repository from its own host": ("backup fetch",),
     "manages a cluster on one machine": ("up", "down", "demo", "drill history", "drill list", "drill run"),
     "needs no cluster": (
         *("certificates create-ca", "certificates issue", "certificates renew", "config import-pgbouncer", "init"),
