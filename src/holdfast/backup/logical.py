@@ -7,8 +7,8 @@ import hashlib
 import os
 import secrets
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -19,7 +19,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from holdfast.backup.store import ObjectStore
 from holdfast.backup.types import DUMP_LABEL_SUFFIX, BackupKind, BackupRecord, DumpFile, JobProgress, VerificationRecord
-from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError
+from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
@@ -60,6 +60,23 @@ class _ChecksumStream:
         self.digest.update(data)
         self.size_bytes += len(data)
         return data
+
+
+@asynccontextmanager
+async def send_feedback(instance: Instance) -> AsyncIterator[None]:
+    """Enable hot_standby_feedback, so that vacuuming on the primary does not cancel a dump on a standby."""
+
+    async def apply(*, enabled: bool) -> None:
+        instance.configuration.is_dumping = enabled
+        if instance.running and instance.runtime.upstream is not None:  # a promotion must not wait for the reload
+            await instance.apply_config()
+
+    try:
+        await apply(enabled=True)
+        yield
+    finally:
+        with suppress(PostgresError):
+            await apply(enabled=False)
 
 
 async def dump_databases(

@@ -277,10 +277,11 @@ class BackupService:
         agent, repository = self._agent, await self._archiver.get_repository()
         if not (agent.serves_reads() or agent.serves_writes()):
             raise NotPrimaryError(f"{self._instance.node} is neither the primary nor streaming: run the command again")
-        with low_priority():
-            backup = await logical.dump_databases(
-                repository.store, self._instance, agent.epoch, request.databases, progress
-            )
+        async with logical.send_feedback(self._instance):
+            with low_priority():
+                backup = await logical.dump_databases(
+                    repository.store, self._instance, agent.epoch, request.databases, progress
+                )
         await repository.add_backup(backup)
         return await self._finish_backup(repository, backup)
 

@@ -208,7 +208,9 @@ def _follow(operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) -> 
 
 def _use_repository(cluster_id: str | None, operation: Callable[[Repository], Awaitable[T]]) -> T:
     from holdfast.backup.catalog import open_cluster
+    from holdfast.system.logging_setup import configure_quiet_logs
 
+    configure_quiet_logs()
     settings = read_node_settings()
     if settings is None:
         raise ConfigurationError("the selected file does not describe the repository: use an agent's file as --config")

@@ -168,6 +168,8 @@ class ConfigWriter:
         """OS user for peer authentication of the agent, set while the superuser password does not match its file."""
         self.needs_feedback = False
         """True while the server has logical slots, whose catalog rows its primary must keep."""
+        self.is_dumping = False
+        """True while pg_dump runs, whose snapshot the primary must not remove rows from."""
         self.configure(settings, ClusterConfig())
         if ignored := sorted(self._parameters.keys() & self.tls.parameters.keys()):
             _log.warning("[tls] overrides settings in postgres.parameters", names=ignored, node=node)
@@ -268,7 +270,7 @@ class ConfigWriter:
             "primary_conninfo": conninfo,
             "primary_slot_name": slot,
             **self.tls.parameters,
-            **({"hot_standby_feedback": "on"} if self.needs_feedback else {}),
+            **({"hot_standby_feedback": "on"} if self.needs_feedback or self.is_dumping else {}),
         }
         delays = dict.fromkeys(_STANDBY_DELAY_SETTINGS, "0") if runtime.cancel_conflicts else {}
         restricted = {"wal_level": "replica", "synchronous_commit": "on"}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -36,31 +35,13 @@ async def execute(cluster: LocalCluster, statement: str) -> None:
         await cluster.wait_for_replay(connection)
 
 
-async def test_logical_backup_is_taken_on_a_standby_and_read_by_pg_restore(
-    cluster: LocalCluster, installation: Installation, tmp_path: Path
-) -> None:
-    await execute(cluster, "CREATE TABLE notes AS SELECT 'note ' || md5(g::text) FROM generate_series(1, 50000) g")
-    await execute(cluster, 'CREATE DATABASE "host=a/b"')
-    assert_refused(await attempt(cluster, "backup", "create", "--type=logical", "--database=x"), '"x" does not exist')
-    label = (await run_json(cluster, "backup", "create", "--type=logical"))["label"]
+async def test_logical_backup_is_taken_on_a_standby_and_fetched(cluster: LocalCluster, tmp_path: Path) -> None:
+    label = (await run_json(cluster, "backup", "create", "--type=logical", "--database=app"))["label"]
     events = await wait_for_events(cluster, lambda events: any(e.detail.get("label") == label for e in events))
     assert next(e.source for e in events if e.detail.get("label") == label) != await current_leader(cluster)
     await run_json(cluster, "backup", "verify", label)
-
-    await run_json(cluster, "backup", "fetch", label, "--to", tmp_path)
-    assert (tmp_path / "host%3Da%2Fb.dump").exists()
-    assert "CREATE ROLE app;" in (tmp_path / "globals.sql").read_text()
-    command = [installation.get_program_path("pg_restore"), "--file=-", str(tmp_path / "app.dump")]
-    assert (await asyncio.to_thread(subprocess.check_output, command)).count(b"\nnote ") == 50000
-    assert_refused(await attempt(cluster, "backup", "fetch", label, "--to", tmp_path), "is not empty")
-
-    first, second = sorted(cluster.layout.backups.glob(f"*/logical/{label}/*.dump"))[:2]
-    first.write_bytes(second.read_bytes())
-    done = await attempt(cluster, "backup", "verify", label)
-    assert (done.returncode, "does not match its checksum" in done.stdout) == (1, True), done.stderr
-    done = await attempt(cluster, "backup", "fetch", label, "--to", tmp_path / "damaged")
-    assert_refused(done, "does not match its checksum", status=1)
-    assert not (tmp_path / "damaged" / "app.dump").exists()
+    files = (await run_json(cluster, "backup", "fetch", label, "--to", tmp_path))["files"]
+    assert files == [str(tmp_path / "globals.sql"), str(tmp_path / "app.dump")]
 
 
 async def test_expiry_keeps_the_last_verified_backup(cluster: LocalCluster) -> None:
@@ -68,11 +49,12 @@ async def test_expiry_keeps_the_last_verified_backup(cluster: LocalCluster) -> N
     assert (await run_json(cluster, "backup", "verify"))["label"] == verified
     await execute(cluster, "CREATE TABLE forbidden ()")
     done = await attempt(cluster, "backup", "create", "--type=incremental", "--json")
-    if (await run_json(cluster, "backup", "list"))["engine"] == "barman":
+    if "barman" in done.stderr:
         assert_refused(done, "has no incremental backups")
+        done = await attempt(cluster, "backup", "create", "--json")
     else:
         assert json.loads(done.stdout)["parent"] == verified
-    failed = (await run_json(cluster, "backup", "create"))["label"]
+    failed = json.loads(done.stdout)["label"]
     assert (await attempt(cluster, "backup", "verify")).returncode == 1
     await execute(cluster, "DROP TABLE forbidden")
     message = f"backup {failed} failed its test restore"
@@ -87,7 +69,7 @@ async def test_expiry_keeps_the_last_verified_backup(cluster: LocalCluster) -> N
     states = {entry["backup"]["label"]: entry["state"] for entry in listing["backups"]}
     assert (states.keys(), listing["incomplete"]) == (plan["kept"].keys(), [])
     assert (states[verified], states[failed]) == ("verified", "failed")
-    await run_json(cluster, "backup", "verify", verified)
+    assert [window["missing_segment"] for window in listing["windows"]] == [None]
 
 
 async def test_backup_outlives_its_command_and_is_not_expired_meanwhile(cluster: LocalCluster) -> None:
@@ -104,7 +86,8 @@ async def test_backup_outlives_its_command_and_is_not_expired_meanwhile(cluster:
     assert (await expiry).returncode == 0
     events = await wait_for_events(cluster, lambda events: any(e.detail.get("label") == backup.label for e in events))
     assert len([e for e in events if e.kind == "backup.done" and e.at_ms > job.started_ms]) == 1
-    await run_json(cluster, "backup", "verify", backup.label)
+    listing = await run_json(cluster, "backup", "list")
+    assert (listing["backups"][-1]["backup"]["label"], len(listing["windows"])) == (backup.label, 1)
 
 
 async def test_failover_cancels_the_backup_and_the_next_one_succeeds(cluster: LocalCluster) -> None:
@@ -116,7 +99,9 @@ async def test_failover_cancels_the_backup_and_the_next_one_succeeds(cluster: Lo
     assert_refused(await command, f"cancelled, because {leader} is no longer the primary", status=1)
     await wait_until_dead(engine)
     await wait_until_healthy(cluster)
-    await run_json(cluster, "backup", "verify", (await run_json(cluster, "backup", "create"))["label"])
+    label = (await run_json(cluster, "backup", "create"))["label"]
+    await cluster.dcs().delete(DcsKeys(cluster.name).backup_summary)  # the new primary must rebuild it
+    await wait_for_summary(cluster, lambda summary: summary.newest and summary.newest.backup.label == label)
 
 
 async def test_repository_outage_blocks_neither_commits_nor_later_backups(cluster: LocalCluster) -> None:
@@ -134,9 +119,3 @@ async def test_repository_outage_blocks_neither_commits_nor_later_backups(cluste
     await run_json(cluster, "backup", "create")
     await wait_for_report(cluster, leader, lambda r: "backup_job_failed" not in [f.code for f in r.findings])
     assert [w["missing_segment"] for w in (await run_json(cluster, "backup", "list"))["windows"]] == [None]
-
-
-async def test_summary_is_rebuilt_after_the_dcs_has_lost_it(cluster: LocalCluster) -> None:
-    label = (await run_json(cluster, "backup", "create"))["label"]
-    await cluster.dcs().delete(DcsKeys(cluster.name).backup_summary)
-    await wait_for_summary(cluster, lambda summary: summary.newest and summary.newest.backup.label == label)

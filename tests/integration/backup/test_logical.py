@@ -1,0 +1,66 @@
+"""Logical backups of real servers, in an encrypted directory."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from holdfast.backup.keys import generate_wrapped_key, unwrap_key
+from holdfast.backup.logical import dump_databases, fetch_dumps, send_feedback, verify_dumps
+from holdfast.backup.store import ObjectStore, open_store
+from holdfast.config.settings import BackupSettings
+from holdfast.model.errors import BackupError, ConfigurationError
+from tests.support.postgres.fixtures import installation, lab, template
+from tests.support.postgres.lab import Lab, ignore_progress
+
+__all__ = ["installation", "lab", "template"]
+pytestmark = [pytest.mark.live, pytest.mark.extended]
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> ObjectStore:
+    (tmp_path / "repository").mkdir()
+    plain = open_store(BackupSettings(repository=str(tmp_path / "repository")))
+    return replace(plain, key=unwrap_key(generate_wrapped_key("passphrase"), "passphrase"))
+
+
+async def test_dump_is_fetched_intact_or_not_at_all(lab: Lab, store: ObjectStore, tmp_path: Path) -> None:
+    instance, target = (await lab.primary()).instance, tmp_path / "dumps"
+    await lab.execute("a", "CREATE TABLE notes AS SELECT 'note ' || md5(g::text) FROM generate_series(1, 50000) g")
+    await lab.execute("a", 'CREATE DATABASE "host=a/b"')
+    with pytest.raises(ConfigurationError, match='"x" does not exist'):
+        await dump_databases(store, instance, 1, ["x"], ignore_progress)
+    backup = await dump_databases(store, instance, 1, ["postgres", "host=a/b"], ignore_progress)
+    assert (await verify_dumps(store, backup, lab.installation, ignore_progress)).error is None
+    roles, notes, other = await fetch_dumps(store, backup, target, ignore_progress)
+    assert (other.name, "CREATE ROLE postgres;" in roles.read_text()) == ("host%3Da%2Fb.dump", True)
+    command = [lab.installation.get_program_path("pg_restore"), "--file=-", str(notes)]
+    assert (await asyncio.to_thread(subprocess.check_output, command)).count(b"\nnote ") == 50000
+    with pytest.raises(ConfigurationError, match="is not empty"):
+        await fetch_dumps(store, backup, target, ignore_progress)
+
+    stored = tmp_path / "repository" / "logical" / backup.label
+    (stored / "0.dump").write_bytes((stored / "1.dump").read_bytes())
+    assert "does not match" in str((await verify_dumps(store, backup, lab.installation, ignore_progress)).error)
+    with pytest.raises(BackupError, match="does not match its checksum"):
+        await fetch_dumps(store, backup, tmp_path / "damaged", ignore_progress)
+    assert [path.name for path in (tmp_path / "damaged").iterdir()] == ["globals.sql"]
+
+    (tmp_path / "repository").rename(tmp_path / "unmounted")
+    with pytest.raises(BackupError, match="directory does not exist"):
+        await dump_databases(store, instance, 1, [], ignore_progress)
+    with pytest.raises(BackupError, match="directory does not exist"):
+        await verify_dumps(store, backup, lab.installation, ignore_progress)
+
+
+async def test_standby_holds_back_vacuum_only_during_a_dump(lab: Lab) -> None:
+    await lab.primary()
+    standby, _ = await lab.standby("b")
+    held = "SELECT FROM pg_replication_slots WHERE slot_name = 'holdfast_b' AND xmin IS NOT NULL"
+    async with send_feedback(standby.instance):
+        await lab.until_rows("a", held)
+    await lab.until_rows("a", held, present=False)
