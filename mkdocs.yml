@@ -37,6 +37,7 @@ nav:
       - admin/membership.md
       - admin/cdc.md
       - admin/backup.md
+      - admin/restore.md
       - admin/security.md
       - admin/doctor.md
       - admin/monitoring.md
