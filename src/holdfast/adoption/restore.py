@@ -37,7 +37,7 @@ from holdfast.postgres.config import (
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.layout import WORK_DIR, InstanceLayout
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, remove_entry
 from holdfast.system.account import OsUser
@@ -128,7 +128,6 @@ async def restore_node(
     Raises `BackupError`, `ConfigurationError` or `HostEnvironmentError`, and then leaves the node empty.
     """
     settings, postgres, state_dir = request.settings, request.settings.postgres, request.settings.node.state_dir
-    check_destination(request)
     make_directory(state_dir, request.owner)
     major = repository.record.cluster.major
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
@@ -136,6 +135,7 @@ async def restore_node(
     layout, tablespace_dir = instance.layout, _get_tablespace_dir(request)
     layout.prepare()
     with _lock(layout):
+        check_destination(request)
         try:
             work_dir = layout.agent_dir / "restore"
             async with open_recovery(
@@ -283,7 +283,7 @@ def _list_own_directories(layout: InstanceLayout) -> list[Path]:
 def _discard(layout: InstanceLayout, state_dir: Path) -> None:
     """Remove what an unfinished restore has written."""
     directories = _list_own_directories(layout)
-    for entry in (entry for directory in directories for entry in list_entries(directory)):
+    for entry in (entry for directory in directories for entry in (*list_entries(directory), directory / WORK_DIR)):
         if entry.name != LOST_AND_FOUND:
             remove_entry(entry)
     for path in (state_dir / STATE_FILE, state_dir / REQUEST_FILE, layout.restore_marker) if directories else ():

@@ -34,9 +34,9 @@ from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironme
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.layout import get_free_bytes
+from holdfast.postgres.layout import WORK_DIR, get_free_bytes
 from holdfast.postgres.recovery_parameters import read_required_parameters
-from holdfast.postgres.volumes import is_empty, read_tablespace_links
+from holdfast.postgres.volumes import is_empty, merge_missing, read_tablespace_links
 from holdfast.postgres.wal.timelines import find_timeline_at, format_history_name, list_timelines, read_history
 from holdfast.system.account import OsUser
 from holdfast.system.files import make_directory, write_atomically
@@ -102,13 +102,19 @@ class Recovery:
             )
         stage = f"Restoring backup {backup.label}"
         self._progress(stage, 0)
+        # An engine refuses the root of a volume, because of its lost+found.
+        staging_dir = server.data_dir / WORK_DIR
+        await run_in_thread(shutil.rmtree, staging_dir, ignore_errors=True)
+        make_directory(staging_dir, server.user)
         try:
             await self.repository.engine.restore(
-                backup.label, server.data_dir, tablespace_dir, lambda fraction: self._progress(stage, fraction)
+                backup.label, staging_dir, tablespace_dir, lambda fraction: self._progress(stage, fraction)
             )
         except BackupError as error:
             hint = f"If backup {backup.label} is damaged, restore from an earlier one"
             raise BackupError(f"{str(error).rstrip('.')}. {hint}") from error
+        await run_in_thread(merge_missing, staging_dir, server.data_dir)
+        await run_in_thread(shutil.rmtree, staging_dir)
         for oid, location in read_tablespace_links(server.data_dir).items():
             if not location.is_relative_to(tablespace_dir.resolve()):
                 raise BackupError(f"tablespace {oid} still points to {location}, which may be in use. Report this bug")

@@ -55,6 +55,8 @@ async def test_killed_restore_is_rerun_and_becomes_a_cluster_that_is_detached_fr
         status, plan = await run_restore(lab, *arguments, "--dry-run")
         assert (status, plan["done"], data_dir.exists()) == (0, False, False)
 
+        (data_dir / "lost+found").mkdir(parents=True)  # as on a new volume
+
         async def is_replaying() -> bool:
             return bool(find_server_processes(data_dir))
 

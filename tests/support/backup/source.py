@@ -103,7 +103,7 @@ def describe(server: Server) -> BackupSource:
 @asynccontextmanager
 async def start_restore(lab: Lab, *arguments: object) -> AsyncIterator[asyncio.subprocess.Process]:
     """Yield a running ``holdfast restore`` whose standard output is a pipe."""
-    environment = {**os.environ, ENVIRONMENT_VARIABLE: str(lab.installation.bin_dir)}
+    environment = {**os.environ, ENVIRONMENT_VARIABLE: str(lab.installation.bin_dir), "TMPDIR": str(lab.root)}
     command = [sys.executable, "-m", "holdfast.cli", "restore", *map(str, arguments)]
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, env=environment)
     try:
