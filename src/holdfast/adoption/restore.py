@@ -56,7 +56,7 @@ class RestoreInProgressError(ConfigurationError):
 
 @dataclass(frozen=True, slots=True)
 class RestoreRequest:
-    """What to restore, and where. ``owner`` runs the agent, if that is not the current user."""
+    """The target and the destination of a restore. ``owner`` runs the agent, if that is not the current user."""
 
     settings: NodeSettings
     target: RestoreTarget
@@ -75,7 +75,7 @@ class RestoreReport(JsonRecord):
     backup_bytes: int
     wal_start_lsn: Lsn
     wal_end_lsn: Lsn
-    """Where replay ended; in a dry run, the limit up to which it would read."""
+    """The end of replay; in a dry run, the limit up to which it would read."""
     done: bool = False
     cluster_id: str | None = None
     epoch: int | None = None

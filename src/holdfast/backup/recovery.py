@@ -47,7 +47,7 @@ _SOCKET_PREFIX = "holdfast-restore-"
 _PREFETCH_SEGMENTS = 8
 _PAGE_BYTES = 8192
 _MIN_PREPARED_TRANSACTIONS = 1000
-"""Replay needs room for every prepared transaction, and the source may have raised its limit since the backup."""
+"""Replay needs a slot for every prepared transaction, and the source may have raised its limit since the backup."""
 REPLAY_SETTINGS = {
     "hot_standby": "off", "recovery_target_action": "promote", "shared_buffers": "128MB", "max_connections": "50",
     "superuser_reserved_connections": "0", "log_min_messages": "log", "log_line_prefix": "", "log_statement": "none",
@@ -252,7 +252,7 @@ class _SegmentFeeder:
         archive, numbers = self._plan.archive, self._plan.numbers
         stop = self._plan.stop.position
         last = min(numbers[-1], stop // archive.segment_bytes) if isinstance(stop, Lsn) else numbers[-1]
-        handed_over = self._server.work_dir / "segment"
+        transferred = self._server.work_dir / "segment"
         try:
             while True:
                 name = await self._requests.get()
@@ -261,9 +261,9 @@ class _SegmentFeeder:
                 if is_planned:
                     self._progress("Replaying WAL", min(1, (number - numbers[0]) / max(1, last - numbers[0])))
                     await self._prepare_only(range(number, max(number, min(number + _PREFETCH_SEGMENTS, last)) + 1))
-                    handed_over.unlink(missing_ok=True)
-                    handed_over.hardlink_to(await self._prepared[number])
-                    change_owner(handed_over, self._server.user)
+                    transferred.unlink(missing_ok=True)
+                    transferred.hardlink_to(await self._prepared[number])
+                    change_owner(transferred, self._server.user)
                 os.write(self._answers, b"y\n" if is_planned else b"n\n")
         finally:
             await self._prepare_only(range(0))
