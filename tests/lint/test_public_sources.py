@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.project_files import ROOT, project_files, relative
 
-LOCKS = ("requirements.lock", "requirements-dev.lock", "requirements-build.lock")
+LOCKS = ("requirements.lock", *(f"requirements-{kind}.lock" for kind in ("dev", "build", "barman", "extras")))
 PUBLIC = {"https://pypi.org/simple", "https://files.pythonhosted.org"}
 # The groups keep this pattern from matching its own source.
 MACHINE_PATH = re.compile(r"(?<![\w.~*/}-])/(?:(?:work)|(?:root)|(?:home)|(?:opt)|(?:Users))/\w")

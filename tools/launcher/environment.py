@@ -8,12 +8,15 @@ import time
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 MARKER = "holdfast-environment.json"  # written last, so an environment without it is incomplete
 FORMAT = "2"  # increment when the layout of an environment changes
-RUN, DEV, BUILD = "run", "dev", "build"
-LOCKS = {RUN: "requirements.lock", DEV: "requirements-dev.lock", BUILD: "requirements-build.lock"}
+RUN, DEV, BUILD, BARMAN = "run", "dev", "build", "barman"
+LOCKS = {RUN: "requirements.lock", **{kind: f"requirements-{kind}.lock" for kind in (DEV, BUILD, BARMAN)}}
+EXTRAS_LOCK = "requirements-extras.lock"
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """Server programs, and the variables that override their location."""
 SERVER_COMMANDS = ("demo", "drill", "test", "up")  # commands that start these servers
+ENGINE_COMMANDS = ("backup", "drill", "rescue", "restore")  # commands that need a backup engine
+BIN_DIR_VARIABLES = ("HOLDFAST_PG_BINDIR", "HOLDFAST_TESTED_PG_BINDIR")
 PROXY_COMMANDS = ("demo", "drill", "proxy", "up")  # commands that start a proxy
 PROGRAMS_DIR = "programs"  # beside the environments, so that downloads are shared among them
 PROGRAMS_LINK = "holdfast-programs"  # symlink to PROGRAMS_DIR in each environment, where Holdfast looks for servers
@@ -89,17 +92,26 @@ def create_env_root(env_root: str) -> str:
     return "" if is_trusted(env_root) else "it is owned by another user"
 
 
+def list_locks(kind: str) -> "list[str]":
+    """Return the lock files of an environment. Encryption and S3 are left out without glibc, for lack of wheels."""
+    try:
+        has_extras = kind == RUN and bool(os.confstr("CS_GNU_LIBC_VERSION"))
+    except (OSError, ValueError):
+        has_extras = False
+    return [LOCKS[kind]] + [EXTRAS_LOCK] * has_extras
+
+
 def environment_name(kind: str) -> str:
     """Return a directory name that depends on the lock file, the interpreter and the clone's location."""
     digest = hashlib.sha256()
     for part in (FORMAT, ROOT, sys.version, sys.base_prefix, os.environ.get("HOLDFAST_PYTHON", "")):
         digest.update(part.encode("utf-8", "surrogateescape") + b"\0")
-    lock = LOCKS[kind]
-    try:
-        with open(os.path.join(ROOT, lock), "rb") as stream:
-            digest.update(stream.read() + b"\0")
-    except OSError as error:
-        raise LauncherError(f"cannot read {lock}: {error.strerror}; the clone is incomplete") from error
+    for lock in list_locks(kind):
+        try:
+            with open(os.path.join(ROOT, lock), "rb") as stream:
+                digest.update(stream.read() + b"\0")
+        except OSError as error:
+            raise LauncherError(f"cannot read {lock}: {error.strerror}; the clone is incomplete") from error
     return f"{kind}-{digest.hexdigest()[:16]}"
 
 
@@ -143,6 +155,36 @@ def needs_servers(env: str, argv: "list[str]") -> bool:
     except OSError:
         return True
     return argv[0] != "test" or not 0 <= time.time() - last_attempt < RETRY_S
+
+
+def wanted_programs(argv: "list[str]") -> "list[str]":
+    """Return what the command needs for backups: "engine" for any suitable one, "barman" and "seaweedfs"."""
+    if argv[:1] == ["test"]:
+        is_extended = any(word == "--all" or "extended" in word for word in argv)
+        return ["engine", "barman"] + ["seaweedfs"] * is_extended
+    if set(argv[:1]) & set(ENGINE_COMMANDS):
+        return ["engine"] + ["seaweedfs"] * (argv[0] == "drill" and any(word.endswith("s3") for word in argv))
+    # A later `backup` command may lack the variable that selected this cluster's PostgreSQL.
+    return ["engine"] * (argv[:1] == ["up"] and bool(os.environ.get(SERVERS["postgresql"])))
+
+
+def engine_record_path(env: str, argv: "list[str]") -> str:
+    """Return the file that lists the programs found for this command and PostgreSQL, with "" for a failure."""
+    parts = [environment_name(BARMAN), *wanted_programs(argv), *(os.environ.get(v, "") for v in BIN_DIR_VARIABLES)]
+    digest = hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]
+    return os.path.join(os.path.dirname(env), PROGRAMS_DIR, "engines", digest)
+
+
+def needs_engines(env: str, argv: "list[str]") -> bool:
+    """Return True if the command needs programs for backups that should be looked for now."""
+    if not wanted_programs(argv):
+        return False
+    try:
+        with open(engine_record_path(env, argv), encoding="utf-8") as stream:
+            is_recent = 0 <= time.time() - os.fstat(stream.fileno()).st_mtime < RETRY_S
+            return not all(os.path.exists(path) if path else is_recent for path in stream.read().splitlines() or [""])
+    except OSError:
+        return True
 
 
 def clean_environ() -> "dict[str, str]":

@@ -14,6 +14,7 @@ import sys
 import time
 
 from tools.launcher.environment import (
+    BARMAN,
     BUILD,
     LOCKS,
     MARKER,
@@ -28,6 +29,7 @@ from tools.launcher.environment import (
     home_dir,
     is_complete,
     is_trusted,
+    list_locks,
     print_status,
     python_path,
 )
@@ -211,21 +213,21 @@ def install_commands(
 ) -> "list[tuple[str, list[str]]]":
     """Return an installer's steps as (description, command)."""
     name, command = installer
-    lock = os.path.join(ROOT, LOCKS[kind])
+    locks = [os.path.join(ROOT, lock) for lock in list_locks(kind)]
     env_python = python_path(env)
     if name == "uv":
         base = ["--python", python, "--no-python-downloads"] if python else ["--python", ">=3.11,<3.14"]
         into = ["--python", env_python, "--require-hashes", "--compile-bytecode"]
         return [
             ("creating a virtual environment", [*command, "venv", "--no-project", *base, env]),
-            ("installing packages", [*command, "pip", "sync", *into, lock]),
+            ("installing packages", [*command, "pip", "sync", *into, *locks]),
         ]
     pip = [env_python, "-m", "pip"] if name == "venv" else [word.replace("{env}", env_python) for word in command]
     # Without --ignore-installed, an external pip would count the packages of its own environment as installed.
-    pip += ["install", "--no-deps", "--ignore-installed", "--require-hashes", "--no-warn-script-location", "-r"]
+    pip += ["install", "--no-deps", "--ignore-installed", "--require-hashes", "--no-warn-script-location"]
     return [
         ("creating a virtual environment", [python, "-m", "venv"] + ["--without-pip"] * (name == "pip") + [env]),
-        ("installing packages", [*pip, lock]),
+        ("installing packages", [*pip, *("--requirement=" + lock for lock in locks)]),
     ]
 
 
@@ -234,21 +236,27 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
     shutil.rmtree(env, ignore_errors=True)
     for step, command in install_commands(env, kind, python, installer):
         run_step(step, command, lock_fd)
-    packages = "Cython" if kind == BUILD else "aiohttp, click, psycopg, pydantic"
+    packages = {BUILD: "Cython", BARMAN: "boto3, lz4, psycopg2"}.get(kind, "aiohttp, click, psycopg, pydantic")
     code = f"import {packages}, sysconfig; print(sysconfig.get_path('purelib'))"
     site = capture_output([python_path(env), "-c", code])
     if not site:
         raise InstallError("checking the packages", capture_output([python_path(env), "-c", code], errors=True))
-    with open(os.path.join(site, "holdfast.pth"), "w", encoding="utf-8") as stream:
-        stream.write(os.path.join(ROOT, "src") + "\nimport _holdfast_build_cache; _holdfast_build_cache.install()\n")
-    os.symlink(os.path.join(ROOT, "tools/launcher/build_cache.py"), os.path.join(site, "_holdfast_build_cache.py"))
-    os.symlink(os.path.join(os.pardir, PROGRAMS_DIR), os.path.join(env, PROGRAMS_LINK))
+    if kind != BARMAN:
+        link_sources(env, site)
     metadata = {"python": python, "installer": installer[0], "lock": LOCKS[kind]}
     with open(os.path.join(env, MARKER + ".new"), "w", encoding="utf-8") as stream:
         json.dump(metadata, stream)
         stream.flush()
         os.fsync(stream.fileno())
     os.rename(os.path.join(env, MARKER + ".new"), os.path.join(env, MARKER))
+
+
+def link_sources(env: str, site: str) -> None:
+    """Make the clone's package, its compiled modules and the downloaded programs available in an environment."""
+    with open(os.path.join(site, "holdfast.pth"), "w", encoding="utf-8") as stream:
+        stream.write(os.path.join(ROOT, "src") + "\nimport _holdfast_build_cache; _holdfast_build_cache.install()\n")
+    os.symlink(os.path.join(ROOT, "tools/launcher/build_cache.py"), os.path.join(site, "_holdfast_build_cache.py"))
+    os.symlink(os.path.join(os.pardir, PROGRAMS_DIR), os.path.join(env, PROGRAMS_LINK))
 
 
 def acquire_lock(env_root: str) -> int:

@@ -13,6 +13,7 @@ import shutil
 from typing import Callable
 
 from tools.launcher.environment import (
+    BIN_DIR_VARIABLES,
     PROGRAMS_DIR,
     SERVER_PATHS_FILE,
     SERVERS,
@@ -23,7 +24,8 @@ from tools.launcher.environment import (
 )
 from tools.launcher.installing import InstallError, acquire_lock, capture_output, run_step, which
 
-PACKAGES = {"postgresql": "postgresql", "etcd": "etcd-server"}  # Debian and Ubuntu package names
+PACKAGES = {"postgresql": "postgresql", "etcd": "etcd-server", "pgbackrest": "pgbackrest"}  # Debian, Ubuntu
+CONDA_PACKAGES = ("postgresql", "etcd", "seaweedfs")
 APT = ["env", "LC_ALL=C", "apt-get", "--quiet", "-o", "APT::Sandbox::User=root", "-o", "Acquire::Retries=1"]
 APT += ["-o", "Acquire::http::Timeout=20", "-o", "Acquire::https::Timeout=20"]
 NEEDS_LISTS = re.compile(r"unable to locate package|no installation candidate|can't find a source|404 +not found", re.I)
@@ -44,7 +46,7 @@ def provide_servers(env: str) -> None:
     try:
         missing = missing_servers(env)  # empty if a concurrent launcher has fetched them
         if missing:
-            inventory = read_inventory(env)
+            inventory = read_inventory(env, *SERVERS)
             for name in missing:
                 if inventory[name]["lacks"]:
                     inventory[name] = fetch(name, env, inventory[name], lock_fd)
@@ -55,11 +57,12 @@ def provide_servers(env: str) -> None:
         os.close(lock_fd)
 
 
-def read_inventory(env: str) -> "dict[str, dict[str, str]]":
-    """Return each server's ``path`` and ``lacks``, as reported by `holdfast.sandbox.inventory`."""
-    output = capture_output([python_path(env), "-P", "-m", "holdfast.sandbox.inventory"])
+def read_inventory(env: str, *names: str) -> "dict[str, dict[str, str]]":
+    """Return the ``path`` and ``lacks`` of these programs, as reported by `holdfast.sandbox.inventory`."""
+    bin_dirs = [os.environ[variable] for variable in BIN_DIR_VARIABLES if os.environ.get(variable)]
+    output = capture_output([python_path(env), "-P", "-m", "holdfast.sandbox.inventory", ",".join(names), *bin_dirs])
     # If the inventory fails, fetch nothing; the command itself reports the error.
-    return dict(json.loads(output)) if output else {name: {"path": "", "lacks": ""} for name in SERVERS}
+    return dict(json.loads(output)) if output else {name: {"path": "", "lacks": ""} for name in names}
 
 
 def write_server_paths(directory: str, inventory: "dict[str, dict[str, str]]") -> None:
@@ -74,7 +77,7 @@ def write_server_paths(directory: str, inventory: "dict[str, dict[str, str]]") -
 def fetch(name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[str, str]":
     """Try each download method until one improves on ``before``, and return the resulting inventory entry."""
     reasons = []
-    for label, method in list_fetch_methods():
+    for label, method in list_fetch_methods(name):
         print_status("  fetching {} {}".format(name, label))
         try:
             return fetch_with(method, name, env, before, lock_fd)
@@ -96,7 +99,7 @@ def fetch_with(method: "FetchMethod", name: str, env: str, before: "dict[str, st
     better = False
     try:
         method(name, target, lock_fd)
-        now = read_inventory(env)[name]
+        now = read_inventory(env, name)[name]
         better = bool(now["path"]) and not (before["path"] and now["lacks"])
         if not better:
             raise InstallError("checking the download", now["lacks"])
@@ -106,12 +109,12 @@ def fetch_with(method: "FetchMethod", name: str, env: str, before: "dict[str, st
             shutil.rmtree(target, ignore_errors=True)
 
 
-def list_fetch_methods() -> "list[tuple[str, FetchMethod]]":
+def list_fetch_methods(name: str) -> "list[tuple[str, FetchMethod]]":
     """Return the download methods available on this machine, in order of preference."""
     methods = []  # type: list[tuple[str, FetchMethod]]
-    if which("apt-get") and which("dpkg-deb"):
+    if name in PACKAGES and which("apt-get") and which("dpkg-deb"):
         methods.append(("with apt-get", fetch_from_debian))
-    if any(map(which, CONDA_PROGRAMS)):
+    if name in CONDA_PACKAGES and any(map(which, CONDA_PROGRAMS)):
         methods.append(("from conda-forge", fetch_from_conda))
     return methods
 
@@ -136,16 +139,19 @@ def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
     shutil.rmtree(work)
     if name == "etcd":
         os.symlink(os.path.join("usr", "bin"), os.path.join(target, "bin"))
-    else:
+    elif name == "postgresql":
         wrap_postgresql(target)
+    else:
+        wrap_programs(target, "usr/bin/" + name)
 
 
 def download(name: str, work: str, options: "list[str]", lock_fd: int) -> None:
     """Download a server's packages and the libraries that are not installed."""
     packages = [PACKAGES[name]]
-    if name == "postgresql":
+    if name != "etcd":
         plan = [*APT, *options, "--simulate", "--no-install-recommends", "install", *packages]
-        packages = postgresql_packages(run_step("choosing packages", plan, lock_fd, work))
+        output = run_step("choosing packages", plan, lock_fd, work)
+        packages = postgresql_packages(output) if name == "postgresql" else packages + library_packages(output)
     run_step("downloading " + packages[0], [*APT, *options, "download", *packages], lock_fd, work)
 
 
@@ -154,24 +160,33 @@ def postgresql_packages(plan: str) -> "list[str]":
     majors = re.findall(r"^Inst postgresql-(\d+) ", plan, re.MULTILINE)
     if not majors:
         raise InstallError("choosing packages", "the distribution has no newer PostgreSQL than the one installed")
+    # The client programs must be in the server's directory even if the system already has them.
+    return ["postgresql-" + majors[0], "postgresql-client-" + majors[0], *library_packages(plan)]
+
+
+def library_packages(plan: str) -> "list[str]":
+    """Select the libraries from the output of `apt-get --simulate install`."""
     libraries = re.findall(r"^Inst (lib\S+)", plan, re.MULTILINE)
     # Omit LLVM, which only JIT needs and is ten times the size of the rest, and libc, which must match the system's.
-    needed = [library for library in libraries if not re.match(r"libllvm|libc6|libc-|.*-perl$", library)]
-    # The client programs must be in the server's directory even if the system already has them.
-    return ["postgresql-" + majors[0], "postgresql-client-" + majors[0], *needed]
+    return [library for library in libraries if not re.match(r"libllvm|libc6|libc-|.*-perl$", library)]
 
 
 def wrap_postgresql(target: str) -> None:
-    """Create ``bin`` with a wrapper for each PostgreSQL program that selects the downloaded libraries."""
+    """Remove the JIT provider, and wrap the programs."""
     for part in ("llvmjit*", "bitcode"):  # if these exist, the server tries to load LLVM
         for path in glob.glob(os.path.join(target, "usr/lib/postgresql/*/lib", part)):
             shutil.rmtree(path) if os.path.isdir(path) else os.remove(path)
+    wrap_programs(target, "usr/lib/postgresql/*/bin/*")
+
+
+def wrap_programs(target: str, pattern: str) -> None:
+    """Create ``bin`` with a wrapper for each matching program that selects the downloaded libraries."""
     libraries = {
         os.path.dirname(path) for top in ("usr/lib", "lib") for path in glob.glob(f"{target}/{top}/*/lib*.so.*")
     }
     search = ":".join("$top" + path[len(target) :] for path in sorted(libraries))
     os.mkdir(os.path.join(target, "bin"))
-    for program in glob.glob(os.path.join(target, "usr/lib/postgresql/*/bin/*")):
+    for program in glob.glob(os.path.join(target, pattern)):
         wrapper = os.path.join(target, "bin", os.path.basename(program))
         with open(wrapper, "w", encoding="utf-8") as stream:
             stream.write(WRAPPER.format(search or "$top", program[len(target) + 1 :]))

@@ -1,20 +1,49 @@
-"""Report of the installed PostgreSQL and etcd, from which the ./holdfast launcher decides what to download.
+"""Report of the installed programs, from which the ./holdfast launcher decides what to download.
 
-Run as ``python -m holdfast.sandbox.inventory``. For speed, it imports no third-party packages.
+Run as ``python -m holdfast.sandbox.inventory NAME[,NAME...] [BIN_DIR...]``, where the directories hold further
+PostgreSQL versions to back up. For speed, it imports no third-party packages.
 """
 
 from __future__ import annotations
 
 import json
+import sys
+from contextlib import suppress
+from pathlib import Path
 
+from holdfast.backup.engines.programs import find_barman_obstacle, find_pgbackrest_obstacle, find_program
 from holdfast.model.errors import HoldfastError
-from holdfast.postgres.installation import find_default_installation
+from holdfast.postgres.installation import Installation, find_default_installation, inspect_bin_dir
 from holdfast.sandbox.etcd_installation import find_etcd
 
 
-def take_inventory() -> dict[str, dict[str, str]]:
-    """Return each server's ``path`` and, in ``lacks``, the reason to download another. Either may be empty."""
-    return {"postgresql": _probe_postgresql(), "etcd": _probe_etcd()}
+def take_inventory(names: list[str], bin_dirs: list[Path]) -> dict[str, dict[str, str]]:
+    """Return each program's ``path`` and, in ``lacks``, the reason to download another. Either may be empty."""
+    probes = {
+        "postgresql": _probe_postgresql,
+        "etcd": _probe_etcd,
+        "pgbackrest": lambda: _probe_pgbackrest(bin_dirs),
+        "barman": lambda: _describe_program("barman", "barman-cloud-backup", find_barman_obstacle()),
+        "seaweedfs": lambda: _describe_program("seaweedfs", "weed", None),
+    }
+    return {name: probes[name]() for name in names}
+
+
+def _describe_program(package: str, name: str, obstacle: str | None) -> dict[str, str]:
+    path = None if obstacle else find_program(package, name)
+    return {"path": path or "", "lacks": "" if path else obstacle or f"{package} is not installed"}
+
+
+def _probe_pgbackrest(bin_dirs: list[Path]) -> dict[str, str]:
+    """Describe pgBackRest for the oldest PostgreSQL, and in ``unsupported`` why the newest needs another engine."""
+    installations = [inspect_bin_dir(directory, "environment") for directory in bin_dirs]
+    with suppress(HoldfastError):
+        installations.append(find_default_installation())
+    majors = [installation.major for installation in installations if isinstance(installation, Installation)]
+    if not majors:
+        return {"path": "", "lacks": ""}
+    entry = _describe_program("pgbackrest", "pgbackrest", find_pgbackrest_obstacle(min(majors)))
+    return entry | {"unsupported": find_pgbackrest_obstacle(max(majors)) or ""}
 
 
 def _probe_postgresql() -> dict[str, str]:
@@ -34,4 +63,4 @@ def _probe_etcd() -> dict[str, str]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(take_inventory()))
+    print(json.dumps(take_inventory(sys.argv[1].split(","), [Path(name) for name in sys.argv[2:]])))

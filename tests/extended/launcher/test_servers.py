@@ -1,4 +1,4 @@
-"""The launcher's download of PostgreSQL and etcd, with stubs of apt-get and conda."""
+"""The launcher's download of PostgreSQL, etcd and the backup engines, with stubs of apt-get and conda."""
 
 from __future__ import annotations
 
@@ -182,6 +182,29 @@ def test_signal_stops_download_and_removes_partial_files(clone: Clone, fetchers:
     assert launcher.returncode == 143, errors
     assert not (clone.programs / "etcd").exists()
     assert len(clone.environments) == 1, "the environment is kept"
+
+
+def test_barman_is_installed_on_first_backup_if_pgbackrest_is_unusable(clone: Clone, machine: Machine) -> None:
+    (machine.bin / "barman-cloud-backup").unlink()
+    write_program(machine.bin / "pgbackrest", "print('pgBackRest 2.45')")
+    assert "Barman" not in clone.run("up").errors
+    lock = clone.root / "requirements-barman.lock"
+    locked = lock.read_text()
+    clone.lock(lock.name, stubbarman="0" * 64)
+    failed = clone.run("backup", "create")
+    assert "Barman could not be fetched" in failed.errors
+    assert failed.invocation["argv"] == ["backup", "create"]
+    assert clone.run("backup", "list").errors == "", "a failure does not delay the next command"
+    lock.write_text(locked)
+    prefix = Path(clone.run("backup", "create").invocation["prefix"])
+    subprocess.run([prefix / "holdfast-programs/barman/bin/barman-cloud-backup"], check=True)
+    subprocess.run([prefix / "bin/python", "-c", "import obstore, pyrage"], check=True)
+    assert clone.run("restore").errors == ""
+
+
+def test_barman_is_not_installed_if_pgbackrest_suffices(clone: Clone, machine: Machine) -> None:
+    (machine.bin / "barman-cloud-backup").unlink()
+    assert "fetching" not in clone.run("backup", "create").errors
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root runs servers as another user")

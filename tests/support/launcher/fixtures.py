@@ -31,6 +31,8 @@ sys.exit(3 if "fail" in sys.argv else 0)
 """
 LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> modules
     "requirements.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic")},
+    "requirements-extras.lock": {"stubextras": ("obstore", "pyrage")},
+    "requirements-barman.lock": {"stubbarman": ("boto3", "lz4", "psycopg2")},
     "requirements-dev.lock": {
         "stubruntime": ("aiohttp", "click", "psycopg", "pydantic"),
         "stubdev": ("pytest",),
@@ -38,6 +40,7 @@ LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> mod
 }
 FINDERS = (
     "sandbox/inventory.py",
+    "backup/engines/programs.py",
     "model/errors.py",
     "system/account.py",
     "postgres/installation.py",
@@ -65,6 +68,11 @@ class Machine:
         """Put an etcd on PATH."""
         write_program(self.bin / "etcd", f"print('etcd Version: {version}')")
 
+    def install_engines(self) -> None:
+        """Put both backup engines on PATH."""
+        for program in ("pgbackrest", "barman-cloud-backup"):
+            write_program(self.bin / program, "print('99.0')")
+
     def install_postgresql(self) -> None:
         """Put a PostgreSQL on PATH that is newer than any real installation."""
         for program in PROGRAMS:
@@ -75,6 +83,8 @@ def write_wheel(directory: Path, name: str, modules: tuple[str, ...], tag: str =
     """Write a wheel and return its SHA-256 hash."""
     files = {f"{module}.py": STUB_COMMAND if module == "pytest" else "" for module in modules}
     info = f"{name}-1.0.dist-info"
+    if name == "stubbarman":
+        files[f"{info}/entry_points.txt"] = "[console_scripts]\nbarman-cloud-backup = sys:exit\n"
     files[f"{info}/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\n"
     files[f"{info}/WHEEL"] = f"Wheel-Version: 1.0\nGenerator: tests\nRoot-Is-Purelib: true\nTag: {tag}\n"
     record = ""
@@ -162,10 +172,11 @@ class LaunchResult:
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
-    """Create a machine with PostgreSQL, etcd and the programs that the installers need."""
+    """Create a machine with PostgreSQL, etcd, the backup engines and the programs that the installers need."""
     made = Machine(tmp_path / "bin")
     made.install_etcd("3.5.21")
     made.install_postgresql()
+    made.install_engines()
     (made.bin / "python3").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
     (made.bin / "python3").chmod(0o755)
     for program in ("env", "uv"):
@@ -186,7 +197,7 @@ def clone(tmp_path: Path, machine: Machine) -> Clone:
         REPOSITORY / "tools/launcher", root / "tools/launcher", ignore=shutil.ignore_patterns("__pycache__")
     )
     for name in FINDERS:
-        (root / "src/holdfast" / name).parent.mkdir(exist_ok=True)
+        (root / "src/holdfast" / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(REPOSITORY / "src/holdfast" / name, root / "src/holdfast" / name)
     (root / "src/holdfast/cli/__main__.py").write_text(STUB_COMMAND)
     for package in (root / "src/holdfast", *(root / "src/holdfast").iterdir()):
