@@ -364,6 +364,11 @@ class BackupSettings(Section):
     def is_s3(self) -> bool:
         return (self.repository or "").startswith("s3://")
 
+    @property
+    def uses_http(self) -> bool:
+        """Whether the repository is reached without TLS."""
+        return self.is_s3 and str(self.s3_endpoint).startswith("http:")
+
     @model_validator(mode="after")
     def _validate_repository(self) -> Self:
         if self.repository is not None and not re.fullmatch(r"/.+|s3://[^/]+(/.*)?", self.repository):

@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import psutil
 
 from holdfast import __version__
-from holdfast.config.settings import NodeSettings, PostgresSettings, TlsSettings, WitnessSettings
+from holdfast.backup.engines.programs import find_barman_obstacle, find_pgbackrest_obstacle
+from holdfast.config.settings import BackupSettings, NodeSettings, PostgresSettings, TlsSettings, WitnessSettings
 from holdfast.doctor.types import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE, find_default_installation, find_installation
@@ -28,6 +30,8 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
     postgres, disks = None, dict[object, DiskFacts]()
     if isinstance(settings, NodeSettings):
         postgres, data_dir = _inspect_postgres(settings.postgres), settings.postgres.data_dir
+        if settings.backup.repository is not None and settings.backup.scheduled and postgres.version is not None:
+            postgres = replace(postgres, backup_problem=_inspect_backup_engines(settings.backup, postgres.version[0]))
         for path in filter(None, (data_dir, data_dir / "pg_wal", settings.node.state_dir, settings.capture.directory)):
             disks.setdefault(*_inspect_disk(path))
     certificate = None if settings.tls is None else inspect_certificate(settings.tls, settings.api.host)
@@ -62,6 +66,15 @@ def _inspect_postgres(settings: PostgresSettings) -> PostgresFacts:
     except HoldfastError as error:
         return PostgresFacts(settings.host, settings.port, problem=str(error), data_major=major)
     return PostgresFacts(settings.host, settings.port, installation.version, data_major=major)
+
+
+def _inspect_backup_engines(settings: BackupSettings, major: int) -> str:
+    obstacles = []
+    if settings.engine != "barman":
+        obstacles.append(find_pgbackrest_obstacle(major, uses_http=settings.uses_http))
+    if settings.engine != "pgbackrest" and all(obstacles):
+        obstacles.append(find_barman_obstacle())
+    return ". ".join(map(str, obstacles)) if all(obstacles) else ""
 
 
 def _inspect_disk(path: Path) -> tuple[object, DiskFacts]:

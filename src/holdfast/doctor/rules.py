@@ -219,6 +219,9 @@ def _check_host(name: str, host: HostFacts, now_s: float) -> Results:
     if host.postgres is not None:
         yield _check_postgres(name, host.postgres)
         yield _check_overcommit(name, host.overcommit_mode)
+        if (problem := host.postgres.backup_problem) is not None:
+            check, hint = _Check(CheckArea.VERSIONS, "backup_engine", name), "Install the same engine on every node."
+            yield check.error(problem, hint) if problem else check.passed("a backup engine is installed")
     for disk in host.disks:
         subject = f"{name} {disk.path}"
         yield from (_check_space(subject, disk), _check_inodes(subject, disk), _check_encryption(subject, disk))

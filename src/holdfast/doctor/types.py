@@ -71,6 +71,8 @@ class PostgresFacts:
     problem: str | None = None
     """The reason why there are no usable programs."""
     data_major: int | None = None
+    backup_problem: str | None = None
+    """The reason why no backup engine is usable: empty if one is, and None if no backups are scheduled."""
 
 
 @dataclass(frozen=True, slots=True)

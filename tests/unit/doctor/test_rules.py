@@ -64,6 +64,8 @@ CASES = [
     (host(postgres=replace(POSTGRES, data_major=16)), "error postgresql_programs"),
     (host(postgres=replace(POSTGRES, version=None, problem="none")), "error postgresql_programs"),
     (host(postgres=None, disks=(), overcommit_mode=0), ""),
+    (host(postgres=replace(POSTGRES, backup_problem="")), ""),
+    (host(postgres=replace(POSTGRES, backup_problem="Barman is not installed")), "error backup_engine"),
     (host(open_file_limit=1024), "warning open_files"),
     (host(overcommit_mode=0), "warning memory_overcommit"),
     (host(overcommit_mode=None), "unknown memory_overcommit"),
