@@ -2,25 +2,61 @@
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+import io
+import os
+import re
+import secrets
 import shutil
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
+import subprocess
+import tarfile
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
+import aiohttp
+import psutil
 import pytest
 
-from holdfast.backup.engines.interface import BackupSource
+from holdfast.backup.engines import barman
+from holdfast.backup.engines.barman_endpoint import Endpoint
+from holdfast.backup.engines.interface import BackupSource, Engine, EngineContext
+from holdfast.backup.engines.programs import find_pgbackrest_obstacle, find_program
 from holdfast.backup.repository import CommittedHistory, Repository, create_repository, list_clusters, open_repository
+from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
 from holdfast.config.settings import BackupSettings
 from holdfast.model.errors import BackupError, ConfigurationError
-from holdfast.postgres.installation import Installation
 from holdfast.postgres.wal.timelines import format_segment_name
+from holdfast.sandbox.s3_server import S3Server
+from holdfast.storage.s3 import S3Credentials
 from tests.support.drill.servers import Server
-from tests.support.installations import oldest_and_newest, readable, version_id
+from tests.support.installations import oldest_and_newest, readable
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.live
-SEGMENT_BYTES = 16 * 1024**2
+SEGMENT_BYTES = 4 * 1024**2
+TIMELINE = 0x1A
+INSTALLATIONS = {
+    engine: installation
+    for installation in oldest_and_newest()
+    for engine in ("barman", "pgbackrest")
+    if engine == "barman" or find_pgbackrest_obstacle(installation.major) is None
+}
+"""The newest PostgreSQL for each engine. The host's pgBackRest may support none."""
+VARIANTS = [
+    f"{e}-{place}-{key}" for e in INSTALLATIONS for place in ("directory", "s3") for key in ("plain", "encrypted")
+]
+
+
+def use_variants(pattern: str = "", *, default: str = "") -> Any:
+    """Select the variants that match ``pattern``. Only those that contain ``default`` are in the default tier."""
+    names = [name for name in VARIANTS if re.search(pattern, name)]
+    marks = {name: () if default and default in name else pytest.mark.extended for name in names}
+    return pytest.mark.parametrize("settings", [pytest.param(n, marks=marks[n]) for n in names], indirect=True)
 
 
 @dataclass
@@ -30,11 +66,36 @@ class Setup:
     settings: BackupSettings
     repository: Repository
 
-    async def back_up(self, kind: BackupKind) -> BackupRecord:
-        backup = await self.repository.engine.backup(self.source, kind, lambda _: None)
+    @property
+    def engine(self) -> Engine:
+        return self.repository.engine
+
+    @property
+    def files(self) -> ObjectStore:
+        """The engine's objects as they are stored, without decryption."""
+        return replace(self.repository.store, key=None).descend(self.engine.name)
+
+    async def back_up(self, kind: BackupKind = BackupKind.FULL) -> BackupRecord:
+        backup = await self.engine.backup(self.source, kind, lambda _: None)
         for name in list_segments(backup):
-            await self.repository.engine.push_wal(self.server.data / "pg_wal" / name)
+            await self.engine.push_wal(self.server.data / "pg_wal" / name)
         return backup
+
+    async def restore(self, label: str) -> Server:
+        restored, fractions = Server(self.server.home, secrets.token_hex(4), self.server.bin_dir), list[float]()
+        restored.data.mkdir(0o700)
+        await self.engine.restore(label, restored.data, restored.data.with_suffix(".tablespaces"), fractions.append)
+        assert fractions[-1] == 1
+        return restored
+
+    async def complete_segment(self) -> Path:
+        await self.server.sql("SELECT pg_logical_emit_message(true, 'test', 'content')")
+        ((name,),) = await self.server.sql("SELECT pg_walfile_name(pg_switch_wal() - 1)")
+        return self.server.data / "pg_wal" / str(name)
+
+    async def read_largest_file(self, word: str) -> tuple[str, bytes]:
+        _, name = max((size, name) for name, size in (await self.files.list_objects()).items() if word in name)
+        return name, await self.files.get(name) or b""
 
 
 def list_segments(backup: BackupRecord) -> list[str]:
@@ -42,54 +103,78 @@ def list_segments(backup: BackupRecord) -> list[str]:
     return [format_segment_name(backup.timeline, lsn, SEGMENT_BYTES) for lsn in starts]
 
 
-def overwrite_middle(path: Path) -> None:
-    with path.open("r+b") as file:
-        file.seek(path.stat().st_size // 2)
-        file.write(b"different")
+def flip_bit(content: bytes) -> bytes:
+    middle = len(content) // 2
+    return content[:middle] + bytes([content[middle] ^ 1]) + content[middle + 1 :]
 
 
-@pytest.fixture(params=oldest_and_newest(), ids=version_id)
-async def setup(request: pytest.FixtureRequest, open_path: Path, tmp_path: Path) -> AsyncIterator[Setup]:
-    installation: Installation = readable(request.param)
-    server = Server(open_path, "n1", installation.bin_dir)
-    server.init()
+def find_processes(text: str) -> list[psutil.Process]:
+    """Return the processes whose environment contains ``text``."""
+    return [p for p in psutil.process_iter(["environ"]) if text in str(p.info["environ"]) and p.pid != os.getpid()]
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    server = S3Server(tmp_path_factory.mktemp("s3"))
+    with ThreadPoolExecutor(1) as thread:  # leaves the tests' event loop alone
+        try:
+            thread.submit(asyncio.run, server.start()).result()
+            yield server
+        finally:
+            thread.submit(asyncio.run, server.stop()).result()
+
+
+@pytest.fixture
+def settings(request: pytest.FixtureRequest, tmp_path: Path) -> BackupSettings:
+    engine, place, key = request.param.split("-")
     (tmp_path / "repository").mkdir()
     (tmp_path / "key").write_text("correct passphrase\n")
-    settings = BackupSettings(repository=str(tmp_path / "repository"), key_file=tmp_path / "key")
-    source = BackupSource(server.data, server.home, server.port, "unused")
+    values = {"repository": str(tmp_path / "repository"), "key_file": tmp_path / "key" if key == "encrypted" else None}
+    if place == "s3":
+        values |= request.getfixturevalue("s3").settings
+        values["repository"] = f"{values['repository']}/{secrets.token_hex(4)}"
+    return BackupSettings.model_validate(values | {"engine": engine})
+
+
+@pytest.fixture
+async def setup(settings: BackupSettings, open_path: Path, tmp_path: Path) -> AsyncIterator[Setup]:
+    installation = readable(INSTALLATIONS[settings.engine])
+    server = Server(open_path, "n1", installation.bin_dir)
+    server.init()
+    server.run("pg_resetwal", "--wal-segsize=4", f"--next-wal-file={TIMELINE:08X}{9:016X}", str(server.data))
+    (server.data / "postgresql.auto.conf").write_text("fsync = off\n")
+    source = BackupSource(server.data, server.home, server.port, secrets.token_hex(8))
     try:
         await server.start()
+        await server.sql("UPDATE pg_database SET datistemplate = false")
+        for name in ("template0", "template1"):  # two thirds of the files
+            await server.sql(f"DROP DATABASE {name}")
         ((system_identifier,),) = await server.sql("SELECT system_identifier FROM pg_control_system()")
         cluster = ClusterIdentity("main", "0a", str(system_identifier), installation.major, SEGMENT_BYTES)
-        yield Setup(server, source, settings, await create_repository(settings, cluster, source, tmp_path))
+        yield Setup(server, source, settings, await create_repository(settings, cluster, source, tmp_path / "work"))
     finally:
         server.kill()
 
 
-async def test_newest_backup_restores_after_older_ones_expire(setup: Setup, open_path: Path) -> None:
-    engine = setup.repository.engine
-    first = await setup.back_up(BackupKind.FULL)
-    newest = second = await setup.back_up(BackupKind.FULL)
-    await setup.server.sql("CREATE TABLE orders AS SELECT 'confidential' AS note")
-    if BackupKind.INCREMENTAL in engine.kinds:
-        newest = await setup.back_up(BackupKind.INCREMENTAL)
-        assert (newest.kind, newest.parent) == (BackupKind.INCREMENTAL, second.label)
-    else:
-        newest = await setup.back_up(BackupKind.FULL)
-    await engine.expire([first.label])
-    assert await engine.list_labels() == {second.label, newest.label}
-    assert await engine.list_wal() == {*list_segments(second), *list_segments(newest)}
+@use_variants(default="directory-encrypted")
+async def test_backup_restores_with_its_tablespace_in_a_new_location(setup: Setup, open_path: Path) -> None:
+    original = open_path / "space"
+    original.mkdir()
+    if setup.server.user is not None:
+        shutil.chown(original, setup.server.user)
+    await setup.server.sql(f"CREATE TABLESPACE \"a:b\" LOCATION '{original}'")
+    await setup.server.sql("CREATE TABLE orders TABLESPACE \"a:b\" AS SELECT 'confidential' AS note")
+    backup = await setup.back_up()
+    assert (backup.timeline, backup.kind) == (TIMELINE, BackupKind.FULL)
+    assert 0 < backup.stored_bytes < backup.size_bytes
 
-    restored, fractions = Server(open_path, "restored", setup.server.bin_dir), list[float]()
-    restored.data.mkdir(0o700)
-    await engine.restore(newest.label, restored.data, open_path / "tablespaces", fractions.append)
-    assert fractions[-1] == 1
-    for name in list_segments(newest):
-        assert await engine.fetch_wal(name, restored.data / "pg_wal" / name)
-    assert not await engine.fetch_wal(list_segments(first)[0], restored.data / "pg_wal" / "missing")
+    restored = await setup.restore(backup.label)
+    (link,) = (restored.data / "pg_tblspc").iterdir()
+    assert link.resolve().parent == restored.data.with_suffix(".tablespaces")
+    for name in list_segments(backup):
+        assert await setup.engine.fetch_wal(name, restored.data / "pg_wal" / name)
     if restored.user is not None:
-        for path in (restored.data, *restored.data.rglob("*")):
-            shutil.chown(path, restored.user)
+        await asyncio.to_thread(subprocess.run, ["chown", "-R", restored.user, open_path], check=True)
     try:
         await restored.start()
         assert await restored.sql("TABLE orders") == [("confidential",)]
@@ -97,16 +182,161 @@ async def test_newest_backup_restores_after_older_ones_expire(setup: Setup, open
         restored.kill()
 
 
-async def test_archived_segment_is_never_replaced(setup: Setup, tmp_path: Path) -> None:
-    ((name,),) = await setup.server.sql("SELECT pg_walfile_name(pg_switch_wal() - 1)")
-    copy = Path(shutil.copy(setup.server.data / "pg_wal" / str(name), tmp_path))
-    for _ in range(2):
-        await setup.repository.engine.push_wal(copy)
-    overwrite_middle(copy)
+@use_variants("encrypted")
+async def test_expiry_keeps_only_the_wal_of_remaining_backups(setup: Setup, tmp_path: Path) -> None:
+    first, second = await setup.back_up(), await setup.back_up()
+    newest = await setup.back_up(BackupKind.INCREMENTAL)
+    is_supported = BackupKind.INCREMENTAL in setup.engine.kinds
+    assert (newest.kind, newest.parent) == (("incremental", second.label) if is_supported else ("full", None))
+    await setup.engine.expire([first.label])
+    assert await setup.engine.list_labels() == {second.label, newest.label}
+    assert await setup.engine.list_wal() == {*list_segments(second), *list_segments(newest)}
+    assert not await setup.engine.fetch_wal(list_segments(first)[0], tmp_path / "missing")
+    await setup.restore(newest.label)
+
+
+@use_variants("directory-plain|s3-encrypted|barman-directory")
+async def test_damaged_backup_is_not_restored(setup: Setup) -> None:
+    backup = await setup.back_up()
+    name, content = await setup.read_largest_file(backup.label)
+    for damaged in (flip_bit(content), content[: len(content) // 2], None):
+        await (setup.files.delete(name) if damaged is None else setup.files.put(name, damaged))
+        with pytest.raises(BackupError, match=backup.label):
+            await setup.restore(backup.label)
+
+
+@use_variants("directory-plain|s3-encrypted|barman-directory", default="barman-directory-plain")
+async def test_damaged_segment_is_an_error_and_a_segment_is_never_replaced(setup: Setup, tmp_path: Path) -> None:
+    segment, other = await setup.complete_segment(), await setup.complete_segment()
+    for path in (segment, segment, other):
+        await setup.engine.push_wal(path)
+    copy = tmp_path / segment.name
+    copy.write_bytes(flip_bit(segment.read_bytes()))
     with pytest.raises(BackupError, match="different"):
-        await setup.repository.engine.push_wal(copy)
+        await setup.engine.push_wal(copy)
+
+    name, content = await setup.read_largest_file(segment.name)
+    for damaged in (
+        flip_bit(content),
+        content[: len(content) // 2],
+        b"",
+        (await setup.read_largest_file(other.name))[1],
+    ):
+        await setup.files.put(name, damaged)
+        with pytest.raises(BackupError, match=segment.name):
+            await setup.engine.fetch_wal(segment.name, tmp_path / "fetched")
+        assert not (tmp_path / "fetched").exists()
 
 
+@use_variants("plain", default="barman-directory")
+async def test_missing_volume_or_bucket_is_not_mistaken_for_a_missing_file(setup: Setup, tmp_path: Path) -> None:
+    segment, repository = await setup.complete_segment(), setup.repository
+    await open_store(setup.settings).delete_directory("main-0a")  # leaves an empty mount point
+    for call in (
+        repository.engine.fetch_wal(segment.name, tmp_path / "fetched"),
+        repository.engine.push_wal(segment),
+        repository.engine.list_wal(),
+        setup.back_up(),
+        repository.list_backups(),
+        repository.write_history(CommittedHistory(1, "")),
+    ):
+        with pytest.raises(BackupError, match="main-0a"):
+            await call
+    assert await open_store(setup.settings).list_objects() == {}
+    assert list((tmp_path / "repository").iterdir()) == []
+
+
+@use_variants("s3-plain")
+async def test_unusable_endpoint_or_bucket_is_an_error(setup: Setup, tmp_path: Path) -> None:
+    segment = await setup.complete_segment()
+    for change in ({"s3_endpoint": f"https://localhost:{free_port()}"}, {"repository": "s3://missing/holdfast"}):
+        settings = setup.settings.model_copy(update=change)
+        with pytest.raises(BackupError, match="could not read"):
+            await open_repository(settings, "main", "0a", tmp_path)
+        store = open_store(settings).descend(f"main-0a/{setup.engine.name}")
+        engine = type(setup.engine)(EngineContext(settings, setup.repository.record.cluster, store, None, tmp_path))
+        calls = (engine.fetch_wal(segment.name, tmp_path / "fetched"), engine.push_wal(segment), engine.list_labels())
+        assert [type(error) for error in await asyncio.gather(*calls, return_exceptions=True)] == [BackupError] * 3
+
+
+@use_variants("plain")
+async def test_cancelled_backup_leaves_no_process_and_can_be_expired(setup: Setup) -> None:
+    await setup.server.sql("CREATE TABLE filler AS SELECT gen_random_uuid() FROM generate_series(1, 500000)")
+    running = asyncio.create_task(setup.back_up())
+    while not (labels := await setup.engine.list_labels()):
+        await asyncio.wait([running], timeout=0.01)
+    processes = find_processes(setup.source.password)
+    assert processes
+    running.cancel()
+    await asyncio.wait([running])
+    assert running.cancelled()
+    while find_processes(setup.source.password):  # noqa: ASYNC110  # killed processes take a moment to exit
+        await asyncio.sleep(0.01)
+    await setup.engine.expire(labels)
+    assert await setup.engine.list_labels() == set()
+    await setup.restore((await setup.back_up()).label)
+
+
+@use_variants("barman-directory-plain")
+async def test_barman_does_not_wait_forever_for_archive_command(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(barman, "ARCHIVE_COMMAND_TIMEOUT_S", 1)
+    for setting in ("archive_mode = on", "archive_command = 'false'"):
+        await setup.server.sql(f"ALTER SYSTEM SET {setting}")
+    setup.server.kill()
+    await setup.server.start()
+    with pytest.raises(BackupError, match="waits for archive_command"):
+        await setup.back_up()
+    await setup.server.until("SELECT WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name ~ 'barman')")
+
+
+@use_variants("barman-directory-plain")
+async def test_barman_extracts_nothing_outside_the_destination(setup: Setup, tmp_path: Path) -> None:
+    directory = f"base/{(await setup.back_up()).label}"
+    await setup.files.delete(f"{directory}/data.tar.lz4")
+    info = await setup.files.get(f"{directory}/backup.info") or b""
+    link = tarfile.TarInfo("link")
+    link.type, link.linkname = tarfile.SYMTYPE, str(tmp_path)
+    for name in (f"{tmp_path}/escaped", f"../../../..{tmp_path}/escaped", "link/escaped"):
+        content = io.BytesIO()
+        with tarfile.open(fileobj=content, mode="w") as archive:
+            archive.addfile(link)
+            archive.addfile(tarfile.TarInfo(name))
+        files = {"backup.info": info, "data.tar": content.getvalue()}
+        files["SHA256SUMS"] = "".join(f"{hashlib.sha256(c).hexdigest()}  {n}\n" for n, c in files.items()).encode()
+        for file_name, data in files.items():
+            await setup.files.put(f"{directory}/{file_name}", data)
+        with pytest.raises(BackupError, match="outside the destination"):
+            await setup.restore(Path(directory).name)
+        assert not (tmp_path / "escaped").exists()
+
+
+@use_variants("barman-s3-plain")
+async def test_bare_barman_tools_read_the_repository(setup: Setup, tmp_path: Path) -> None:
+    backup, settings = await setup.back_up(), setup.settings
+    assert settings.s3_key_file is not None
+    credentials, segment = S3Credentials.read(settings.s3_key_file), list_segments(backup)[0]
+    variables = {"AWS_ACCESS_KEY_ID": credentials.access_key_id, "AWS_SECRET_ACCESS_KEY": credentials.secret}
+    variables["AWS_CA_BUNDLE"] = str(settings.s3_ca_file)
+    for tool, name in (("restore", backup.label), ("wal-restore", segment)):
+        command = [str(find_program("barman", f"barman-cloud-{tool}")), f"--endpoint-url={settings.s3_endpoint}"]
+        command += [setup.repository.store.url, "barman", name, str(tmp_path / name)]
+        await asyncio.to_thread(subprocess.run, command, env=variables, check=True)
+    assert backup.label in (tmp_path / backup.label / "backup_label").read_text()
+    assert (tmp_path / segment).read_bytes() == (setup.server.data / "pg_wal" / segment).read_bytes()
+
+
+async def test_loopback_endpoint_requires_its_key(tmp_path: Path) -> None:
+    store = open_store(BackupSettings(repository=str(tmp_path)))
+    endpoint = Endpoint(store)
+    async with endpoint.serve() as url, aiohttp.ClientSession() as session:
+        for key, status in (("", 403), ("guess", 403), (endpoint.access_key, 200)):
+            headers = {"Authorization": f"AWS4-HMAC-SHA256 Credential={key}/20260101/us-east-1/s3/aws4_request"}
+            async with session.put(f"{url}/repository/barman/{status}", data=b"", headers=headers) as response:
+                assert response.status == status
+    assert await store.list_objects() == {"200": 0}
+
+
+@use_variants("barman-directory-encrypted", default="barman")
 async def test_repository_opens_only_with_its_key(setup: Setup, tmp_path: Path) -> None:
     history = CommittedHistory(18, "1\t0/3000000\tno recovery target specified\n")
     for written in (history, CommittedHistory(1, "")):

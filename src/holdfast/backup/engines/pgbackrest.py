@@ -29,6 +29,8 @@ _KEEP_ALL = 9_999_999
 _NOT_IN_ARCHIVE_STATUS = 1
 _PROGRESS = re.compile(r", (\d+(?:\.\d+)?)%\)")
 _ERROR = re.compile(r"ERROR: (.*?)(?=^\S*\s*(?:INFO|WARN|DETAIL): |\Z)", re.DOTALL | re.MULTILINE)
+_BACKUP_DIR = f"backup/{STANZA}"
+_LABEL = re.compile(rf"{_BACKUP_DIR}/(\d{{8}}-\d{{6}}F[^/]*)/")
 _SEGMENT = re.compile(r"/([0-9A-F]{24})-[0-9a-f]{40}(?:\.\w+)?$")
 
 
@@ -43,8 +45,7 @@ class PgBackRest:
 
     @classmethod
     async def find_obstacle(cls, settings: BackupSettings, major: int) -> str | None:
-        uses_http = settings.is_s3 and str(settings.s3_endpoint).startswith("http:")
-        return await run_on_disk_thread(partial(find_pgbackrest_obstacle, major, uses_http=uses_http))
+        return await run_on_disk_thread(partial(find_pgbackrest_obstacle, major, uses_http=settings.uses_http))
 
     async def initialize(self, source: BackupSource) -> None:
         await self._run("create the repository", ["stanza-create"], source=source)
@@ -82,7 +83,8 @@ class PgBackRest:
         )
 
     async def list_labels(self) -> set[str]:
-        return {entry["label"] for entry in await self._read_info()}
+        names = await self._context.store.list_objects(_BACKUP_DIR)  # `info` omits interrupted backups
+        return {match[1] for match in map(_LABEL.match, names) if match}
 
     async def restore(
         self, label: str, data_dir: Path, tablespace_dir: Path | None, progress: ProgressCallback
@@ -93,8 +95,12 @@ class PgBackRest:
         await self._run(f"restore backup {label}", ["restore", *options], progress=progress)
 
     async def expire(self, labels: Collection[str]) -> None:
+        complete = {entry["label"] for entry in await self._read_info()}
         for label in sorted(set(labels) & await self.list_labels(), reverse=True):  # dependent backups first
-            await self._run(f"remove backup {label}", ["expire", f"--set={label}"])
+            if label in complete:
+                await self._run(f"remove backup {label}", ["expire", f"--set={label}"])
+            else:
+                await self._context.store.delete_directory(f"{_BACKUP_DIR}/{label}")
         if full_count := sum(entry["type"] == "full" for entry in await self._read_info()):
             await self._run("remove expired WAL", ["expire", f"--repo1-retention-full={full_count}"])
 
