@@ -10,6 +10,7 @@ import re
 import secrets
 import shutil
 import subprocess
+import sys
 import tarfile
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,7 @@ import pytest
 from holdfast.backup.engines import barman
 from holdfast.backup.engines.barman_endpoint import Endpoint
 from holdfast.backup.engines.interface import BackupSource, Engine, EngineContext
-from holdfast.backup.engines.programs import find_pgbackrest_obstacle, find_program
+from holdfast.backup.engines.programs import FETCHED_DIR, find_pgbackrest_obstacle, find_program
 from holdfast.backup.repository import CommittedHistory, Repository, create_repository, list_clusters, open_repository
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
@@ -36,6 +37,7 @@ from holdfast.storage.s3 import S3Credentials
 from tests.support.drill.servers import Server
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.ports import free_port
+from tests.support.project_files import ROOT
 
 pytestmark = pytest.mark.live
 SEGMENT_BYTES = 4 * 1024**2
@@ -323,6 +325,30 @@ async def test_bare_barman_tools_read_the_repository(setup: Setup, tmp_path: Pat
         await asyncio.to_thread(subprocess.run, command, env=variables, check=True)
     assert backup.label in (tmp_path / backup.label / "backup_label").read_text()
     assert (tmp_path / segment).read_bytes() == (setup.server.data / "pg_wal" / segment).read_bytes()
+
+
+@use_variants("directory-encrypted")
+async def test_documented_commands_restore_without_holdfast(setup: Setup, tmp_path: Path) -> None:
+    backup, data_dir = await setup.back_up(), tmp_path / "restored"
+    data_dir.mkdir()
+    section = (ROOT / "docs/admin/backup.md").read_text().split("### Restoring without Holdfast")[1].split("\n## ")[0]
+    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+    script = "".join(blocks[:1] if setup.engine.name == "pgbackrest" else blocks[1:])
+    script += """
+        cd "$PGDATA"
+        command=$(sed -n "s/^restore_command = '\\(.*\\)'/\\1/p" postgresql.auto.conf)
+        fetch() { sh -c "$(echo "$command" | sed "s/%f/$1/; s|%p|$PGDATA/$1|")"; }
+        fetch "$SEGMENT"
+        ! fetch 00000099.history
+    """
+    segment = list_segments(backup)[0]
+    path = f"{Path(sys.executable).parent}:{FETCHED_DIR}/pgbackrest/bin:{os.environ['PATH']}"
+    variables = {"PATH": path, "CLUSTER": setup.repository.store.url, "PGDATA": str(data_dir), "SEGMENT": segment}
+    variables |= {"KEY_FILE": str(setup.settings.key_file), "LABEL": backup.label}
+    await asyncio.to_thread(subprocess.run, ["sh", "-ec", script], env=variables, check=True)
+    assert segment in (data_dir / "backup_label").read_text()
+    assert (data_dir / "recovery.signal").exists()
+    assert (data_dir / segment).read_bytes() == (setup.server.data / "pg_wal" / segment).read_bytes()
 
 
 async def test_loopback_endpoint_requires_its_key(tmp_path: Path) -> None:
