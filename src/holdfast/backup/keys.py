@@ -64,8 +64,10 @@ class DataKey:
     def _run(self, function: Callable[..., None], source: Readable, target: Writable, key: Any) -> None:
         try:
             function(source, target, [key])
-        except (self._age.EncryptError, self._age.DecryptError) as error:
+        except self._age.EncryptError as error:
             raise OSError(str(error)) from error
+        except self._age.DecryptError as error:
+            raise OSError(f"the file is damaged, or its transfer failed ({error})") from error
 
 
 def generate_wrapped_key(passphrase: str) -> str:

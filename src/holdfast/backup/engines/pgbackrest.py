@@ -165,6 +165,7 @@ class PgBackRest:
             "log-level-file": "off",
             "log-timestamp": "n",
             "compress-type": "zst",
+            "job-retry-interval": 1,  # by default, a damaged file is reported only after 15 s
             "process-max": settings.processes,
             "repo1-path": urlsplit(context.store.url).path if settings.is_s3 else context.store.url,
         }
