@@ -91,7 +91,8 @@ class Setup:
         return restored
 
     async def complete_segment(self) -> Path:
-        await self.server.sql("SELECT pg_logical_emit_message(true, 'test', 'content')")
+        # Random content fills the middle of the compressed file; a change among compressed zeros can have no effect.
+        await self.server.sql(f"SELECT pg_logical_emit_message(true, 'test', '\\x{secrets.token_hex(300_000)}'::bytea)")
         ((name,),) = await self.server.sql("SELECT pg_walfile_name(pg_switch_wal() - 1)")
         return self.server.data / "pg_wal" / str(name)
 
@@ -105,9 +106,9 @@ def list_segments(backup: BackupRecord) -> list[str]:
     return [format_segment_name(backup.timeline, lsn, SEGMENT_BYTES) for lsn in starts]
 
 
-def flip_bit(content: bytes) -> bytes:
+def corrupt(content: bytes) -> bytes:
     middle = len(content) // 2
-    return content[:middle] + bytes([content[middle] ^ 1]) + content[middle + 1 :]
+    return content[:middle] + bytes(byte ^ 1 for byte in content[middle : middle + 8]) + content[middle + 8 :]
 
 
 def find_processes(text: str) -> list[psutil.Process]:
@@ -201,7 +202,7 @@ async def test_expiry_keeps_only_the_wal_of_remaining_backups(setup: Setup, tmp_
 async def test_damaged_backup_is_not_restored(setup: Setup) -> None:
     backup = await setup.back_up()
     name, content = await setup.read_largest_file(backup.label)
-    for damaged in (flip_bit(content), content[: len(content) // 2], None):
+    for damaged in (corrupt(content), content[: len(content) // 2], None):
         await (setup.files.delete(name) if damaged is None else setup.files.put(name, damaged))
         with pytest.raises(BackupError, match=backup.label):
             await setup.restore(backup.label)
@@ -213,13 +214,13 @@ async def test_damaged_segment_is_an_error_and_a_segment_is_never_replaced(setup
     for path in (segment, segment, other):
         await setup.engine.push_wal(path)
     copy = tmp_path / segment.name
-    copy.write_bytes(flip_bit(segment.read_bytes()))
+    copy.write_bytes(corrupt(segment.read_bytes()))
     with pytest.raises(BackupError, match="different"):
         await setup.engine.push_wal(copy)
 
     name, content = await setup.read_largest_file(segment.name)
     for damaged in (
-        flip_bit(content),
+        corrupt(content),
         content[: len(content) // 2],
         b"",
         (await setup.read_largest_file(other.name))[1],

@@ -26,8 +26,8 @@ from typing import IO, Any, ClassVar, TypeVar
 import psutil
 import psycopg
 
-from holdfast.backup.engines.barman_endpoint import BUCKET, SERVER_NAME, Endpoint, build_damage_error
-from holdfast.backup.engines.interface import BackupSource, EngineContext, ProgressCallback
+from holdfast.backup.engines.barman_endpoint import BUCKET, SERVER_NAME, Endpoint
+from holdfast.backup.engines.interface import BackupSource, EngineContext, ProgressCallback, build_damage_error
 from holdfast.backup.engines.programs import BARMAN_HINT, find_barman_obstacle, find_program
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.config.settings import BackupSettings

@@ -21,6 +21,7 @@ from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 from xml.sax.saxutils import escape
 
+from holdfast.backup.engines.interface import build_damage_error
 from holdfast.backup.store import ObjectStore
 from holdfast.model.errors import BackupError
 
@@ -221,9 +222,3 @@ class _Handler(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *args: Any) -> None:
         pass
-
-
-def build_damage_error(store: ObjectStore, name: str, detail: str) -> BackupError:
-    return BackupError(
-        f"{store.url}/{name} is damaged: {detail}. Replace it from a copy of the repository, or use another backup"
-    )

@@ -10,6 +10,7 @@ from typing import ClassVar, Protocol
 from holdfast.backup.store import ObjectStore
 from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
 from holdfast.config.settings import BackupSettings
+from holdfast.model.errors import BackupError
 
 ProgressCallback = Callable[[float], None]
 """Receives the completed fraction, from 0 to 1."""
@@ -83,3 +84,9 @@ class Engine(Protocol):
 
     async def expire(self, labels: Collection[str]) -> None:
         """Remove backups with those that depend on them, and then the WAL that precedes all remaining ones."""
+
+
+def build_damage_error(store: ObjectStore, name: str, detail: str) -> BackupError:
+    return BackupError(
+        f"{store.url}/{name} is damaged: {detail}. Replace it from a copy of the repository, or use another backup"
+    )

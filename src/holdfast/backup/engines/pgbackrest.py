@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from holdfast.backup.engines.interface import BackupSource, EngineContext, ProgressCallback
+from holdfast.backup.engines.interface import BackupSource, EngineContext, ProgressCallback, build_damage_error
 from holdfast.backup.engines.programs import find_pgbackrest_obstacle, find_program
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.config.settings import BackupSettings
@@ -25,6 +26,7 @@ from holdfast.system.files import write_atomically
 STANZA = "holdfast"
 _TYPES = {BackupKind.FULL: "full", BackupKind.DIFFERENTIAL: "diff", BackupKind.INCREMENTAL: "incr"}
 _CONTROL_FILE = "pg_control"
+_SHORT_IO_TIMEOUT_S = 20
 _KEEP_ALL = 9_999_999
 _NOT_IN_ARCHIVE_STATUS = 1
 _PROGRESS = re.compile(r", (\d+(?:\.\d+)?)%\)")
@@ -42,6 +44,7 @@ class PgBackRest:
 
     def __init__(self, context: EngineContext) -> None:
         self._context = context
+        self._listed_stems: set[str] = set()
 
     @classmethod
     async def find_obstacle(cls, settings: BackupSettings, major: int) -> str | None:
@@ -57,7 +60,31 @@ class PgBackRest:
 
     async def fetch_wal(self, name: str, target: Path) -> bool:
         arguments = ["archive-get", f"--pg1-path={await self._provide_control_file()}", name, str(target)]
-        return (await self._run(f"fetch {name}", arguments, allowed_status=_NOT_IN_ARCHIVE_STATUS)).status == 0
+        try:
+            if (await self._run(f"fetch {name}", arguments, allowed_status=_NOT_IN_ARCHIVE_STATUS)).status != 0:
+                return False
+            if not name.endswith(".history"):
+                await self._verify_segment(name, target)
+        except BackupError:
+            await run_on_disk_thread(partial(target.unlink, missing_ok=True))
+            raise
+        return True
+
+    async def _verify_segment(self, name: str, path: Path) -> None:
+        """Compare a segment with the SHA-1 in its stored name, which archive-get does not check."""
+
+        def compute_digest() -> str:
+            with path.open("rb") as file:
+                return hashlib.file_digest(file, "sha1").hexdigest()
+
+        store, directory = self._context.store, f"archive/{STANZA}/{self._context.cluster.major}-1/{name[:16]}"
+        stem = f"{directory}/{name}-{await run_on_disk_thread(compute_digest)}"
+        if stem not in self._listed_stems:
+            self._listed_stems = {
+                stored.removesuffix(Path(stored).suffix) for stored in await store.list_objects(directory)
+            }
+        if stem not in self._listed_stems:
+            raise build_damage_error(store, f"{directory}/{name}", "its checksum does not match")
 
     async def list_wal(self) -> set[str]:
         names = await self._context.store.list_objects(f"archive/{STANZA}")
@@ -141,6 +168,8 @@ class PgBackRest:
                 progress(float(match[1]) / 100)
 
         options = self._build_options() | {"log-level-stderr": "warn" if progress is None else "detail"}
+        if progress is None:  # a short command, which would otherwise take three minutes to report an outage
+            options |= {"io-timeout": _SHORT_IO_TIMEOUT_S, "job-retry": 0}
         variables = {}
         if source is not None:
             options |= {"pg1-path": source.data_dir, "pg1-socket-path": source.socket_dir, "pg1-port": source.port}
