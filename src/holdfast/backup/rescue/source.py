@@ -1,0 +1,106 @@
+"""Queries on the temporary server that holds the past state of a table. They raise psycopg.Error.
+
+None of them plans a query on a user's table, which could run the owner's code (see `holdfast.postgres.as_owner`).
+Apart from the export, they read only catalogs, so the replayed lock of the dropping transaction does not block them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from holdfast.backup.rescue.types import FIRST_USER_OID, RescueSubject, SourceColumn, SourceTable
+from holdfast.model.quoting import quote_identifier, quote_literal
+from holdfast.postgres.as_owner import Connection
+
+_TABLE_QUERY = """
+SELECT c.oid, c.relowner, c.relrowsecurity,
+       c.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid)
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE n.nspname = %s AND c.relname = %s AND c.relkind IN ('r', 'p')
+"""
+_HEAPS_QUERY = """
+WITH RECURSIVE tree (oid) AS (
+    SELECT %s::oid
+    UNION ALL
+    SELECT c.oid FROM tree t JOIN pg_inherits i ON i.inhparent = t.oid JOIN pg_class c ON c.oid = i.inhrelid
+     WHERE c.relispartition
+)
+SELECT c.oid, n.nspname, c.relname, c.relpersistence = 'p', pg_relation_filepath(c.oid),
+       ARRAY[c.relfilenode] || ARRAY(SELECT relfilenode FROM pg_class WHERE oid = c.reltoastrelid)
+       || ARRAY(SELECT x.relfilenode FROM pg_index JOIN pg_class x ON x.oid = indexrelid
+                 WHERE indrelid = c.reltoastrelid)
+  FROM tree JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE c.relkind = 'r' ORDER BY 2, 3
+"""
+_COLUMNS_QUERY = """
+WITH RECURSIVE base (attnum, oid, modifier) AS (
+    SELECT attnum, atttypid, atttypmod FROM pg_attribute
+     WHERE attrelid = %(oid)s::oid AND attnum > 0 AND NOT attisdropped AND attgenerated <> 'v'
+    UNION ALL
+    SELECT b.attnum, t.typbasetype, t.typtypmod FROM base b JOIN pg_type t USING (oid) WHERE t.typtype = 'd'
+)
+SELECT a.attname, a.atttypid, a.atttypmod, format_type(a.atttypid, a.atttypmod), b.oid, b.modifier, a.attcollation,
+       ARRAY(SELECT enumlabel::text FROM pg_enum WHERE enumtypid IN (t.oid, t.typelem))
+  FROM base b JOIN pg_type t USING (oid) JOIN pg_attribute a ON a.attrelid = %(oid)s::oid AND a.attnum = b.attnum
+ WHERE t.typtype <> 'd' ORDER BY a.attnum
+"""
+_BULK_FILES_QUERY = f"""
+SELECT relfilenode FROM pg_class
+ WHERE oid >= {FIRST_USER_OID} AND relfilenode <> 0
+   AND relam IN (SELECT oid FROM pg_am WHERE amname IN ('heap', 'btree'))
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Heap:
+    """A table or leaf partition. ``filenodes`` also covers its TOAST table and TOAST index."""
+
+    oid: int
+    schema: str
+    name: str
+    is_logged: bool
+    file: str
+    filenodes: list[int]
+
+
+async def list_heaps(connection: Connection, subject: RescueSubject) -> list[Heap]:
+    """Return the relations that hold the rows of the table that has the subject's name, if there is one."""
+    row = await (await connection.execute(_TABLE_QUERY, (subject.schema, subject.name))).fetchone()
+    return [] if row is None else [Heap(*r) for r in await (await connection.execute(_HEAPS_QUERY, row[:1])).fetchall()]
+
+
+async def describe_table(connection: Connection, subject: RescueSubject) -> SourceTable:
+    cursor = await connection.execute(_TABLE_QUERY, (subject.schema, subject.name))
+    ((oid, owner_oid, has_row_security, has_children),) = await cursor.fetchall()
+    columns = await (await connection.execute(_COLUMNS_QUERY, {"oid": oid})).fetchall()
+    return SourceTable(owner_oid, has_row_security, has_children, tuple(SourceColumn(*row) for row in columns))
+
+
+async def find_files(connection: Connection, heaps: Sequence[Heap]) -> list[str | None]:
+    """Return the current file of each relation, or None if it has been dropped."""
+    query = "SELECT pg_relation_filepath(oid) FROM unnest(%s::oid[]) WITH ORDINALITY AS h (oid, n) ORDER BY n"
+    return [file for (file,) in await (await connection.execute(query, ([h.oid for h in heaps],))).fetchall()]
+
+
+async def list_bulk_files(connection: Connection) -> set[int]:
+    """Return the filenodes of users' tables and B-trees, whose pages replay never reads before it has replaced them."""
+    return {filenode for (filenode,) in await (await connection.execute(_BULK_FILES_QUERY)).fetchall()}
+
+
+async def prepare_export(connection: Connection, heaps: Sequence[Heap]) -> None:
+    """Make the tables of a promoted, disposable server readable with COPY."""
+    cursor = await connection.execute("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
+    for (gid,) in await cursor.fetchall():  # the DROP may be one of them
+        await connection.execute(f"ROLLBACK PREPARED {quote_literal(gid)}".encode())
+    # COPY refuses generated columns unless it is given a query, which would be planned.
+    await connection.execute(
+        "UPDATE pg_attribute SET attgenerated = '' WHERE attgenerated = 's' AND attrelid = ANY (%s::oid[])",
+        ([heap.oid for heap in heaps],),
+    )
+
+
+def build_copy_clause(columns: Sequence[SourceColumn], direction: str, encoding: str) -> str:
+    """Return the part of a COPY statement after the table. The data stays in the database's encoding."""
+    names = ", ".join(quote_identifier(column.name) for column in columns)
+    return f"{f'({names}) ' if names else ''}{direction} (ENCODING {quote_literal(encoding)})"
