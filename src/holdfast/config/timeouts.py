@@ -32,6 +32,12 @@ BACKUP_LISTING_TIMEOUT_MS = 120_000
 BACKUP_SCHEDULE_INTERVAL_S = 10
 JOB_POLL_INTERVAL_S = 0.2
 JOB_REQUEST_TIMEOUT_MS = 15_000
+ISOLATED_QUERY_TIMEOUT_S = 10
+"""Time for a catalog query on the delayed standby or a temporary server, which a replayed lock may block."""
+REPLAY_STALL_TIMEOUT_S = 300
+"""Time without progress after which the replay of a rescue fails, and the delayed standby is reported."""
+DELAYED_STANDBY_INTERVAL_S = 1.0
+DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
 DOCTOR_TIMEOUT_S = 10
 """Time for one connection attempt or query of `holdfast doctor`."""
 STREAM_IDLE_TIMEOUT_S = 60.0

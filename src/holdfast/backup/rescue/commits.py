@@ -6,20 +6,21 @@ WAL contains no table names, but DROP, TRUNCATE and rewrites all list the table'
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from holdfast.backup.archived_wal import ArchivedWal, StageCallback, WalRecord
 from holdfast.backup.rescue.types import FIRST_USER_OID
+from holdfast.model.errors import BackupError
 from holdfast.model.lsn import Lsn
 
-_COMMIT = re.compile(
-    r"rmgr: Transaction len \(rec/tot\):\s*\d+/\s*(?P<bytes>\d+), tx:\s*(?P<xid>\d+), lsn: (?P<lsn>\S+), "
-    r"prev (?P<previous>\S+), desc: COMMIT(?:_PREPARED (?P<prepared>\d+):)? (?P<time>\S+ \S+) UTC"
-)
+CACHED_BYTES = 512 * 1024**2
+"""Amount of WAL that a rescue keeps on disk. More is fetched once for each pass."""
+_BATCH_SEGMENTS = 32
+_END = re.compile(r"(?P<kind>COMMIT|ABORT)(?:_PREPARED (?P<prepared>\d+):)? (?P<time>\S+ \S+) UTC")
 _FILES = re.compile(r"; rels: ([^;]+)")
 _SUBXIDS = re.compile(r"; subxacts: ([\d ]+)")
-_LOCK = re.compile(r"xid (\d+) db (\d+) rel (\d+)")
+_LOCK = re.compile(r"xid (\d+) db \d+ rel (\d+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,58 +28,68 @@ class Commit:
     """A commit record. ``removed_files`` are paths as ``pg_relation_filepath`` returns them."""
 
     xid: int
-    subxids: tuple[int, ...]
     lsn: Lsn
-    previous_lsn: Lsn
-    size_bytes: int
     time_ms: float
     removed_files: frozenset[str]
+    locked_oids: frozenset[int]
 
+    @property
+    def locks_catalog(self) -> bool:
+        """True if the transaction blocks catalog queries, as VACUUM FULL of a catalog does."""
+        return any(oid < FIRST_USER_OID for oid in self.locked_oids)
 
-@dataclass(slots=True)
-class CommitSearch:
-    """Collector for the output of pg_waldump: first that for the resource manager Transaction, then for Standby.
-
-    Without ``after_ms``, it collects the commits that remove files of the database. Otherwise, it collects only the
-    first commit after that time, which is where ``recovery_target_time`` would stop.
-    """
-
-    database_oid: int
-    after_ms: float | None = None
-    commits: list[Commit] = field(default_factory=list)
-    _top_xids: dict[int, int] = field(default_factory=dict)
-    _locks: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
-
-    def feed_transaction(self, line: str) -> None:
-        is_needed = "; rels: " in line if self.after_ms is None else not self.commits
-        match = _COMMIT.match(line) if is_needed else None
-        if match is None:
-            return
-        time_ms = datetime.fromisoformat(match["time"]).replace(tzinfo=UTC).timestamp() * 1000
-        listed, subxids = _FILES.search(line), _SUBXIDS.search(line)
-        files = frozenset(p for p in (listed[1].split() if listed else ()) if p.split("/")[-2] == str(self.database_oid))
-        if files if self.after_ms is None else time_ms > self.after_ms:
-            commit = Commit(
-                int(match["prepared"] or match["xid"]), tuple(map(int, subxids[1].split())) if subxids else (),
-                Lsn.parse(match["lsn"]), Lsn.parse(match["previous"]), int(match["bytes"]), time_ms, files,
-            )  # fmt: skip
-            self.commits.append(commit)
-            self._top_xids |= dict.fromkeys((commit.xid, *commit.subxids), commit.xid)
-
-    def feed_standby(self, line: str) -> None:
-        for xid, _, oid in _LOCK.findall(line):
-            if int(xid) in self._top_xids:
-                self._locks[self._top_xids[int(xid)]].add(int(oid))
-
-    def locks_catalog(self, commit: Commit) -> bool:
-        """Return whether the transaction blocks catalog queries, as VACUUM FULL of a catalog does."""
-        return any(oid < FIRST_USER_OID for oid in self._locks[commit.xid])
-
-    def is_rewrite(self, commit: Commit, old_file: str, new_file: str) -> bool:
+    def is_rewrite(self, old_file: str, new_file: str) -> bool:
         """Return whether a table's new file received the old rows, which it does unless the table was truncated.
 
         A rewrite fills a transient table, which it locks and whose OID is the name of the file (``make_new_heap`` in
         cluster.c). SET TABLESPACE copies the file to another directory.
         """
         directory, _, name = new_file.rpartition("/")
-        return int(name) in self._locks[commit.xid] or directory != old_file.rpartition("/")[0]
+        return int(name) in self.locked_oids or directory != old_file.rpartition("/")[0]
+
+
+@dataclass(slots=True)
+class _Collector:
+    database_oid: int
+    after_ms: float | None
+    commits: list[Commit] = field(default_factory=list)
+    last_lsn: int = 0
+    locks: dict[int, set[int]] = field(default_factory=dict)
+
+    def on_standby_record(self, record: WalRecord) -> None:
+        for xid, oid in _LOCK.findall(record.description):
+            self.locks.setdefault(int(xid), set()).add(int(oid))
+
+    def on_transaction_record(self, record: WalRecord) -> None:
+        is_new, self.last_lsn = record.lsn > self.last_lsn, max(record.lsn, self.last_lsn)
+        if not is_new or (match := _END.match(record.description)) is None:
+            return
+        listed, subxids = _FILES.search(record.description), _SUBXIDS.search(record.description)
+        xids = [int(match["prepared"] or record.xid), *map(int, subxids[1].split() if subxids else ())]
+        locked = frozenset(oid for xid in xids for oid in self.locks.pop(xid, ()))
+        files = [path for path in listed[1].split() if path.split("/")[-2] == str(self.database_oid)] if listed else []
+        if match["kind"] == "COMMIT" and (files if self.after_ms is None else not self.commits):
+            time_ms = datetime.fromisoformat(match["time"]).replace(tzinfo=UTC).timestamp() * 1000
+            if self.after_ms is None or time_ms > self.after_ms:
+                self.commits.append(Commit(xids[0], record.lsn, time_ms, frozenset(files), locked))
+
+
+async def find_commits(
+    wal: ArchivedWal, start: Lsn, end: Lsn, database_oid: int, after_ms: float | None, progress: StageCallback
+) -> list[Commit]:
+    """Return the commits that remove files of a database, or else only the first commit after the time ``after_ms``.
+
+    ``start`` must be the redo point of a checkpoint, which logs the locks that are already held. Raises `BackupError`.
+    """
+    size, collector = wal.archive.segment_bytes, _Collector(database_oid, after_ms)
+    low = high = int(start)
+    while high < end and not (after_ms is not None and collector.commits):
+        progress("Searching the WAL", (high - start) / (end - start))
+        # Batches overlap, because pg_waldump omits a record that crosses the end of one.
+        low = max(low, collector.last_lsn, high - _BATCH_SEGMENTS // 2 * size)
+        high = min(end, (high // size + _BATCH_SEGMENTS) * size)
+        await wal.retain(range(min(low, high - CACHED_BYTES) // size, high // size + 1))
+        error = await wal.scan(low, high, "Standby", collector.on_standby_record)
+        if error := error or await wal.scan(low, high, "Transaction", collector.on_transaction_record):
+            raise BackupError(f"the archived WAL between {Lsn(low)} and {Lsn(high)} is damaged: {error}")
+    return collector.commits

@@ -88,16 +88,19 @@ async def list_bulk_files(connection: Connection) -> set[int]:
     return {filenode for (filenode,) in await (await connection.execute(_BULK_FILES_QUERY)).fetchall()}
 
 
-async def prepare_export(connection: Connection, heaps: Sequence[Heap]) -> None:
-    """Make the tables of a promoted, disposable server readable with COPY."""
+async def prepare_export(connection: Connection, heaps: Sequence[Heap]) -> int:
+    """Make the tables of a promoted, disposable server readable with COPY, and return their size in bytes."""
+    oids = [heap.oid for heap in heaps]
     cursor = await connection.execute("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
     for (gid,) in await cursor.fetchall():  # the DROP may be one of them
         await connection.execute(f"ROLLBACK PREPARED {quote_literal(gid)}".encode())
     # COPY refuses generated columns unless it is given a query, which would be planned.
     await connection.execute(
         "UPDATE pg_attribute SET attgenerated = '' WHERE attgenerated = 's' AND attrelid = ANY (%s::oid[])",
-        ([heap.oid for heap in heaps],),
+        (oids,),
     )
+    cursor = await connection.execute("SELECT pg_table_size(oid) FROM unnest(%s::oid[]) AS oid", (oids,))
+    return sum(size for (size,) in await cursor.fetchall())
 
 
 def build_copy_clause(columns: Sequence[SourceColumn], direction: str, encoding: str) -> str:

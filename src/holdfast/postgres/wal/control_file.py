@@ -148,7 +148,7 @@ class WalEndFinder:
         if limit <= start:
             return None
         first = await self._read_record(timeline, start, limit, segment_bytes)
-        if first is None or first.start > _skip_page_header(start, segment_bytes):
+        if first is None or first.start > skip_page_header(start, segment_bytes):
             return None
         summary = await self._run_waldump(timeline, start, limit, segment_bytes, "--stats")
         match = _ERROR_AFTER.search(summary)
@@ -209,14 +209,20 @@ class _WalRecord:
         while remaining > _PAGE_BYTES - lsn % _PAGE_BYTES:
             remaining -= _PAGE_BYTES - lsn % _PAGE_BYTES
             lsn += _PAGE_BYTES - lsn % _PAGE_BYTES
-            lsn = _skip_page_header(Lsn(lsn), segment_bytes)
+            lsn = skip_page_header(Lsn(lsn), segment_bytes)
         lsn += (remaining + 7) & ~7
         if self.is_switch and lsn % segment_bytes:
             lsn += segment_bytes - lsn % segment_bytes
         return Lsn(lsn)
 
 
-def _skip_page_header(lsn: Lsn, segment_bytes: int) -> Lsn:
+def compute_record_end(start: Lsn, total_bytes: int, segment_bytes: int) -> Lsn:
+    """Return the LSN after a record other than a segment switch."""
+    return _WalRecord(start, total_bytes, is_switch=False).compute_end(segment_bytes)
+
+
+def skip_page_header(lsn: Lsn, segment_bytes: int) -> Lsn:
+    """Return the LSN at which the record begins that follows one ending at ``lsn``."""
     if lsn % segment_bytes == 0:
         return Lsn(lsn + _LONG_HEADER_BYTES)
     if lsn % _PAGE_BYTES == 0:

@@ -6,7 +6,7 @@ import asyncio
 import os
 import stat
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from holdfast.system.files import try_reflink
@@ -14,13 +14,14 @@ from holdfast.system.files import try_reflink
 _CHUNK_BYTES = 8 * 1024 * 1024
 
 
-async def copy_tree(source: Path, target: Path, excluded: Iterable[str] = ()) -> None:
+async def copy_tree(source: Path, target: Path, excluded: Iterable[str] = (), is_zeroed: Callable[[Path], bool] = lambda _: False) -> None:
     """Copy ``source`` into the existing directory ``target``, using reflinks if possible. Raises `OSError`.
 
-    ``excluded`` names top-level entries. Cancellation waits until the thread has stopped writing.
+    ``excluded`` names top-level entries. A file for which ``is_zeroed`` is true becomes a sparse file of the same size.
+    Cancellation waits until the thread has stopped writing.
     """
     cancelled = threading.Event()
-    task = asyncio.ensure_future(asyncio.to_thread(_copy_directory, source, target, frozenset(excluded), cancelled))
+    task = asyncio.ensure_future(asyncio.to_thread(_copy_directory, source, target, frozenset(excluded), is_zeroed, cancelled))
     try:
         await asyncio.shield(task)
     except asyncio.CancelledError:
@@ -29,7 +30,7 @@ async def copy_tree(source: Path, target: Path, excluded: Iterable[str] = ()) ->
         raise
 
 
-def _copy_directory(source: Path, target: Path, excluded: frozenset[str], cancelled: threading.Event) -> None:
+def _copy_directory(source: Path, target: Path, excluded: frozenset[str], is_zeroed: Callable[[Path], bool], cancelled: threading.Event) -> None:
     pending = [(source, target)]
     while pending:
         source_dir, target_dir = pending.pop()
@@ -46,7 +47,11 @@ def _copy_directory(source: Path, target: Path, excluded: frozenset[str], cancel
                 _copy_ownership(copy, file_stat)
                 pending.append((Path(entry.path), copy))
             elif stat.S_ISREG(file_stat.st_mode):
-                _copy_file(Path(entry.path), copy, cancelled)
+                if is_zeroed(Path(entry.path)):
+                    copy.touch(0o600, exist_ok=False)
+                    os.truncate(copy, file_stat.st_size)
+                else:
+                    _copy_file(Path(entry.path), copy, cancelled)
                 _copy_ownership(copy, file_stat)
 
 

@@ -1,0 +1,221 @@
+"""An isolated hot standby that replays exactly the archived WAL that is written into its ``pg_wal``."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import psycopg
+
+from holdfast.backup.archived_wal import ArchivedWal, StageCallback
+from holdfast.backup.recovery import remove_leftovers
+from holdfast.backup.rescue import source
+from holdfast.backup.rescue.commits import CACHED_BYTES
+from holdfast.config.timeouts import ISOLATED_QUERY_TIMEOUT_S, REPLAY_STALL_TIMEOUT_S
+from holdfast.model.errors import HostEnvironmentError, PostgresError
+from holdfast.model.lsn import Lsn
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.layout import get_free_bytes
+from holdfast.postgres.process import read_child_titles
+from holdfast.postgres.recovery_parameters import build_recovery_options
+from holdfast.postgres.session import SUPERUSER_SETTINGS
+from holdfast.postgres.wal.control_file import compute_record_end, read_control, skip_page_header
+from holdfast.postgres.wal.timelines import format_history_name
+from holdfast.system.files import make_directory, write_atomically
+from holdfast.system.threads import run_in_thread
+
+LOOKAHEAD_SEGMENTS = 16
+SESSION_SETTINGS = {**SUPERUSER_SETTINGS, "lock_timeout": "1s"}
+"""A lock that replay has taken is not released while replay waits."""
+_POLL_S = 0.01
+_SETTINGS = {
+    "hot_standby": "on", "max_standby_archive_delay": "-1", "max_standby_streaming_delay": "-1",
+    "shared_buffers": "128MB", "wal_recycle": "off", "wal_keep_size": "0", "wal_retrieve_retry_interval": "10",
+    "log_min_messages": "fatal", "log_statement": "none", "log_min_duration_statement": "-1",
+}  # fmt: skip
+_STATE_QUERY = """
+SELECT pg_last_wal_replay_lsn()::text, extract(epoch FROM pg_last_xact_replay_timestamp())::float8 * 1000,
+       EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event = 'RecoveryApplyDelay'),
+       pg_is_wal_replay_paused()
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayState:
+    """The end of the last replayed record, and the time of the last commit replayed since the server's start."""
+
+    lsn: Lsn
+    commit_ms: float | None
+    waits_for_delay: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StoppedStandby:
+    """A consistent data directory. Replay on it begins at ``redo_lsn``, and can stop at ``lsn`` or later."""
+
+    server: IsolatedServer
+    redo_lsn: Lsn
+    lsn: Lsn
+    commit_ms: float | None
+    bulk_files: Mapping[int, set[int]]
+    """By database OID; see `source.list_bulk_files`."""
+
+
+class ArchiveStandby:
+    """The server of a data directory whose replay begins at ``redo_lsn``. Always call `kill` in the end.
+
+    The methods raise `HoldfastError` and `OSError`. They keep ``reserve_bytes`` of the file system free.
+    """
+
+    def __init__(
+        self, server: IsolatedServer, wal: ArchivedWal, redo_lsn: Lsn, reserve_bytes: int,
+        settings: Mapping[str, str] | None = None,
+    ) -> None:  # fmt: skip
+        self.server, self.wal, self._reserve_bytes = server, wal, reserve_bytes
+        self._size = wal.archive.segment_bytes
+        self._settings = {**_SETTINGS, "recovery_target_timeline": str(wal.archive.history.timeline), **(settings or {})}
+        self.provided_lsn = redo_lsn - redo_lsn % self._size
+
+    async def start(self) -> None:
+        await run_in_thread(self._prepare)
+        await self._spawn()
+
+    async def provide(self, limit: int) -> None:
+        """Extend the server's WAL up to ``limit``. The rest of the segment stays zeroed."""
+        while self.provided_lsn < limit:
+            require_space(self.server.data_dir, self._reserve_bytes)
+            number = self.provided_lsn // self._size
+            numbers = range(number, min(number + LOOKAHEAD_SEGMENTS, (limit - 1) // self._size + 1))
+            paths = await asyncio.gather(*map(self.wal.get, numbers))
+            for number, path in zip(numbers, paths, strict=True):
+                await run_in_thread(self._write, number, path, min(limit - number * self._size, self._size))
+
+    async def poll(self) -> ReplayState | None:
+        """Return the server's state, or None if it does not accept connections yet."""
+        self.server.require_alive()
+        require_space(self.server.data_dir, self._reserve_bytes)
+        try:
+            async with asyncio.timeout(ISOLATED_QUERY_TIMEOUT_S):
+                session = await self.server.connect(settings=SESSION_SETTINGS)
+                ((lsn, commit_ms, waits, is_paused),) = await (await session.execute(_STATE_QUERY)).fetchall()
+        except (psycopg.OperationalError, TimeoutError):
+            return None
+        if is_paused:  # the primary was restarted with a higher max_connections or a similar parameter
+            await self.server.kill()
+            await self._spawn()
+            return None
+        return ReplayState(Lsn.parse(lsn), commit_ms, waits)
+
+    async def replay_to(self, lsn: int, progress: StageCallback) -> None:
+        """Replay all records before ``lsn``, at which a record begins or ends, and wait for connections."""
+        first, activity, deadline_s = self.provided_lsn, object(), 0.0
+        while True:
+            state = await self.poll()
+            if state is not None and skip_page_header(state.lsn, self._size) >= lsn:
+                return
+            assert self.server.postmaster is not None
+            # Until the server accepts connections, only its process titles show that it advances.
+            current = state or set(filter(_is_startup, read_child_titles(self.server.postmaster.pid).values()))
+            if current != activity:
+                activity, deadline_s = current, time.monotonic() + REPLAY_STALL_TIMEOUT_S
+            elif time.monotonic() > deadline_s:
+                raise PostgresError(f"replay to {Lsn(lsn)} has made no progress for {REPLAY_STALL_TIMEOUT_S} s")
+            ahead = LOOKAHEAD_SEGMENTS * self._size
+            if self.provided_lsn < lsn and (state is None or self.provided_lsn < state.lsn + 4 * ahead):
+                progress("Replaying the catalog", (self.provided_lsn - first) / (lsn - first))
+                await self.wal.retain(range((self.provided_lsn - CACHED_BYTES) // self._size, sys.maxsize))
+                await self.provide(min(lsn, self.provided_lsn + ahead))
+            await asyncio.sleep(_POLL_S if state else 5 * _POLL_S)
+
+    async def replay_record(self, lsn: Lsn, progress: StageCallback) -> None:
+        """Replay up to the end of the record that begins at ``lsn``."""
+        with (await self.wal.get(lsn // self._size)).open("rb") as file:
+            total_bytes = int.from_bytes(os.pread(file.fileno(), 4, lsn % self._size), sys.byteorder)  # xl_tot_len
+        await self.replay_to(compute_record_end(lsn, total_bytes, self._size), progress)
+
+    async def stop(self) -> StoppedStandby:
+        """Shut down a server that accepts connections, so that its directory can be copied."""
+        bulk_files: dict[int, set[int]] = {}
+        with suppress(psycopg.Error, TimeoutError):  # unlisted files are copied
+            async with asyncio.timeout(ISOLATED_QUERY_TIMEOUT_S):
+                session = await self.server.connect(settings=SESSION_SETTINGS)
+                cursor = await session.execute("SELECT oid, datname FROM pg_database WHERE datallowconn")
+                for oid, name in await cursor.fetchall():
+                    async with await self.server.connect(name, settings=SESSION_SETTINGS) as database:
+                        bulk_files[oid] = await source.list_bulk_files(database)
+        state = await self.poll()
+        await self.server.shut_down()
+        await self.kill()
+        control = await read_control(self.server.installation, self.server.data_dir, self.server.user)
+        lsn = max(control.min_recovery_lsn, control.checkpoint)
+        return StoppedStandby(self.server, control.redo, lsn, state and state.commit_ms, bulk_files)
+
+    async def kill(self) -> None:
+        await self.server.kill()
+        with suppress(FileNotFoundError):
+            (self.server.data_dir / "pg_tblspc").chmod(0o700)
+
+    async def _spawn(self) -> None:
+        server = self.server
+        server.spawn(self._settings, await build_recovery_options(server.installation, server.data_dir, server.user))
+
+    def _prepare(self) -> None:
+        data_dir, user, history = self.server.data_dir, self.server.user, self.wal.archive.history
+        clear_wal(self.server)
+        for path in (self.server.log_file, *(data_dir / name for name in ("postmaster.pid", "tablespace_map"))):
+            path.unlink(missing_ok=True)
+        write_atomically(data_dir / "standby.signal", b"", user)
+        if history.timeline > 1:
+            write_atomically(data_dir / "pg_wal" / format_history_name(history.timeline), history.text, user)
+        data_dir.chmod(0o700)
+        # This stops replay at CREATE TABLESPACE, which would link to the directory of the node's own server.
+        (data_dir / "pg_tblspc").chmod(0o500)
+
+    def _write(self, number: int, segment: Path, end: int) -> None:
+        path = self.server.data_dir / "pg_wal" / self.wal.archive.get_segment_name(number)
+        start, content = self.provided_lsn % self._size, segment.read_bytes()[:end]
+        if start == 0:
+            write_atomically(path, content.ljust(self._size, b"\0"), self.server.user)
+        else:
+            with os.fdopen(os.open(path, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
+                file.seek(start)
+                file.write(content[start:])
+        self.provided_lsn = number * self._size + end
+
+
+def clear_wal(server: IsolatedServer) -> None:
+    """Give a stopped server an empty ``pg_wal``. Its old segments may not be on the committed history. Blocks."""
+    wal_dir = server.data_dir / "pg_wal"
+    if wal_dir.is_symlink():
+        wal_dir.unlink()
+    shutil.rmtree(wal_dir, ignore_errors=True)
+    make_directory(wal_dir, server.user)
+
+
+def require_space(directory: Path, needed_bytes: int) -> None:
+    """Raise `HostEnvironmentError` unless ``needed_bytes`` are free."""
+    if (free_bytes := get_free_bytes(directory)) < needed_bytes:
+        raise HostEnvironmentError(
+            f"not enough space in {directory}: {free_bytes:,} bytes are free, but {needed_bytes:,} are needed, "
+            "including thresholds.disk_low_bytes. Free some space"
+        )
+
+
+async def remove_standby(installation: Installation, work_dir: Path) -> None:
+    """Kill the server of ``work_dir``, also one that an earlier process started, and remove the directory."""
+    if await asyncio.to_thread(work_dir.exists):
+        with suppress(FileNotFoundError):
+            (work_dir / "data" / "pg_tblspc").chmod(0o700)
+        await remove_leftovers(installation, work_dir)
+
+
+def _is_startup(title: str) -> bool:
+    return " startup" in title
