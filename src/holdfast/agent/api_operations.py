@@ -84,6 +84,8 @@ OPERATIONS: Final = {
     ),
     "GET /job": Operation("Return a job's progress or result.", {"id": "ID of the job."}, response=JobStatus),
     "DELETE /job": Operation("Cancel a job.", {"id": "ID of the job."}, response=JobStatus),
+    "POST /rescue/prepare": Operation("Resolve a table's name and archive the current WAL. Internal to the agents."),
+    "POST /rescue/load": Operation("Create the copy of a rescued table. Internal to the agents."),
     "POST /outcomes": Operation("Resolve commit tokens. Internal to the proxies."),
     "POST /switchover": _describe_request("Switch over. Optional: `target`, `dry_run`, `force`, `at_ms`, `cancel`."),
     "POST /policy": _describe_request("Change the policy settings that the body names."),

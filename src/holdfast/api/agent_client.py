@@ -195,9 +195,13 @@ class AgentClient:
         timeout_ms: int,
         query: Mapping[str, str] | None = None,
         body: object = None,
+        data: AsyncIterator[bytes] | None = None,
     ) -> T:
-        """Return the parsed response of a service's route. Raises ``refusal`` with the error that the route reports."""
-        status, raw = await self._request(method, path, timeout_ms, params=query, json=body)
+        """Return the parsed response of a service's route. Raises ``refusal`` with the error that the route reports.
+
+        The request has either the JSON ``body`` or the stream ``data``. A ``timeout_ms`` of 0 means no timeout.
+        """
+        status, raw = await self._request(method, path, timeout_ms, params=query, json=body, data=data)
         try:
             if status in (HTTPStatus.BAD_REQUEST, HTTPStatus.MISDIRECTED_REQUEST, HTTPStatus.SERVICE_UNAVAILABLE):
                 raise refusal(json.loads(raw)["message"])

@@ -40,6 +40,7 @@ _COMMANDS = {
     "quarantine": "holdfast.cli.quarantine:quarantine",
     "ramp": "holdfast.cli.ramp:ramp",
     "release": "holdfast.cli.adoption:release",
+    "rescue": "holdfast.cli.rescue:rescue",
     "restart": "holdfast.cli.restart:restart",
     "restore": "holdfast.cli.restore:restore",
     "resume": "holdfast.cli.policy:resume",

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _UNITS_S = {"s": 1, "min": 60, "h": 3600, "d": 86_400}
 
 
-def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
+def parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
     """Parse an age or an ISO 8601 time (UTC by default) into Unix milliseconds."""
     if value is None:
         return None
@@ -38,9 +38,9 @@ def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None
 
 @click.command("events")
 @click.option(
-    "--since", "since_ms", metavar="TIME", callback=_parse_time_ms, help="Start time: an age (10min, 2h) or a date."
+    "--since", "since_ms", metavar="TIME", callback=parse_time_ms, help="Start time: an age (10min, 2h) or a date."
 )
-@click.option("--until", "until_ms", metavar="TIME", callback=_parse_time_ms, help="End time, in the same format.")
+@click.option("--until", "until_ms", metavar="TIME", callback=parse_time_ms, help="End time, in the same format.")
 @click.option(
     "--kind", "kinds", metavar="PATTERN", multiple=True, help="Event kind, such as epoch.opened or 'capture.*'."
 )

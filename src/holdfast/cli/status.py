@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -103,6 +104,7 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
         *map(Text, _format_section("backups", list(format_backup_status(snapshot)))),
         *map(Text, _format_policy(snapshot)),
         *_format_caches(snapshot),
+        *_format_section("delayed", list(_format_delayed_standbys(snapshot))),
         *_format_scheduled_switchover(snapshot),
         *_render_voters(snapshot),
         *(f"write       {proxy.write_address}    read  {proxy.read_address}" for proxy in snapshot.proxies),
@@ -187,6 +189,14 @@ def _format_caches(snapshot: ClusterStatus) -> list[str]:
     known = [(node.name, node.cache) for node in snapshot.nodes if node.cache is not None and node.cache.hot_blocks]
     warm = [f"{name} has {100 - 100 * cache.missing_blocks // cache.hot_blocks} %" for name, cache in known]
     return [f"caches      {', '.join(warm)} of the primary's hot blocks"] if warm else []
+
+
+def _format_delayed_standbys(snapshot: ClusterStatus) -> Iterator[str]:
+    for node in snapshot.nodes:
+        if (standby := node.delayed_standby) is not None:
+            position = "" if standby.lsn is None else f", at {standby.lsn}"
+            age = "" if standby.commit_ms is None else f", {time.time() - standby.commit_ms / 1000:,.0f} s behind"
+            yield f"on {node.name} (delay {standby.delay_s:,} s): {standby.state}{position}{age}"
 
 
 def _format_scheduled_switchover(snapshot: ClusterStatus) -> list[str]:

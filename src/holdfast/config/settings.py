@@ -359,6 +359,8 @@ class BackupSettings(Section):
     """By database: queries that must return true in a test restore. They run as the superuser."""
     scheduled: bool = True
     """Run the backups, test restores and expiry that the policy schedules. If false, jobs run only on request."""
+    delayed_standby_s: int = Field(0, ge=0, le=24 * 86400)
+    """Delay of an additional, private standby on this node, which speeds up `holdfast rescue`. 0 removes it."""
 
     @property
     def is_s3(self) -> bool:

@@ -328,6 +328,7 @@ _FAILOVER_TEMPLATES = {
     "snapshot.done": "ran the volume snapshot command: {outcome}",
     "durability.weakened": "found weakened durability: {reason}",
     "wal.analysis_failed": "could not analyze its divergent WAL: {reason}",
+    "table.rescued": "copied {rows} rows of a rescued table into {copy}",
     "rows.salvaged": "salvaged {rows} rows of lost transactions",
     "rows.partially_salvaged": "salvaged {rows} rows of lost transactions; missing: {missing}",
     "failover.approved": "received approval for the failover{requested_by}",

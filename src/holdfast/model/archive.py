@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn, WalPosition
@@ -33,3 +34,19 @@ class ArchiveState(JsonRecord):
     @property
     def position(self) -> WalPosition:
         return WalPosition(self.timeline, self.archived_lsn)
+
+
+@dataclass(frozen=True, slots=True)
+class DelayedStandbyReport:
+    """A node's delayed standby, with its replay position and the Unix time of its last commit, if they are known."""
+
+    REPLAYING: ClassVar[str] = "replaying"
+
+    delay_s: int
+    state: str
+    lsn: Lsn | None = None
+    commit_ms: float | None = None
+
+    @property
+    def is_replaying(self) -> bool:
+        return self.state == self.REPLAYING

@@ -23,6 +23,7 @@ from holdfast.ha.repair_backoff import PROMOTED_EXTERNALLY
 from holdfast.ha.sync_standbys import parse_effective_quorum
 from holdfast.ha.zone_forecast import ZoneLossForecast, forecast_zone_losses
 from holdfast.ha.zones import ZoneRule
+from holdfast.model.archive import DelayedStandbyReport
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.findings import HealthFinding, Severity
@@ -54,6 +55,7 @@ class NodeStatus:
     """The progress of a running clone or rewind."""
     isolated: str | None = None
     """The reason why the node rejects client connections, if it is isolated."""
+    delayed_standby: DelayedStandbyReport | None = None
     cache: CacheReport | None = None
     """The state of buffer cache prewarming; None if it is disabled."""
     findings: tuple[HealthFinding, ...] = ()
@@ -494,6 +496,7 @@ def _build_node_status(
         progress=report.progress,
         isolated=report.isolation_reason,
         cache=report.cache,
+        delayed_standby=report.delayed_standby,
         findings=report.findings,
         pending_restart=report.pending_restart,
     )

@@ -107,12 +107,14 @@ def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
         api=_build_api_settings(layout, ports.api, **host),
         dcs=build_dcs_settings(layout, file, nearest=name),
         tls=_build_tls_settings(layout, file, name),
-        backup=_build_backup_settings(layout, file),
+        backup=_build_backup_settings(layout, file, name),
     )
 
 
-def _build_backup_settings(layout: ClusterLayout, file: ClusterFile) -> BackupSettings:
+def _build_backup_settings(layout: ClusterLayout, file: ClusterFile, node: str) -> BackupSettings:
     values = {"repository": str(layout.backups), "scheduled": False, **file.backup}
+    if node != file.nodes[-1]:  # one delayed standby is enough
+        values.pop("delayed_standby_s", None)
     try:
         return BackupSettings.model_validate_json(json.dumps(values))
     except ValidationError as error:

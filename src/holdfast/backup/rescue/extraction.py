@@ -13,6 +13,7 @@ checkpoint, after which the first change of each page is a full-page image. The 
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import shutil
 import subprocess
@@ -20,6 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequ
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TypeVar
 
 import psycopg
 import structlog
@@ -35,7 +37,7 @@ from holdfast.backup.rescue.standby import (
     ArchiveStandby,
     StoppedStandby,
     clear_wal,
-    remove_standby,
+    Workspace,
     require_space,
 )
 from holdfast.backup.rescue.types import (
@@ -48,7 +50,7 @@ from holdfast.backup.rescue.types import (
 )
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.forensics.lost.salvage.directory_copy import copy_tree
-from holdfast.model.errors import BackupError, HostEnvironmentError, PostgresError
+from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier
 from holdfast.model.session_options import build_options
@@ -62,24 +64,10 @@ from holdfast.system.threads import run_in_thread
 
 log = structlog.get_logger(__name__)
 
+T = TypeVar("T")
 _MAIN_FORK = re.compile(r"(\d+)/(\d+)(?:\.\d+)?\Z")
 _EXCLUDED = ("pg_wal", "postmaster.pid")
 _CHUNK_BYTES = 256 * 1024
-
-
-@dataclass(frozen=True, slots=True)
-class Workspace:
-    """A directory for temporary servers, which ``user`` runs. They leave ``reserve_bytes`` free."""
-
-    installation: Installation
-    user: OsUser | None
-    directory: Path
-    reserve_bytes: int
-
-    async def clean_up(self) -> None:
-        """Remove all servers and files, also those of a killed agent."""
-        for directory in (self.directory / "copy", self.directory / "backup", self.directory):
-            await remove_standby(self.installation, directory)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +98,7 @@ class Extraction:
     async def find(self, delayed: StoppedStandby | None) -> PastTable:
         """Return the requested event. Starting points are tried from the newest, beginning with ``delayed``."""
         request, end, found = self._request, self._subject.end_lsn, None
-        if delayed is not None and (request.time_ms is None or (delayed.commit_ms or 0) <= request.time_ms):
+        if delayed is not None and (request.time_ms is None or (delayed.commit_ms or math.inf) <= request.time_ms):
             try:
                 found, end = await self._search(delayed, delayed.redo_lsn, delayed.lsn, end), min(delayed.lsn, end)
             except (BackupError, PostgresError) as error:  # a newer backup may lie beyond the obstacle
@@ -170,7 +158,7 @@ class Extraction:
             heaps = await source.list_heaps(session, self._subject)
             if self._request.time_ms is not None:
                 if not heaps:
-                    raise BackupError(f"table {self._name} did not exist at that time. Check the name and the time")
+                    raise ConfigurationError(f"table {self._name} did not exist at that time. Check the name and the time")
                 event = TableEvent(EventKind.TIME, commit.xid, commit.lsn, commit.time_ms)
                 return PastTable(event, await source.describe_table(session, self._subject), heaps)
             affected = [heap for heap in heaps if heap.file in commit.removed_files]
@@ -186,7 +174,7 @@ class Extraction:
         partitions = () if affected == heaps else tuple(format_name(heap.schema, heap.name) for heap in affected)
         return PastTable(TableEvent(kind, commit.xid, commit.lsn, commit.time_ms, partitions), table, affected)
 
-    async def export(self, past: PastTable, receive: Callable[[AsyncIterator[bytes]], Awaitable[None]]) -> None:
+    async def export(self, past: PastTable, receive: Callable[[AsyncIterator[bytes]], Awaitable[T]]) -> T:
         """Pass the rows to ``receive`` in COPY's text format, followed by `END_OF_DATA` if they are complete."""
         base = self._base
         assert base is not None
@@ -205,12 +193,12 @@ class Extraction:
             await Recovery(self._recovery.repository, self._wal, server, report).replay(plan)
             session = await self._connect(server)
             size_bytes = await source.prepare_export(session, past.heaps)
-            await self._run_copy(server, session.info.dbname, past, size_bytes, receive)
+            return await self._run_copy(server, session.info.dbname, past, size_bytes, receive)
 
     async def _run_copy(
         self, server: IsolatedServer, dbname: str, past: PastTable, size_bytes: int,
-        receive: Callable[[AsyncIterator[bytes]], Awaitable[None]],
-    ) -> None:  # fmt: skip
+        receive: Callable[[AsyncIterator[bytes]], Awaitable[T]],
+    ) -> T:  # fmt: skip
         """Export with psql, because psycopg would handle each row on the agent's event loop."""
         clause = source.build_copy_clause(past.table.columns, "TO STDOUT", self._subject.encoding)
         script, errors = server.work_dir / "export.sql", server.work_dir / "export.log"
@@ -236,7 +224,7 @@ class Extraction:
                 yield END_OF_DATA
 
         try:
-            await receive(read())
+            return await receive(read())
         except BackupError as error:
             if process.returncode:
                 detail = errors.read_text(errors="replace").strip()
@@ -297,7 +285,7 @@ class Extraction:
         control = await server.connect(settings=SESSION_SETTINGS)
         cursor = await control.execute("SELECT datname FROM pg_database WHERE oid = %s::oid", (self._subject.database_oid,))
         if (row := await cursor.fetchone()) is None:
-            raise BackupError(f"database {self._request.dbname} did not exist at that time. Choose a later time")
+            raise ConfigurationError(f"database {self._request.dbname} did not exist at that time. Choose a later time")
         return await server.connect(row[0], settings=SESSION_SETTINGS)
 
 

@@ -10,11 +10,17 @@ from dataclasses import dataclass
 from typing import Any
 
 from holdfast.backup.rescue.source import build_copy_clause
-from holdfast.backup.rescue.types import END_OF_DATA, EventKind, LoadRequest, RescuedTable, SourceColumn
-from holdfast.model.errors import BackupError
+from holdfast.backup.rescue.types import END_OF_DATA, EventKind, LoadRequest, RescuedTable, RescueSubject, SourceColumn
+from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier, quote_regclass
 from holdfast.postgres.as_owner import Connection
 
+_SUBJECT_QUERY = """
+SELECT parse_ident(%s)::name[]::text[], oid, pg_encoding_to_char(encoding), pg_logical_emit_message(true, 'holdfast_rescue', '')
+  FROM pg_database WHERE datname = current_database()
+"""
+"""The message makes the commit flush the WAL, including that of a DROP with ``synchronous_commit = off``."""
 _TYPES_QUERY = """
 SELECT (SELECT format_type(t.oid, %(base_modifier)s::int)
           FROM pg_type t JOIN pg_type e ON e.oid = coalesce(nullif(t.typelem, 0), t.oid)
@@ -54,6 +60,16 @@ class _Column:
     def build_definition(self, type_name: str | None) -> str:
         collate = "" if self.collation in (None, '"default"') else f" COLLATE {self.collation}"
         return f"{quote_identifier(self.source.name)} {type_name or 'text'}{collate}"
+
+
+async def resolve_subject(connection: Connection, table: str) -> RescueSubject:
+    """Parse a table's name, and commit a transaction. Raises `ConfigurationError` and psycopg.Error."""
+    ((parts, oid, encoding, _),) = await _fetch(connection, _SUBJECT_QUERY, (table,))
+    if len(parts) > 2:
+        raise ConfigurationError(f"invalid table name {table!r}: write [SCHEMA.]TABLE, and use --dbname for the database")
+    ((lsn,),) = await _fetch(connection, "SELECT pg_current_wal_flush_lsn()::text", ())
+    schema, name = ["public", *parts][-2:]
+    return RescueSubject(oid, encoding, schema, name, Lsn.parse(lsn))
 
 
 async def load_table(connection: Connection, request: LoadRequest, data: AsyncIterator[bytes]) -> RescuedTable:

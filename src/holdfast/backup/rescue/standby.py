@@ -29,6 +29,7 @@ from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.session import SUPERUSER_SETTINGS
 from holdfast.postgres.wal.control_file import compute_record_end, read_control, skip_page_header
 from holdfast.postgres.wal.timelines import format_history_name
+from holdfast.system.account import OsUser
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.threads import run_in_thread
 
@@ -46,6 +47,21 @@ SELECT pg_last_wal_replay_lsn()::text, extract(epoch FROM pg_last_xact_replay_ti
        EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event = 'RecoveryApplyDelay'),
        pg_is_wal_replay_paused()
 """
+
+
+@dataclass(frozen=True, slots=True)
+class Workspace:
+    """A directory for temporary servers, which ``user`` runs. They leave ``reserve_bytes`` free."""
+
+    installation: Installation
+    user: OsUser | None
+    directory: Path
+    reserve_bytes: int
+
+    async def clean_up(self) -> None:
+        """Remove all servers and files, also those of a killed agent."""
+        for directory in (self.directory / "copy", self.directory / "backup", self.directory):
+            await remove_standby(self.installation, directory)
 
 
 @dataclass(frozen=True, slots=True)

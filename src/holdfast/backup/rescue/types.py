@@ -88,7 +88,7 @@ class SourceTable:
 
 @dataclass(frozen=True, slots=True)
 class LoadRequest(JsonRecord):
-    """The first line of a transfer to the primary. Unless ``check_only``, the rows and `END_OF_DATA` follow."""
+    """The beginning of a transfer to the primary. Unless ``check_only``, the rows and `END_OF_DATA` follow."""
 
     dbname: str
     subject: RescueSubject

@@ -1,0 +1,28 @@
+"""The operator's side of a rescue."""
+
+from __future__ import annotations
+
+from holdfast.api.client import ClusterClient
+from holdfast.backup.operations import ProgressCallback, run_job
+from holdfast.backup.rescue.types import RESCUE_JOB, RescueRequest, RescueResult
+from holdfast.model.errors import BackupError, ConfigurationError
+
+
+async def rescue_table(
+    cluster: ClusterClient, request: RescueRequest, node: str | None, progress: ProgressCallback
+) -> RescueResult:
+    """Run a rescue on ``node``; by default on one with a delayed standby, or else on a standby, or else on the primary.
+
+    Raises `ConfigurationError` for an unknown node, and otherwise like `run_job`.
+    """
+    if node is not None and node not in cluster.nodes:
+        raise ConfigurationError(f"--node {node} is not a node of the cluster: choose one of {', '.join(cluster.nodes)}")
+    if node is None:
+        primary = await cluster.find_serving_primary()
+        if primary is None:
+            raise BackupError("the cluster has no primary that could receive the table: see `holdfast status`")
+        reports = await cluster.fetch_reports()
+        delayed = {name: report.delayed_standby for name, report in reports.items() if report is not None}
+        ranks = {name: (bool(d and d.is_replaying), d.delay_s if d else 0, name != primary) for name, d in delayed.items()}
+        node = max(ranks, key=ranks.__getitem__, default=primary)
+    return await run_job(cluster, node, RESCUE_JOB, request, RescueResult, progress)

@@ -1,0 +1,90 @@
+"""``holdfast rescue``."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import click
+
+from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.events import parse_time_ms
+from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
+from holdfast.model.quoting import format_name
+
+if TYPE_CHECKING:
+    from holdfast.backup.rescue.types import RescueResult, TableEvent
+
+_MAX_LISTED = 10
+
+
+@click.command()
+@click.argument("table", metavar="[SCHEMA.]TABLE")
+@click.option("--dbname", required=True, help="Database of the table.")
+@click.option("--xid", type=click.IntRange(1), help="Use this transaction's DROP, TRUNCATE or rewrite of the table.")
+@click.option(
+    "--time", "time_ms", metavar="TIME", callback=parse_time_ms,
+    help="Copy the table as it was at this time: an age (10min, 2h) or a date, by default in UTC.",
+)  # fmt: skip
+@click.option("--into", metavar="SCHEMA", help="Schema of the copy.  [default: rescue_XID]")
+@click.option("--node", help="Node that replays the WAL.  [default: the one with a delayed standby, or any standby]")
+@click.option("--dry-run", is_flag=True, help="Find the event, but create no copy.")
+@cluster_options
+@json_option
+def rescue(
+    table: str, dbname: str, xid: int | None, time_ms: float | None, into: str | None, node: str | None, dry_run: bool,
+    as_json: bool,
+) -> None:  # fmt: skip
+    """Copy a dropped or truncated table from the backups into a side schema of the live database.
+
+    The copy has every row that was committed before the table's most recent DROP or TRUNCATE. Nothing is overwritten.
+    TABLE is written as in SQL, and its default schema is public.
+    """
+    from holdfast.backup.rescue.operations import rescue_table
+    from holdfast.backup.rescue.types import RescueRequest
+
+    if xid is not None and time_ms is not None:
+        raise click.UsageError("--xid and --time are mutually exclusive.")
+    if into is not None and not 0 < len(into.encode()) < 64:
+        raise click.UsageError("--into must be a schema name of 1 to 63 bytes.")
+    request = RescueRequest(dbname, table, xid and xid % 2**32, time_ms, into, dry_run)
+    print_step, shown = StepPrinter(err=as_json), ""
+
+    def show_progress(phase: str, fraction: float | None) -> None:
+        nonlocal shown
+        text = f"{phase}: {int(fraction * 10)}0 %" if fraction and fraction >= 0.1 else phase
+        if text != shown:
+            print_step(shown := text)
+
+    result = run_with_cluster(lambda cluster: rescue_table(cluster, request, node, show_progress))
+    if as_json:
+        print_json(json.loads(result.to_json()))
+    else:
+        _print_result(result)
+
+
+def _print_result(result: RescueResult) -> None:
+    copy = result.copy
+    origin = "the delayed standby" if result.backup is None else f"backup {result.backup}"
+    content = "not created (dry run)" if copy.rows is None else f"rows: {copy.rows:,}"
+    echo(f"table    {result.table}")
+    echo(f"event    {_describe(result.event)}")
+    for event in reversed(result.other_events[-_MAX_LISTED:]):
+        echo(f"ignored  {_describe(event)} (select it with --xid {event.xid})")
+    echo(f"source   {origin}, on {result.node}")
+    echo(f"copy     {format_name(copy.schema, copy.name)}, owner {copy.owner}, {content}")
+    for note in copy.notes:
+        echo(f"NOTE: {note}")
+    echo("\nTo put the rows back, check the copy and run:")
+    for statement in copy.restore_sql:
+        echo(f"  {statement}")
+
+
+def _describe(event: TableEvent) -> str:
+    from holdfast.backup.planning import format_time
+    from holdfast.backup.rescue.types import EventKind
+
+    kind = "first later commit" if event.kind is EventKind.TIME else event.kind
+    more = ", ..." if len(event.partitions) > _MAX_LISTED else ""
+    scope = f" of only {', '.join(event.partitions[:_MAX_LISTED])}{more}" if event.partitions else ""
+    return f"{kind}{scope} by transaction {event.xid}, committed at {format_time(round(event.committed_ms))}"
