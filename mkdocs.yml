@@ -38,6 +38,7 @@ nav:
       - admin/cdc.md
       - admin/backup.md
       - admin/restore.md
+      - admin/rescue.md
       - admin/security.md
       - admin/doctor.md
       - admin/monitoring.md

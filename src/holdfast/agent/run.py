@@ -38,6 +38,7 @@ from holdfast.backup import jobs
 from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
 from holdfast.backup.seeding import Seeder
+from holdfast.backup.rescue import service as rescue
 from holdfast.backup.segments import build_segment_route
 from holdfast.cdc import service as cdc
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
@@ -147,6 +148,7 @@ class _BackupServices(NamedTuple):
     job_runner: jobs.JobRunner
     archiver: Archiver
     service: backup.BackupService
+    rescuer: rescue.RescueService
 
 
 def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> _BackupServices:
@@ -154,7 +156,10 @@ def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> 
     archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, partial(agent.findings.replace, "archive"))
     agent.report_extensions.append(archiver.extend_report)
     service = backup.BackupService(agent, instance, archiver, job_runner, partial(agent.findings.replace, "backup"))
-    return _BackupServices(job_runner, archiver, service)
+    report_findings = partial(agent.findings.replace, "delayed standby")
+    rescuer = rescue.RescueService(agent, instance, archiver, job_runner, token, report_findings)
+    agent.report_extensions.append(rescuer.extend_report)
+    return _BackupServices(job_runner, archiver, service, rescuer)
 
 
 def _create_slot_service(
@@ -232,6 +237,7 @@ def build_service_routes(
         *config_service.build_routes(configuration),
         *outcome.build_routes(outcomes),
         *jobs.build_routes(None if backups is None else backups.job_runner),
+        *rescue.build_routes(None if backups is None else backups.rescuer),
         backup.build_route(None if backups is None else backups.service),
     ]
 

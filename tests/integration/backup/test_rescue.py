@@ -140,7 +140,9 @@ async def test_table_of_a_dropped_schema_is_copied_without_running_user_code(res
     await source.back_up()
     digest = "SELECT string_agg(t::text, '' ORDER BY id) FROM {} t"
     async with await rescuer.connect() as writer, await rescuer.connect() as dropper:
-        await writer.execute(f"SET ROLE app; SET row_security = on; BEGIN; INSERT INTO {ORDERS} DEFAULT VALUES".encode())
+        await writer.execute(
+            f"SET ROLE app; SET row_security = on; BEGIN; INSERT INTO {ORDERS} DEFAULT VALUES".encode()
+        )
         dropping = asyncio.create_task(dropper.execute('DROP SCHEMA "Büro Nord" CASCADE'.encode()))
         while not await source.query("SELECT count(*) FROM pg_locks WHERE NOT granted"):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
@@ -154,7 +156,12 @@ async def test_table_of_a_dropped_schema_is_copied_without_running_user_code(res
     assert await source.query(digest.format(copy)) == expected
     assert not await source.query(f"SELECT has_table_privilege('reader', '{copy}', 'SELECT')")
     assert await source.query(f"SELECT relrowsecurity FROM pg_class WHERE oid = '{copy}'::regclass")
-    assert [note.split()[1] for note in result.copy.notes if note.startswith("Column")] == ["code", "pair", "mood", "note"]
+    assert [note.split()[1] for note in result.copy.notes if note.startswith("Column")] == [
+        "code",
+        "pair",
+        "mood",
+        "note",
+    ]
     await rescuer.run(" ".join(["SET ROLE app;", *result.copy.restore_sql]))
     assert await source.query(digest.format(ORDERS)) == expected
 

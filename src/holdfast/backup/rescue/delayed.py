@@ -6,7 +6,6 @@ It is no member of the cluster. It has no connection to the primary, no slot and
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -18,7 +17,7 @@ import structlog
 from holdfast.backup.archived_wal import open_archived_wal, read_archive
 from holdfast.backup.planning import Archive, RestorePlan, StopPoint, find_recoverable_windows
 from holdfast.backup.recovery import Recovery
-from holdfast.backup.repository import CommittedHistory, Repository
+from holdfast.backup.repository import Repository
 from holdfast.backup.rescue.standby import (
     LOOKAHEAD_SEGMENTS,
     ArchiveStandby,
@@ -164,7 +163,9 @@ class DelayedStandby:
             if not self._seeded_file.exists():
                 cluster_id = (await self._source.get_repository()).record.cluster.cluster_id
                 await run_in_thread(write_durably, self._seeded_file, cluster_id, None)
-            self.report = DelayedStandbyReport(self._delay_s, DelayedStandbyReport.REPLAYING, state.lsn, state.commit_ms)
+            self.report = DelayedStandbyReport(
+                self._delay_s, DelayedStandbyReport.REPLAYING, state.lsn, state.commit_ms
+            )
             if state.waits_for_delay or state.lsn > self._highest_lsn or state.lsn + size >= available:
                 self._highest_lsn = max(self._highest_lsn, state.lsn)
                 self._advanced_at_s, self._retry_delay_s = time.monotonic(), DELAYED_STANDBY_INTERVAL_S
@@ -199,7 +200,9 @@ class DelayedStandby:
             assert seed is not None
             self._highest_lsn = 0
             log.info("delayed_standby.seeding", backup=seed.label)
-            recovery = Recovery(repository, wal, server, lambda _, done: self._set_state(f"restoring backup {seed.label} ({done:.0%})"))
+            recovery = Recovery(
+                repository, wal, server, lambda _, done: self._set_state(f"restoring backup {seed.label} ({done:.0%})")
+            )
             await recovery.restore_files(RestorePlan(archive, seed, StopPoint(seed.stop_lsn), seed.stop_lsn))
             redo_lsn, self._consistent_lsn = seed.start_lsn, seed.stop_lsn
         settings = {"fsync": "on", "full_page_writes": "on", "recovery_min_apply_delay": f"{self._delay_s}s"}

@@ -19,7 +19,7 @@ import shutil
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
@@ -36,8 +36,8 @@ from holdfast.backup.rescue.standby import (
     SESSION_SETTINGS,
     ArchiveStandby,
     StoppedStandby,
-    clear_wal,
     Workspace,
+    clear_wal,
     require_space,
 )
 from holdfast.backup.rescue.types import (
@@ -54,11 +54,9 @@ from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironme
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier
 from holdfast.model.session_options import build_options
-from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.programs import build_environment
 from holdfast.postgres.volumes import read_tablespace_links
-from holdfast.system.account import OsUser
 from holdfast.system.files import make_directory
 from holdfast.system.threads import run_in_thread
 
@@ -120,7 +118,9 @@ class Extraction:
     def _explain_absence(self, backups: Sequence[BackupRecord]) -> str:
         since = f"the end of the oldest backup ({format_time(backups[0].finished_ms)})" if backups else "any backup"
         if self._request.time_ms is not None:
-            return f"cannot rescue {self._name}: the time precedes {since}, or lies in a gap. See `holdfast backup list`"
+            return (
+                f"cannot rescue {self._name}: the time precedes {since}, or lies in a gap. See `holdfast backup list`"
+            )
         actor = "" if self._request.xid is None else f" by transaction {self._request.xid}"
         return (
             f"table {self._name} has not been dropped or truncated{actor} since {since}. Check --dbname and the schema, "
@@ -158,7 +158,9 @@ class Extraction:
             heaps = await source.list_heaps(session, self._subject)
             if self._request.time_ms is not None:
                 if not heaps:
-                    raise ConfigurationError(f"table {self._name} did not exist at that time. Check the name and the time")
+                    raise ConfigurationError(
+                        f"table {self._name} did not exist at that time. Check the name and the time"
+                    )
                 event = TableEvent(EventKind.TIME, commit.xid, commit.lsn, commit.time_ms)
                 return PastTable(event, await source.describe_table(session, self._subject), heaps)
             affected = [heap for heap in heaps if heap.file in commit.removed_files]
@@ -202,7 +204,9 @@ class Extraction:
         """Export with psql, because psycopg would handle each row on the agent's event loop."""
         clause = source.build_copy_clause(past.table.columns, "TO STDOUT", self._subject.encoding)
         script, errors = server.work_dir / "export.sql", server.work_dir / "export.log"
-        script.write_bytes("".join(f"COPY {quote_identifier(h.schema, h.name)} {clause};\n" for h in past.heaps).encode())
+        script.write_bytes(
+            "".join(f"COPY {quote_identifier(h.schema, h.name)} {clause};\n" for h in past.heaps).encode()
+        )
         environment = build_environment(
             PGHOST=str(server.socket_dir), PGPORT=str(server.port), PGUSER="postgres", PGDATABASE=dbname,
             PGCLIENTENCODING="UTF8", PGOPTIONS=build_options(SESSION_SETTINGS, major=server.installation.major),
@@ -283,7 +287,9 @@ class Extraction:
     async def _connect(self, server: IsolatedServer) -> Connection:
         """Connect to the subject's database, which may have had another name."""
         control = await server.connect(settings=SESSION_SETTINGS)
-        cursor = await control.execute("SELECT datname FROM pg_database WHERE oid = %s::oid", (self._subject.database_oid,))
+        cursor = await control.execute(
+            "SELECT datname FROM pg_database WHERE oid = %s::oid", (self._subject.database_oid,)
+        )
         if (row := await cursor.fetchone()) is None:
             raise ConfigurationError(f"database {self._request.dbname} did not exist at that time. Choose a later time")
         return await server.connect(row[0], settings=SESSION_SETTINGS)

@@ -66,7 +66,9 @@ async def resolve_subject(connection: Connection, table: str) -> RescueSubject:
     """Parse a table's name, and commit a transaction. Raises `ConfigurationError` and psycopg.Error."""
     ((parts, oid, encoding, _),) = await _fetch(connection, _SUBJECT_QUERY, (table,))
     if len(parts) > 2:
-        raise ConfigurationError(f"invalid table name {table!r}: write [SCHEMA.]TABLE, and use --dbname for the database")
+        raise ConfigurationError(
+            f"invalid table name {table!r}: write [SCHEMA.]TABLE, and use --dbname for the database"
+        )
     ((lsn,),) = await _fetch(connection, "SELECT pg_current_wal_flush_lsn()::text", ())
     schema, name = ["public", *parts][-2:]
     return RescueSubject(oid, encoding, schema, name, Lsn.parse(lsn))
@@ -125,7 +127,9 @@ async def _copy_rows(connection: Connection, request: LoadRequest, data: AsyncIt
             await copy.write(chunk)
             tail = (tail + chunk[-4:])[-4:]
         if tail != b"\n" + END_OF_DATA:
-            raise BackupError("the transfer of the rows was interrupted, and nothing was changed: run the command again")
+            raise BackupError(
+                "the transfer of the rows was interrupted, and nothing was changed: run the command again"
+            )
     return cursor.rowcount
 
 
@@ -141,7 +145,9 @@ async def _build_restore_sql(
         types = {c.source.name: c.original_type or c.base_type or "text" for c in columns}
         if not await _fetch(connection, "SELECT FROM pg_namespace WHERE nspname = %s", (subject.schema,)):
             statements.append(f"CREATE SCHEMA {quote_identifier(subject.schema)} AUTHORIZATION {role}")
-        statements.append(f"CREATE TABLE {table} ({', '.join(c.build_definition(types[c.source.name]) for c in columns)})")
+        statements.append(
+            f"CREATE TABLE {table} ({', '.join(c.build_definition(types[c.source.name]) for c in columns)})"
+        )
         security = ", ENABLE ROW LEVEL SECURITY" if request.table.has_row_security else ""
         statements.append(f"ALTER TABLE {table} OWNER TO {role}{security}")
         notes.append(

@@ -16,13 +16,17 @@ async def rescue_table(
     Raises `ConfigurationError` for an unknown node, and otherwise like `run_job`.
     """
     if node is not None and node not in cluster.nodes:
-        raise ConfigurationError(f"--node {node} is not a node of the cluster: choose one of {', '.join(cluster.nodes)}")
+        raise ConfigurationError(
+            f"--node {node} is not a node of the cluster: choose one of {', '.join(cluster.nodes)}"
+        )
     if node is None:
         primary = await cluster.find_serving_primary()
         if primary is None:
             raise BackupError("the cluster has no primary that could receive the table: see `holdfast status`")
         reports = await cluster.fetch_reports()
         delayed = {name: report.delayed_standby for name, report in reports.items() if report is not None}
-        ranks = {name: (bool(d and d.is_replaying), d.delay_s if d else 0, name != primary) for name, d in delayed.items()}
+        ranks = {
+            name: (bool(d and d.is_replaying), d.delay_s if d else 0, name != primary) for name, d in delayed.items()
+        }
         node = max(ranks, key=ranks.__getitem__, default=primary)
     return await run_job(cluster, node, RESCUE_JOB, request, RescueResult, progress)

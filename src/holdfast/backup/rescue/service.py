@@ -64,7 +64,13 @@ class RescueService:
             instance.installation, instance.user, root / f"rescue-{instance.node}", settings.thresholds.disk_low_bytes
         )
         delayed_space = replace(self._workspace, directory=root / f"delayed-{instance.node}")
-        self._delayed = DelayedStandby(settings.backup.delayed_standby_s, delayed_space, instance.layout.socket_dir / "delayed", archiver, report_findings)
+        self._delayed = DelayedStandby(
+            settings.backup.delayed_standby_s,
+            delayed_space,
+            instance.layout.socket_dir / "delayed",
+            archiver,
+            report_findings,
+        )
         self._lock = asyncio.Lock()
         jobs.register(RESCUE_JOB, RescueRequest, self._rescue, JobAccess.READ)
 
@@ -91,7 +97,9 @@ class RescueService:
                 copy = await self._call_primary(LOAD_PATH, RescuedTable, load)
                 if not request.dry_run:
                     load = replace(load, check_only=False)
-                    copy = await extraction.export(past, lambda rows: self._call_primary(LOAD_PATH, RescuedTable, load, rows))
+                    copy = await extraction.export(
+                        past, lambda rows: self._call_primary(LOAD_PATH, RescuedTable, load, rows)
+                    )
         return RescueResult(
             format_name(subject.schema, subject.name), past.event,
             tuple(event for event in extraction.events if event != past.event), self._instance.node,
@@ -165,7 +173,9 @@ async def _read_header(body: aiohttp.StreamReader, record_type: type[RecordT]) -
 def build_routes(service: RescueService | None) -> list[ServiceRoute]:
     """Return the routes that a rescue job calls on the primary. ``service`` is None on a witness."""
 
-    def build(path: str, method: Callable[[RescueService, aiohttp.StreamReader], Awaitable[JsonRecord]]) -> ServiceRoute:
+    def build(
+        path: str, method: Callable[[RescueService, aiohttp.StreamReader], Awaitable[JsonRecord]]
+    ) -> ServiceRoute:
         async def handle(request: web.Request) -> web.Response:
             if service is None:
                 raise web.HTTPNotFound

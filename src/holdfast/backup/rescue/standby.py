@@ -97,7 +97,11 @@ class ArchiveStandby:
     ) -> None:  # fmt: skip
         self.server, self.wal, self._reserve_bytes = server, wal, reserve_bytes
         self._size = wal.archive.segment_bytes
-        self._settings = {**_SETTINGS, "recovery_target_timeline": str(wal.archive.history.timeline), **(settings or {})}
+        self._settings = {
+            **_SETTINGS,
+            "recovery_target_timeline": str(wal.archive.history.timeline),
+            **(settings or {}),
+        }
         self.provided_lsn = redo_lsn - redo_lsn % self._size
 
     async def start(self) -> None:

@@ -6,6 +6,7 @@ from typing import Final
 
 from holdfast.drill.backup.context import BackupDrill
 from holdfast.drill.backup.disasters import BACKUP_CORRUPTION, CLUSTER_LOSS
+from holdfast.drill.backup.dropped_table import DROPPED_TABLE
 
-_DRILLS: Final[list[BackupDrill]] = [BACKUP_CORRUPTION, CLUSTER_LOSS]
+_DRILLS: Final[list[BackupDrill]] = [BACKUP_CORRUPTION, CLUSTER_LOSS, DROPPED_TABLE]
 BACKUP_DRILLS: Final[dict[str, BackupDrill]] = {drill.name: drill for drill in _DRILLS}

@@ -45,6 +45,8 @@ class BackupDrill:
     proves: str
     run: Callable[[BackupDrillContext], Awaitable[None]]
     scenarios: tuple[str, ...] = ()
+    settings: dict[str, int] = field(default_factory=dict)
+    """Additional settings of ``[backup]``."""
 
 
 @dataclass(slots=True)
@@ -182,7 +184,8 @@ async def run_backup_drill(
         (directory / "repository").mkdir()
         settings = {"repository": str(directory / "repository")} if s3 is None else s3.settings
         settings["key_file"] = str(directory / "key")
-        cluster = await stack.enter_async_context(temporary_cluster(nodes=3, progress=report, backup=settings))
+        backup: dict[str, str | int] = {**settings, **drill.settings}
+        cluster = await stack.enter_async_context(temporary_cluster(nodes=3, progress=report, backup=backup))
         await send_request(cluster, "/policy", {"capture_timeout_s": 0})  # other drills cover captures
         load, result = CommitLoad(cluster.write_dsn), BackupDrillResult(cluster.postgresql_version, repository)
         context = BackupDrillContext(cluster, directory, settings, s3, load, random.Random(seed), report, result)

@@ -14,14 +14,18 @@ from holdfast.system.files import try_reflink
 _CHUNK_BYTES = 8 * 1024 * 1024
 
 
-async def copy_tree(source: Path, target: Path, excluded: Iterable[str] = (), is_zeroed: Callable[[Path], bool] = lambda _: False) -> None:
+async def copy_tree(
+    source: Path, target: Path, excluded: Iterable[str] = (), is_zeroed: Callable[[Path], bool] = lambda _: False
+) -> None:
     """Copy ``source`` into the existing directory ``target``, using reflinks if possible. Raises `OSError`.
 
     ``excluded`` names top-level entries. A file for which ``is_zeroed`` is true becomes a sparse file of the same size.
     Cancellation waits until the thread has stopped writing.
     """
     cancelled = threading.Event()
-    task = asyncio.ensure_future(asyncio.to_thread(_copy_directory, source, target, frozenset(excluded), is_zeroed, cancelled))
+    task = asyncio.ensure_future(
+        asyncio.to_thread(_copy_directory, source, target, frozenset(excluded), is_zeroed, cancelled)
+    )
     try:
         await asyncio.shield(task)
     except asyncio.CancelledError:
@@ -30,7 +34,9 @@ async def copy_tree(source: Path, target: Path, excluded: Iterable[str] = (), is
         raise
 
 
-def _copy_directory(source: Path, target: Path, excluded: frozenset[str], is_zeroed: Callable[[Path], bool], cancelled: threading.Event) -> None:
+def _copy_directory(
+    source: Path, target: Path, excluded: frozenset[str], is_zeroed: Callable[[Path], bool], cancelled: threading.Event
+) -> None:
     pending = [(source, target)]
     while pending:
         source_dir, target_dir = pending.pop()
