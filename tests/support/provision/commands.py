@@ -46,6 +46,7 @@ ROUTINE = (
     ("! backup expire", "no backup repository is configured"),
     ("! backup mark release", "no backup repository is configured"),
     ("! backup fetch label --to dumps", "use an agent's file"),
+    ("! rescue orders --dbname postgres", "not archived before the first backup"),
     ("backup cancel", "no job is running"),
     ("! dcs rebuild --dry-run", "is valid: nothing to do"),
 )

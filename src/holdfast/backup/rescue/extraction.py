@@ -110,7 +110,7 @@ class Extraction:
             raise BackupError(self._explain_absence(backups))
         if unlogged := [format_name(heap.schema, heap.name) for heap in found.heaps if not heap.is_logged]:
             raise BackupError(
-                f"cannot rescue {self._name}: {unlogged[0]} was unlogged, so its rows are in no physical backup or WAL. "
+                f"cannot rescue {self._name}: {unlogged[0]} was unlogged, so no physical backup has its rows. "
                 "Use a logical backup, or rescue the logged partitions one by one"
             )
         return found
@@ -123,8 +123,8 @@ class Extraction:
             )
         actor = "" if self._request.xid is None else f" by transaction {self._request.xid}"
         return (
-            f"table {self._name} has not been dropped or truncated{actor} since {since}. Check --dbname and the schema, "
-            "and use the name that the table had at the time. For deleted or updated rows, use --time"
+            f"table {self._name} has not been dropped or truncated{actor} since {since}. Check --dbname and the "
+            "schema, and use the name that the table had at the time. For deleted or updated rows, use --time"
         )
 
     async def _search(self, base: StoppedStandby | BackupRecord, redo: Lsn, start: Lsn, end: Lsn) -> PastTable | None:

@@ -17,7 +17,8 @@ from holdfast.model.quoting import format_name, quote_identifier, quote_regclass
 from holdfast.postgres.as_owner import Connection
 
 _SUBJECT_QUERY = """
-SELECT parse_ident(%s)::name[]::text[], oid, pg_encoding_to_char(encoding), pg_logical_emit_message(true, 'holdfast_rescue', '')
+SELECT parse_ident(%s)::name[]::text[], oid, pg_encoding_to_char(encoding),
+       pg_logical_emit_message(true, 'holdfast_rescue', '')
   FROM pg_database WHERE datname = current_database()
 """
 """The message makes the commit flush the WAL, including that of a DROP with ``synchronous_commit = off``."""
