@@ -37,8 +37,8 @@ from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.backup import jobs
 from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
-from holdfast.backup.seeding import Seeder
 from holdfast.backup.rescue import service as rescue
+from holdfast.backup.seeding import Seeder
 from holdfast.backup.segments import build_segment_route
 from holdfast.cdc import service as cdc
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings

@@ -66,7 +66,7 @@ def create(kind: str, databases: tuple[str, ...], as_json: bool) -> None:
 
     if databases and kind != "logical":
         raise click.UsageError("a physical backup contains all databases: omit --database, or add --type logical.")
-    record = _follow(lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress))
+    record = follow_job(lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress))
     if record.kind != kind:
         echo(f"NOTICE: this is a full backup, because there is no usable one for a {kind} backup to build on", err=True)
     sizes = f"{format_bytes(record.size_bytes)}, {format_bytes(record.stored_bytes)} in the repository"
@@ -108,7 +108,7 @@ def verify(ctx: click.Context, label: str | None, node: str | None, as_json: boo
     """Restore a backup, by default the newest physical one, and check it. Exit with status 1 if it fails the test."""
     from holdfast.backup.operations import request_verification
 
-    test = _follow(lambda cluster, progress: request_verification(cluster, label, node, progress))
+    test = follow_job(lambda cluster, progress: request_verification(cluster, label, node, progress))
     result = f"FAILED its test: {test.error}" if test.error else f"is verified ({format_duration(test.duration_ms)})"
     _report(test, as_json, f"backup {test.label} {result}")
     ctx.exit(EXIT_FAILED if test.error else 0)
@@ -122,7 +122,7 @@ def expire(dry_run: bool, as_json: bool) -> None:
     """Remove the backups and the WAL that the policy's backup_retention_days no longer requires."""
     from holdfast.backup.operations import expire_backups
 
-    plan = _follow(lambda cluster, progress: expire_backups(cluster, progress, dry_run=dry_run))
+    plan = follow_job(lambda cluster, progress: expire_backups(cluster, progress, dry_run=dry_run))
     removed = [f"{'would remove' if dry_run else 'removed'} {label}" for label in plan.expired]
     kept = [f"keeping {label}: {reason}" for label, reason in plan.kept.items()]
     _report(plan, as_json, *kept, *(removed or ["no backup has expired"]))
@@ -136,7 +136,7 @@ def mark(name: str, as_json: bool) -> None:
     """Create the restore point NAME, and wait until it is archived."""
     from holdfast.backup.operations import create_restore_point
 
-    lsn = _follow(lambda cluster, progress: create_restore_point(cluster, name, progress))
+    lsn = follow_job(lambda cluster, progress: create_restore_point(cluster, name, progress))
     if as_json:
         print_json({"name": name, "lsn": lsn})
     else:
@@ -197,7 +197,8 @@ class _ProgressPrinter:
             self._print(phase[:1].lower() + phase[1:] + (f": {100 * fraction:.0f} %" if fraction else ""))
 
 
-def _follow(operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) -> T:
+def follow_job(operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) -> T:
+    """Run an operation that starts a job on an agent, and print the job's progress."""
     try:
         return run_with_cluster(lambda cluster: operation(cluster, _ProgressPrinter()))
     except KeyboardInterrupt as interrupt:

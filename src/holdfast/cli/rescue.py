@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.backup import follow_job
 from holdfast.cli.events import parse_time_ms
-from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
+from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.model.quoting import format_name
 
 if TYPE_CHECKING:
@@ -48,15 +48,7 @@ def rescue(
     if into is not None and not 0 < len(into.encode()) < 64:
         raise click.UsageError("--into must be a schema name of 1 to 63 bytes.")
     request = RescueRequest(dbname, table, xid and xid % 2**32, time_ms, into, dry_run)
-    print_step, shown = StepPrinter(err=as_json), ""
-
-    def show_progress(phase: str, fraction: float | None) -> None:
-        nonlocal shown
-        text = f"{phase}: {int(fraction * 10)}0 %" if fraction and fraction >= 0.1 else phase
-        if text != shown:
-            print_step(shown := text)
-
-    result = run_with_cluster(lambda cluster: rescue_table(cluster, request, node, show_progress))
+    result = follow_job(lambda cluster, progress: rescue_table(cluster, request, node, progress))
     if as_json:
         print_json(json.loads(result.to_json()))
     else:

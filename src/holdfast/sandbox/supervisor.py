@@ -286,7 +286,7 @@ async def stop_in_order(plan: SupervisorPlan, state: SupervisorState, log: Calla
         standbys = [s for s in specs if s.data_dir and (Path(s.data_dir) / "standby.signal").exists()]
         for batch in (standbys, [s for s in specs if s not in standbys]):
             await asyncio.gather(*(_stop_process(s, running[s.name], log) for s in batch if s.name in running))
-            dirs = [Path(s.data_dir) for s in batch if s.data_dir]
+            dirs = [path for s in batch if s.data_dir for path in _list_data_dirs(Path(s.data_dir))]
             await asyncio.gather(*(_stop_postgres(d, plan.postgres_stop_ms, log) for d in dirs))
 
 
@@ -331,6 +331,12 @@ async def _stop_process(spec: ProcessSpec, process: ProcessHandle, log: Callable
     log("process.killed", name=spec.name, pid=process.pid, reason=f"did not stop within {spec.stop_ms} ms")
     process.send_signal(signal.SIGKILL)
     await wait_for_exit(process)
+
+
+def _list_data_dirs(data_dir: Path) -> list[Path]:
+    """Return a node's data directory and those of its agent's private servers, such as a delayed standby."""
+    agent_dir = data_dir.with_name(f"{data_dir.name}.holdfast")
+    return [data_dir, *agent_dir.glob("*/data"), *agent_dir.glob("*/*/data")]
 
 
 async def _stop_postgres(data_dir: Path, stop_ms: int, log: Callable[..., Any]) -> None:

@@ -26,7 +26,7 @@ from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from holdfast.system.files import make_directory
 from holdfast.system.tasks import cancel_and_wait
-from tests.integration.backup.test_recovery import Source, ignore
+from tests.support.backup.source import Source, ignore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
 
@@ -96,7 +96,9 @@ class Rescuer:
                 copy = await extraction.export(past, lambda rows: load_table(primary, load, rows))
         assert not workspace.directory.exists()
         others = tuple(event for event in extraction.events if event != past.event)
-        return RescueResult(table, past.event, others, "a", extraction.backup and extraction.backup.label, copy)
+        return RescueResult(
+            table, past.event, others, "a", extraction.backup.label if extraction.backup else None, copy
+        )
 
     async def read(self, copy: RescuedTable) -> list[int]:
         rows: list[int] = await self.source.query(f"SELECT ARRAY(SELECT n FROM {copy.schema}.{copy.name} ORDER BY n)")

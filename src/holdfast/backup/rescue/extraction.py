@@ -122,9 +122,11 @@ class Extraction:
                 f"cannot rescue {self._name}: the time precedes {since}, or lies in a gap. See `holdfast backup list`"
             )
         actor = "" if self._request.xid is None else f" by transaction {self._request.xid}"
+        rewrite = f". Transaction {self.events[-1].xid} rewrote the table; --xid selects it" if self.events else ""
         return (
             f"table {self._name} has not been dropped or truncated{actor} since {since}. Check --dbname and the "
             "schema, and use the name that the table had at the time. For deleted or updated rows, use --time"
+            f"{rewrite}"
         )
 
     async def _search(self, base: StoppedStandby | BackupRecord, redo: Lsn, start: Lsn, end: Lsn) -> PastTable | None:

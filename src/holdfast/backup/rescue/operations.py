@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from holdfast.api.client import ClusterClient
-from holdfast.backup.operations import ProgressCallback, run_job
+from holdfast.backup.operations import run_job
 from holdfast.backup.rescue.types import RESCUE_JOB, RescueRequest, RescueResult
+from holdfast.backup.types import JobProgress
 from holdfast.model.errors import BackupError, ConfigurationError
 
 
 async def rescue_table(
-    cluster: ClusterClient, request: RescueRequest, node: str | None, progress: ProgressCallback
+    cluster: ClusterClient, request: RescueRequest, node: str | None, progress: JobProgress
 ) -> RescueResult:
     """Run a rescue on ``node``; by default on one with a delayed standby, or else on a standby, or else on the primary.
 

@@ -19,7 +19,7 @@ from aiohttp import web
 from holdfast.api.agent_client import CHUNK_BYTES, AgentClient, AgentUnavailableError
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.backup.archiver import Archiver
-from holdfast.backup.jobs import JobProgress, JobRunner
+from holdfast.backup.jobs import JobRunner
 from holdfast.backup.rescue.delayed import DelayedStandby
 from holdfast.backup.rescue.extraction import open_extraction
 from holdfast.backup.rescue.load import load_table, resolve_subject
@@ -34,7 +34,7 @@ from holdfast.backup.rescue.types import (
     RescueResult,
     RescueSubject,
 )
-from holdfast.backup.types import JobAccess
+from holdfast.backup.types import JobAccess, JobProgress
 from holdfast.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError, StoredStateError
 from holdfast.model.findings import HealthFinding
 from holdfast.model.json_record import JsonRecord

@@ -176,7 +176,7 @@ class ArchiveStandby:
         await self.kill()
         control = await read_control(self.server.installation, self.server.data_dir, self.server.user)
         lsn = max(control.min_recovery_lsn, control.checkpoint)
-        return StoppedStandby(self.server, control.redo, lsn, state and state.commit_ms, bulk_files)
+        return StoppedStandby(self.server, control.redo, lsn, state.commit_ms if state else None, bulk_files)
 
     async def kill(self) -> None:
         await self.server.kill()
