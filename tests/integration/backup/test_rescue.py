@@ -227,7 +227,7 @@ async def test_delayed_standby_serves_several_rescues_without_advancing(rescuer:
 
 
 @pytest.mark.extended
-async def test_delayed_standby_reports_obstacles_and_is_reseeded_beyond_them(rescuer: Rescuer) -> None:
+async def test_delayed_standby_reports_failures_and_is_reseeded_beyond_them(rescuer: Rescuer) -> None:
     source, location = rescuer.source, rescuer.source.lab.root / "space"
     marker = rescuer.build_workspace("delayed").directory / "data" / "marker"
     first = await source.back_up()

@@ -99,7 +99,7 @@ class Extraction:
         if delayed is not None and (request.time_ms is None or (delayed.commit_ms or math.inf) <= request.time_ms):
             try:
                 found, end = await self._search(delayed, delayed.redo_lsn, delayed.lsn, end), min(delayed.lsn, end)
-            except (BackupError, PostgresError) as error:  # a newer backup may lie beyond the obstacle
+            except (BackupError, PostgresError) as error:  # a newer backup may not need the WAL that failed
                 log.warning("rescue.delayed_standby_unusable", error=str(error))
         backups = self._wal.archive.usable_backups
         for backup in reversed(backups):
