@@ -53,7 +53,8 @@ async def test_delayed_standby_outlasts_a_killed_agent_and_serves_the_command(cl
         await connection.execute("COMMIT PREPARED 'mistake'")
         planned = await run_json(cluster, *command, "--dry-run")
         assert (planned["node"], planned["backup"], planned["copy"]["rows"]) == ("n3", None, None)
-        output, xid = (await attempt(cluster, *command)).stdout, planned["event"]["xid"]
+        done = await attempt(cluster, *command)
+        output, xid = done.stderr + done.stdout, planned["event"]["xid"]
         print(output)
         assert f"\nevent    DROP by transaction {xid}, committed at " in output
         assert (
