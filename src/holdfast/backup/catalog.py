@@ -11,7 +11,7 @@ from pathlib import Path
 
 from holdfast.backup.archived_wal import read_archive
 from holdfast.backup.logical import list_dump_labels, remove_dumps
-from holdfast.backup.planning import find_recoverable_windows
+from holdfast.backup.planning import Archive, find_recoverable_windows
 from holdfast.backup.repository import Repository, list_clusters, open_repository
 from holdfast.backup.summary import BackupListing, ExpiryPlan, ListedBackup, WindowBounds
 from holdfast.config.settings import BackupSettings
@@ -46,13 +46,21 @@ async def read_listing(repository: Repository) -> BackupListing:
     listing = BackupListing(repository.store.url, repository.engine.name, tuple(backups), incomplete)
     usable = tuple(e.backup for e in backups if e.state != "failed" and e.backup.label in stored)
     try:
-        windows = await asyncio.to_thread(
-            find_recoverable_windows, replace(await read_archive(repository), backups=usable)
-        )
+        archive = replace(await read_archive(repository), backups=usable)
+        return replace(listing, windows=await asyncio.to_thread(list_window_bounds, archive))
     except BackupError as error:
         return replace(listing, problem=str(error))
-    bounds = (WindowBounds(w.start_ms, w.start_lsn, w.end_ms, w.end_lsn, w.missing_segment) for w in windows)
-    return replace(listing, windows=tuple(bounds))
+
+
+def list_window_bounds(archive: Archive) -> tuple[WindowBounds, ...]:
+    """Return the windows. A hole beyond the archiver's position is no gap: it sends segments in parallel."""
+    bounds, mark = [], archive.mark
+    for window in find_recoverable_windows(archive):
+        end_ms, missing_segment = window.end_ms, window.missing_segment
+        if mark is not None and window.end_lsn >= mark.archived_lsn:
+            end_ms, missing_segment = mark.archived_until_ms, None
+        bounds.append(WindowBounds(window.start_ms, window.start_lsn, end_ms, window.end_lsn, missing_segment))
+    return tuple(bounds)
 
 
 async def remove_backups(repository: Repository, listing: BackupListing, plan: ExpiryPlan) -> None:

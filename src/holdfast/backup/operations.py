@@ -178,9 +178,10 @@ async def read_backup_status(cluster: ClusterClient, primary: NodeReport | None)
     try:
         summary, jobs = await read_summary(cluster) or BackupSummary(), await list_jobs(cluster)
         entry = await cluster.dcs().get(DcsKeys(cluster.name).archive)
-        archive = (primary and primary.archive) or (entry and ArchiveState.from_json(entry.value))
+        stored = None if entry is None else ArchiveState.from_json(entry.value)
     except (DcsUnavailableError, StoredStateError):
         return None
+    archive = primary.archive if primary and primary.archive else stored
     end_lsn = primary.position.lsn if primary and primary.position else None
     return build_status(summary, archive, end_lsn, jobs, round(time.time() * 1000))
 

@@ -149,7 +149,7 @@ class BackupService:
         """Update the cached summary, and return it unless the DCS has none of the configured repository."""
         entry, summary = await self._agent.dcs.get(self._key), None
         with contextlib.suppress(StoredStateError):
-            summary = entry and BackupSummary.from_json(entry.value)
+            summary = None if entry is None else BackupSummary.from_json(entry.value)
         if summary is not None and summary.repository != self._settings.repository:
             summary = None
         self._summary = summary or BackupSummary(self._settings.repository)

@@ -28,4 +28,5 @@ def test_every_command_is_run_remotely_or_listed_as_local() -> None:
     remote = {name for name in commands if any(line.startswith(f"{name} ") for line in lines)}
     local = {name for names in LOCAL.values() for name in names}
     assert commands.keys() - remote == local, "update tests/support/provision/commands.py"
-    assert remote == {name for name, options in commands.items() if {"--config", "--dir"} <= options}
+    selects_cluster = {name for name, options in commands.items() if {"--config", "--dir"} <= options}
+    assert remote == selects_cluster - {"restore"}  # its options name the destination
