@@ -21,7 +21,7 @@ JobProgress = Callable[[str, float | None], None]
 
 
 class BackupKind(StrEnum):
-    """What a backup contains."""
+    """The contents of a backup."""
 
     FULL = "full"
     DIFFERENTIAL = "differential"
@@ -98,7 +98,7 @@ class VerificationRecord(JsonRecord):
 
 
 class JobAccess(StrEnum):
-    """What a job does with the repository, which decides the jobs that can run beside it."""
+    """A job's use of the repository, which decides the jobs that can run beside it."""
 
     READ = "read"
     """Restores for another purpose than a test. It waits only for an expiry."""

@@ -356,7 +356,7 @@ class BackupSettings(Section):
     processes: int = Field(2, ge=1, le=64)
     """Number of files that are compressed and transferred in parallel."""
     verification_queries: dict[str, tuple[str, ...]] = Field({})
-    """By database: queries that must return true in a test restore. They run as the superuser."""
+    """Queries, by database, that must return true in a test restore. They run as the superuser."""
     scheduled: bool = True
     """Run the backups, test restores and expiry that the policy schedules. If false, jobs run only on request."""
     delayed_standby_s: int = Field(0, ge=0, le=24 * 86400)
