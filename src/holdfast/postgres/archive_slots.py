@@ -12,9 +12,14 @@ from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT
 from holdfast.system.files import make_directory, write_durably
 
 SESSION = "archive"
+MAX_RETAINED_BYTES = 4 * 1024**3
+"""Applies if ``max_slot_wal_keep_size`` is unlimited, because an outage would otherwise fill every node's disk."""
 
 _SLOT_QUERY = """
-SELECT CASE WHEN wal_status <> 'lost' THEN restart_lsn::text END FROM pg_replication_slots WHERE slot_name = %s
+SELECT CASE WHEN wal_status <> 'lost' THEN restart_lsn::text END,
+       CASE WHEN current_setting('max_slot_wal_keep_size') <> '-1' THEN '0/0'
+            WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END::text
+  FROM pg_replication_slots WHERE slot_name = %s
 """
 _DROP_QUERY = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s"
 # The server limits the target to its own position, and fails if the result lies before the slot.
@@ -42,6 +47,8 @@ class RetentionSlot:
         if not rows or rows[0][0] is None:
             await self.drop(session)
             rows = await session.fetch("SELECT (pg_create_physical_replication_slot(%s, true)).lsn::text", (self.name,))
+        elif (limit_lsn := Lsn.parse(rows[0][1]) - MAX_RETAINED_BYTES) > (lsn or 0):
+            lsn = Lsn(limit_lsn)
         restart_lsn = Lsn.parse(rows[0][0])
         if lsn is not None and lsn > restart_lsn:
             await session.fetch(_ADVANCE_QUERY, (str(lsn), self.name))
