@@ -135,6 +135,13 @@ async def _dump(
     return file
 
 
+async def require_stored(store: ObjectStore, backup: BackupRecord) -> None:
+    """Raise `BackupError` if an expiry has removed a file while the dump's agent was cut off from the DCS."""
+    stored = {Path(name).name for name in await store.list_objects(f"{_DIRECTORY}/{backup.label}")}
+    if missing := {file.name for file in backup.files} - stored:
+        raise BackupError(f"{min(missing)} was removed from the repository during the dump: run the command again")
+
+
 def _download(store: ObjectStore, label: str, file: DumpFile, target: Writable) -> None:
     """Write a file's content to ``target``. Blocks. Raises `BackupError`, possibly after it has written something."""
     name, stream = f"{_DIRECTORY}/{label}/{file.name}", _ChecksumStream(target)

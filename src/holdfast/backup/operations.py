@@ -106,10 +106,10 @@ async def _call(
 
 
 async def create_backup(
-    cluster: ClusterClient, kind: BackupKind, databases: Sequence[str], progress: JobProgress
+    cluster: ClusterClient, kind: BackupKind, databases: Sequence[str], progress: JobProgress, *, may_recreate: bool = False
 ) -> BackupRecord:
     """Take a physical backup on the primary, or a logical one on a standby if there is one. See `run_job`."""
-    request = BackupRequest(kind, tuple(databases))
+    request = BackupRequest(kind, tuple(databases), may_recreate_repository=may_recreate)
     if kind is not BackupKind.LOGICAL:
         return await run_job(cluster, await _find_primary(cluster), JobKind.BACKUP, request, BackupRecord, progress)
     summary = await read_summary(cluster)

@@ -128,7 +128,7 @@ class BackupService:
             self._epoch, self._epoch_seen_ms = agent.epoch, self._get_time_ms()
         if await self._read_summary() is None and self._archiver.is_enabled:  # the DCS has lost it
             if is_primary:
-                await self._runner.start(JobKind.PREPARATION, {})
+                await self._runner.start(JobKind.PREPARATION, {"is_scheduled": True})
             return
         if is_primary:
             self._report_findings(list(rules.list_findings(self._build_view(), is_scheduled=self._settings.scheduled)))
@@ -238,7 +238,18 @@ class BackupService:
 
     async def _prepare(self, request: BackupRequest, progress: JobProgress) -> None:
         self._require_repository()
-        await self._refresh_summary(await self._archiver.enable())
+        await self._refresh_summary(await self._enable(request, must_exist=request.is_scheduled))
+
+    async def _enable(self, request: BackupRequest, *, must_exist: bool = False) -> Repository:
+        """Start archiving. An empty mount point must not become a new repository, which would release the WAL."""
+        has_backups = self._summary.newest is not None or self._summary.newest_logical is not None
+        if (must_exist or has_backups) and not request.may_recreate_repository:
+            try:
+                await (await self._archiver.get_repository()).require_present()
+            except BackupError as error:
+                hint = "If the backups are gone for good, run `holdfast backup create --recreate-repository`"
+                raise BackupError(f"{str(error).rstrip('.')}. {hint}") from error
+        return await self._archiver.enable()
 
     async def _back_up(self, request: BackupRequest, progress: JobProgress) -> BackupRecord:
         repository, backup = await self._run_as_primary(partial(self._copy_data_directory, request, progress))
@@ -250,7 +261,7 @@ class BackupService:
     ) -> tuple[Repository, BackupRecord]:
         """Return a backup whose WAL is archived, and which therefore survives every failover."""
         progress("opening the repository", None)
-        instance, repository = self._instance, await self._archiver.enable()
+        instance, repository = self._instance, await self._enable(request)
         engine = repository.engine
         kind = request.kind or rules.choose_scheduled_kind(self._build_view(), engine.kinds)
         if kind not in engine.kinds:
@@ -282,6 +293,7 @@ class BackupService:
                 backup = await logical.dump_databases(
                     repository.store, self._instance, agent.epoch, request.databases, progress
                 )
+        await logical.require_stored(repository.store, backup)
         await repository.add_backup(backup)
         return await self._finish_backup(repository, backup)
 

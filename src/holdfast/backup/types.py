@@ -151,3 +151,4 @@ class BackupRequest:
     databases: tuple[str, ...] = ()
     name: str | None = None
     is_scheduled: bool = False
+    may_recreate_repository: bool = False

@@ -55,8 +55,9 @@ def backup() -> None:
     help="Kind of backup.",
 )
 @click.option("--database", "databases", multiple=True, help="Limit a logical backup to this database; repeatable.")
+@click.option("--recreate-repository", "recreate", is_flag=True, help="Start again if the earlier backups are gone.")
 @json_option
-def create(kind: str, databases: tuple[str, ...], as_json: bool) -> None:
+def create(kind: str, databases: tuple[str, ...], recreate: bool, as_json: bool) -> None:
     """Take a backup. The first one also starts WAL archiving.
 
     An agent runs the backup, which continues if this command ends. Run the command again to follow it.
@@ -66,7 +67,9 @@ def create(kind: str, databases: tuple[str, ...], as_json: bool) -> None:
 
     if databases and kind != "logical":
         raise click.UsageError("a physical backup contains all databases: omit --database, or add --type logical.")
-    record = follow_job(lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress))
+    if recreate and kind != "full":
+        raise click.UsageError("a new repository begins with a full backup: omit --type.")
+    record = follow_job(lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress, may_recreate=recreate))
     if record.kind != kind:
         echo(f"NOTICE: this is a full backup, because there is no usable one for a {kind} backup to build on", err=True)
     sizes = f"{format_bytes(record.size_bytes)}, {format_bytes(record.stored_bytes)} in the repository"
