@@ -59,7 +59,8 @@ def list_window_bounds(archive: Archive) -> tuple[WindowBounds, ...]:
         end_ms, missing_segment = window.end_ms, window.missing_segment
         if mark is not None and window.end_lsn >= mark.archived_lsn:
             end_ms, missing_segment = mark.archived_until_ms, None
-        bounds.append(WindowBounds(window.start_ms, window.start_lsn, end_ms, window.end_lsn, missing_segment))
+        labels = tuple(backup.label for backup in window.backups)
+        bounds.append(WindowBounds(window.start_ms, window.start_lsn, end_ms, window.end_lsn, missing_segment, labels))
     return tuple(bounds)
 
 

@@ -146,7 +146,16 @@ def select_kept(backups: Sequence[ListedBackup], retention_days: int, now_ms: in
 
 
 def plan_expiry(listing: BackupListing, retention_days: int, now_ms: int) -> ExpiryPlan:
+    """Return what to remove. A backup outside the recoverable windows never takes the place of one inside."""
     kept = select_kept(listing.backups, retention_days, now_ms)
+    if listing.problem is not None:
+        kept = {entry.backup.label: "the repository is damaged" for entry in listing.backups}
+    recoverable = {label for window in listing.windows for label in window.labels}
+    usable = [entry for entry in listing.backups if entry.backup.label in recoverable]
+    kept = select_kept(usable, retention_days, now_ms) | kept
+    for entry in reversed(listing.backups):
+        if entry.backup.label in kept and entry.backup.parent is not None:
+            kept.setdefault(entry.backup.parent, f"needed by {entry.backup.label}")
     has_physical = any(entry.is_physical for entry in listing.backups)  # pgBackRest keeps its only full backup
     incomplete = [label for label in listing.incomplete if has_physical or label.endswith(DUMP_LABEL_SUFFIX)]
     labels = (*(entry.backup.label for entry in listing.backups), *incomplete)

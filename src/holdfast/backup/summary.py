@@ -40,6 +40,8 @@ class WindowBounds:
     end_ms: int | None
     end_lsn: Lsn
     missing_segment: str | None
+    labels: tuple[str, ...] = ()
+    """The backups in the window."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,12 @@ from holdfast.backup.rules import (
     ScheduleInput,
     choose_scheduled_kind,
     find_due_job,
+    plan_expiry,
     has_usable_base,
     list_findings,
     select_kept,
 )
-from holdfast.backup.summary import Attempts, BackupSummary, ListedBackup
+from holdfast.backup.summary import Attempts, BackupListing, BackupSummary, ListedBackup, WindowBounds
 from holdfast.backup.types import BackupKind, BackupRecord, JobKind, VerificationRecord
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.model.errors import ConfigurationError
@@ -155,3 +156,14 @@ def test_findings_name_overdue_and_failed_jobs() -> None:
     assert list_codes(view(0, summary=BackupSummary(attempts=attempts), epoch_seen_ms=START_MS)) == [
         "backup_job_failed"
     ]
+
+
+def test_backup_that_cannot_be_restored_does_not_replace_an_older_one() -> None:
+    def expire(*recoverable: str, problem: str | None = None) -> tuple[str, ...]:
+        windows = (WindowBounds(0, Lsn(0), None, Lsn(0), None, recoverable),)
+        listing = BackupListing("", "", (entry(1), entry(2), entry(3)), windows=windows, problem=problem)
+        return plan_expiry(listing, 14, START_MS + 100 * DAY_MS).expired
+
+    assert expire("01", "02", "03") == ("01", "02")
+    assert expire("01", "02") == ("01",)
+    assert expire(problem="the history is damaged") == ()
