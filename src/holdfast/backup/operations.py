@@ -106,7 +106,12 @@ async def _call(
 
 
 async def create_backup(
-    cluster: ClusterClient, kind: BackupKind, databases: Sequence[str], progress: JobProgress, *, may_recreate: bool = False
+    cluster: ClusterClient,
+    kind: BackupKind,
+    databases: Sequence[str],
+    progress: JobProgress,
+    *,
+    may_recreate: bool = False,
 ) -> BackupRecord:
     """Take a physical backup on the primary, or a logical one on a standby if there is one. See `run_job`."""
     request = BackupRequest(kind, tuple(databases), may_recreate_repository=may_recreate)

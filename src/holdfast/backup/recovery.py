@@ -32,6 +32,7 @@ from holdfast.backup.repository import Repository
 from holdfast.backup.targets import plan_restore
 from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.model.node_report import DEFAULT_DISK_LOW_BYTES
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, get_free_bytes
@@ -46,6 +47,7 @@ from holdfast.system.threads import run_in_thread
 _SOCKET_PREFIX = "holdfast-restore-"
 _PREFETCH_SEGMENTS = 8
 _PAGE_BYTES = 8192
+_RESERVE_BYTES = DEFAULT_DISK_LOW_BYTES
 _MIN_PREPARED_TRANSACTIONS = 1000
 """Replay needs a slot for every prepared transaction, and the source may have raised its limit since the backup."""
 REPLAY_SETTINGS = {
@@ -259,6 +261,7 @@ class _SegmentFeeder:
                 number = parse_segment_number(name, archive.segment_bytes) if _SEGMENT_NAME.fullmatch(name) else -1
                 is_planned = number in numbers and name == archive.get_segment_name(number)
                 if is_planned:
+                    self._require_space()
                     self._progress("Replaying WAL", min(1, (number - numbers[0]) / max(1, last - numbers[0])))
                     await self._prepare_only(range(number, max(number, min(number + _PREFETCH_SEGMENTS, last)) + 1))
                     transferred.unlink(missing_ok=True)
@@ -267,6 +270,15 @@ class _SegmentFeeder:
                 os.write(self._answers, b"y\n" if is_planned else b"n\n")
         finally:
             await self._prepare_only(range(0))
+
+    def _require_space(self) -> None:
+        """Keep a temporary copy, which grows during replay, from filling the volume of a live server."""
+        data_dir = self._server.data_dir
+        if data_dir.is_relative_to(self._server.work_dir) and get_free_bytes(data_dir) < _RESERVE_BYTES:
+            raise HostEnvironmentError(
+                f"replay was stopped, because {data_dir} has less than {_RESERVE_BYTES:,} bytes free. "
+                "Free some space, or set postgres.salvage_dir to a larger volume"
+            )
 
     async def _prepare_only(self, numbers: range) -> None:
         dropped = [self._prepared.pop(number) for number in list(self._prepared) if number not in numbers]
@@ -298,7 +310,7 @@ class _SegmentFeeder:
                     if self._may_create_tablespaces
                     else "Take a new backup"
                 )
-                raise BackupError(
+                raise HostEnvironmentError(
                     f"cannot replay CREATE TABLESPACE at {record.lsn}: it would write to {location}, which may belong "
                     f"to another server. {fix}, or choose that LSN as the target"
                 )

@@ -90,7 +90,9 @@ class Repository:
     async def require_present(self) -> None:
         """Raise unless the repository is reachable, and has been neither removed nor recreated."""
         if await _read_record(replace(self.store, key=None), _RECORD_NAME, RepositoryRecord) != self.record:
-            raise BackupError(f"{self.store.url} is missing or has been replaced: check that backup.repository is mounted")
+            raise BackupError(
+                f"{self.store.url} is missing or has been replaced: check that backup.repository is mounted"
+            )
 
     async def add_backup(self, backup: BackupRecord) -> None:
         await self.store.put(f"backups/{backup.label}.json", backup.to_json())

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import psycopg
+from psycopg import sql
 
 from holdfast.backup.archived_wal import StageCallback
 from holdfast.backup.planning import (
@@ -22,12 +23,14 @@ from holdfast.backup.repository import Repository
 from holdfast.backup.types import BackupRecord, VerificationRecord
 from holdfast.model.errors import BackupError, PostgresError
 from holdfast.model.lsn import Lsn
+from holdfast.model.session_options import build_options
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.programs import run_program
+from holdfast.postgres.programs import run_executable
 from holdfast.system.account import OsUser
 
 _MAX_REPORTED_CHARACTERS = 500
+_QUERY_ROLE = "holdfast_verification"
 
 
 async def verify_backup(
@@ -54,6 +57,8 @@ async def verify_backup(
             await recovery.replay(plan)
             progress("Checking the data", 0)
             await _check_heartbeat(recovery)
+            if queries:
+                await _create_query_role(recovery.server)
             for database, query in queries:
                 await _check_query(recovery.server, database, query)
             await _check_structures(recovery.server)
@@ -61,6 +66,7 @@ async def verify_backup(
             await recovery.server.shut_down()
             await _check_checksums(recovery.server)
     except (BackupError, PostgresError) as failure:
+        await repository.require_present()  # an outage says nothing about the backup
         error = str(failure)
     duration_ms = round((time.monotonic() - started_s) * 1000)
     return VerificationRecord(backup.label, round(time.time() * 1000), duration_ms, error)
@@ -81,9 +87,21 @@ async def _check_heartbeat(recovery: Recovery) -> None:
         raise BackupError("the restored table holdfast.heartbeat is missing, empty or unreadable. Take a new backup")
 
 
+async def _create_query_role(server: IsolatedServer) -> None:
+    """Create a role without superuser rights, because a query can run the functions of a table's owner."""
+    try:
+        await (await server.connect()).execute(f"CREATE ROLE {_QUERY_ROLE} LOGIN BYPASSRLS IN ROLE pg_read_all_data")
+        cursor = await (await server.connect()).execute("SELECT datname FROM pg_database WHERE datconnlimit <> -2")
+        for (database,) in await cursor.fetchall():
+            statement = "GRANT CONNECT ON DATABASE {} TO {}"
+            await cursor.execute(sql.SQL(statement).format(sql.Identifier(database), sql.Identifier(_QUERY_ROLE)))
+    except psycopg.Error as error:
+        raise BackupError(f"could not create role {_QUERY_ROLE} in the restored server: {error}") from error
+
+
 async def _check_query(server: IsolatedServer, database: str, query: str) -> None:
     try:
-        session = await server.connect(database)
+        session = await server.connect(database, _QUERY_ROLE)
         await session.execute("SET search_path = public")
         cursor = await session.execute(query.encode())
         row = await cursor.fetchone()
@@ -109,7 +127,8 @@ async def _check_checksums(server: IsolatedServer) -> None:
 
 
 async def _run_check(server: IsolatedServer, command: list[str], harmless_error: str | None = None) -> None:
-    result = await run_program(server.installation, command, server.user)
+    program, options = server.installation.get_program_path(command[0]), build_options(major=server.installation.major)
+    result = await run_executable([program, *command[1:]], server.user, variables={"PGOPTIONS": options})
     if result.status != 0 and not (harmless_error and harmless_error in result.stderr):
         detail = " ".join(f"{result.stderr} {result.stdout}".split())[:_MAX_REPORTED_CHARACTERS]
         raise BackupError(f"{command[0]} found damage in the restored data: {detail}. Check the primary for it too")

@@ -69,7 +69,9 @@ def create(kind: str, databases: tuple[str, ...], recreate: bool, as_json: bool)
         raise click.UsageError("a physical backup contains all databases: omit --database, or add --type logical.")
     if recreate and kind != "full":
         raise click.UsageError("a new repository begins with a full backup: omit --type.")
-    record = follow_job(lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress, may_recreate=recreate))
+    record = follow_job(
+        lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress, may_recreate=recreate)
+    )
     if record.kind != kind:
         echo(f"NOTICE: this is a full backup, because there is no usable one for a {kind} backup to build on", err=True)
     sizes = f"{format_bytes(record.size_bytes)}, {format_bytes(record.stored_bytes)} in the repository"

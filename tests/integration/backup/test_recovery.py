@@ -25,7 +25,7 @@ from holdfast.forensics.capture.inventory import CaptureWalRange
 from holdfast.forensics.capture.repository import verify_capture
 from holdfast.forensics.capture.worker import CaptureJob, CaptureWorker
 from holdfast.model.capture import CaptureRequest, CaptureTrigger
-from holdfast.model.errors import BackupError
+from holdfast.model.errors import BackupError, HostEnvironmentError
 from holdfast.model.lsn import Lsn
 from tests.support.backup.source import Source, ignore, start_restore
 from tests.support.postgres.fixtures import installation, lab, template
@@ -125,7 +125,7 @@ async def test_tablespaces_of_the_source_are_never_written(lab: Lab) -> None:
     await source.insert(2)
     await source.archive()
     assert await source.restore(RestoreTarget(lsn=end)) == [1]
-    with pytest.raises(BackupError, match="cannot replay CREATE TABLESPACE"):
+    with pytest.raises(HostEnvironmentError, match="cannot replay CREATE TABLESPACE"):
         await source.restore(RestoreTarget())
     await source.query("CHECKPOINT")
     assert await source.query("SELECT count(*) FROM t") == 2

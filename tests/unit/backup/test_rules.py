@@ -14,9 +14,9 @@ from holdfast.backup.rules import (
     ScheduleInput,
     choose_scheduled_kind,
     find_due_job,
-    plan_expiry,
     has_usable_base,
     list_findings,
+    plan_expiry,
     select_kept,
 )
 from holdfast.backup.summary import Attempts, BackupListing, BackupSummary, ListedBackup, WindowBounds

@@ -93,7 +93,7 @@ class PgBackRest:
     async def backup(self, source: BackupSource, kind: BackupKind, progress: ProgressCallback) -> BackupRecord:
         # The agent archives, so pgBackRest must not check archive_command or wait for it.
         options = [f"--type={_TYPES[kind]}", "--no-archive-check", "--start-fast", "--no-expire-auto"]
-        options += ["--repo1-bundle", "--no-resume", f"--repo1-retention-full={_KEEP_ALL}"]
+        options += ["--repo1-bundle", "--no-resume", "--exclude=lost+found", f"--repo1-retention-full={_KEEP_ALL}"]
         await self._run("take a backup", ["backup", *options], source=source, progress=progress)
         entry = (await self._read_info())[-1]
         return BackupRecord(
