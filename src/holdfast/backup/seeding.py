@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 from holdfast.backup.archived_wal import open_archived_wal, read_archive
@@ -21,6 +22,7 @@ from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.threads import run_in_thread
 
 _BATCH_SEGMENTS = 16
+_STALL_TIMEOUT_S = 600
 
 
 class Seeder:
@@ -34,15 +36,29 @@ class Seeder:
         """Implement `holdfast.postgres.rejoin.Seed`. A failure is recorded as an event."""
         if not self._agent.policy.seed_from_backup:
             return False
+        instance, timeout, reported = self._instance, asyncio.timeout(_STALL_TIMEOUT_S), None
+
+        def report(stage: str, fraction: float | None) -> None:
+            nonlocal reported
+            if (stage, fraction) != reported and not timeout.expired():
+                reported = stage, fraction
+                timeout.reschedule(asyncio.get_running_loop().time() + _STALL_TIMEOUT_S)
+                progress(stage, fraction)
+
         try:
-            repository = await self._archiver.get_repository()
-            backup, _ = choose_backup(await read_archive(repository), RestoreTarget())
-            if backup.label == self._used_label:  # the first copy may have been unable to stream
-                raise BackupError(f"this node has already been seeded from backup {backup.label}")
-            self._used_label = backup.label
-            await self._restore(repository, backup, data_dir, wal_dir, progress)
+            async with timeout:
+                repository = await self._archiver.get_repository()
+                backup, _ = choose_backup(await read_archive(repository), RestoreTarget())
+                if backup.label == self._used_label:  # the first copy may have been unable to stream
+                    raise BackupError(f"this node has already been seeded from backup {backup.label}")
+                self._used_label = backup.label
+                await self._restore(repository, backup, data_dir, wal_dir, report)
+            result = await run_program(instance.installation, ["initdb", "--sync-only", str(data_dir)], instance.user)
+            if result.status != 0:
+                raise BackupError(f"could not flush {data_dir} to disk: {result.last_error}")
         except (HoldfastError, OSError) as error:
-            self._agent.event_log.record("seed.failed", self._agent.epoch, error=str(error))
+            reason = str(error) or f"no progress for {_STALL_TIMEOUT_S} s"
+            self._agent.event_log.record("seed.failed", self._agent.epoch, error=reason)
             for directory in (wal_dir, data_dir):
                 await run_in_thread(remove_entry, directory)
             return False
@@ -73,9 +89,6 @@ class Seeder:
             write_placeholders(wal_dir, timeline + 1, None, archived=False)
         for directory in (data_dir, wal_dir):
             await run_in_thread(change_owner, directory, instance.user)
-        result = await run_program(instance.installation, ["initdb", "--sync-only", str(data_dir)], instance.user)
-        if result.status != 0:
-            raise BackupError(f"could not flush {data_dir} to disk: {result.last_error}")
 
     async def _fetch_wal(
         self, repository: Repository, archive: Archive, backup: BackupRecord, wal_dir: Path, progress: ProgressCallback
