@@ -40,7 +40,6 @@ from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, remove_entry
-from holdfast.system.account import OsUser
 from holdfast.system.files import make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
 
@@ -56,13 +55,12 @@ class RestoreInProgressError(ConfigurationError):
 
 @dataclass(frozen=True, slots=True)
 class RestoreRequest:
-    """The target and the destination of a restore. ``owner`` runs the agent, if that is not the current user."""
+    """The target and the destination of a restore."""
 
     settings: NodeSettings
     target: RestoreTarget
     label: str | None = None
     tablespace_dir: Path | None = None
-    owner: OsUser | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +115,7 @@ def check_destination(request: RestoreRequest) -> None:
                 "move node.state_dir away"
             )
     except OSError as error:
-        raise ConfigurationError(f"{error.filename}: {error.strerror}. Run as the agent's user or as root") from error
+        raise ConfigurationError(f"{error.filename}: {error.strerror}. Run as the agent's user") from error
 
 
 async def restore_node(
@@ -128,7 +126,7 @@ async def restore_node(
     Raises `BackupError`, `ConfigurationError` or `HostEnvironmentError`, and then leaves the node empty.
     """
     settings, postgres, state_dir = request.settings, request.settings.postgres, request.settings.node.state_dir
-    make_directory(state_dir, request.owner)
+    make_directory(state_dir, None)
     major = repository.record.cluster.major
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
     instance = Instance(postgres, settings.node.name, installation, settings.timeouts, state_dir)
@@ -258,8 +256,8 @@ async def _register(instance: Instance, request: RestoreRequest, report: Restore
     for stale in (instance.layout.standby_record, instance.layout.incomplete_marker):
         remove_durably(stale)
     state = PersistentState(request.settings.cluster.name, report.cluster_id, 0, incarnation, first_epoch=report.epoch)
-    await PersistentStateFile(state_dir, instance.disk, instance.timeouts.stop_timeout_ms, request.owner).save(state)
-    write_durably(state_dir / REQUEST_FILE, b"", request.owner)
+    await PersistentStateFile(state_dir, instance.disk, instance.timeouts.stop_timeout_ms).save(state)
+    write_durably(state_dir / REQUEST_FILE, b"", None)
 
 
 def _read_passwords(settings: NodeSettings) -> dict[str, str]:

@@ -145,8 +145,12 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
     started_s, request = time.time(), None
     if options.config is not None:
         settings = parse_settings(read_config(options.config), NodeSettings, str(options.config))
-        owner = find_owner(settings.node.state_dir if settings.node.state_dir.exists() else options.config)
-        request = RestoreRequest(settings, target, options.label, options.tablespace_dir, owner)
+        # Root would act on files that the agent's user can change, and would create files that it cannot read.
+        for path in (options.config, settings.node.state_dir):
+            if path.exists() and (owner := find_owner(path)) is not None and owner.uid != 0:
+                name = path.owner()
+                raise ConfigurationError(f"{path} belongs to {name}: run this command with `sudo -u {name}`")
+        request = RestoreRequest(settings, target, options.label, options.tablespace_dir)
         check_destination(request)
     elif options.directory is not None:
         _check_directory(options.directory)
