@@ -119,3 +119,13 @@ async def test_repository_outage_blocks_neither_commits_nor_later_backups(cluste
     await run_json(cluster, "backup", "create")
     await wait_for_report(cluster, leader, lambda r: "backup_job_failed" not in [f.code for f in r.findings])
     assert [w["missing_segment"] for w in (await run_json(cluster, "backup", "list"))["windows"]] == [None]
+
+
+async def test_empty_mount_point_becomes_a_repository_only_on_request(cluster: LocalCluster) -> None:
+    await run_json(cluster, "backup", "create")
+    cluster.layout.backups.rename(cluster.layout.root / "lost")
+    cluster.layout.backups.mkdir()
+    assert_refused(await attempt(cluster, "backup", "create"), "--recreate-repository", status=1)
+    assert not any(cluster.layout.backups.iterdir())
+    label = (await run_json(cluster, "backup", "create", "--recreate-repository"))["label"]
+    assert [entry["backup"]["label"] for entry in (await run_json(cluster, "backup", "list"))["backups"]] == [label]
