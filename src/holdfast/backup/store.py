@@ -235,6 +235,10 @@ class ObjectStore:
                 return False
         return True
 
+    async def check_presence(self) -> None:
+        """Raise `BackupError` if the repository is unreachable or its volume is missing."""
+        await self._call("reach", "", self._check_presence)
+
     async def put(self, name: str, content: bytes) -> None:
         await run_on_disk_thread(partial(self.write_stream, name, io.BytesIO(content)))
 

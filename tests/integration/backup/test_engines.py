@@ -289,7 +289,7 @@ async def test_barman_does_not_wait_forever_for_archive_command(setup: Setup, mo
     await setup.server.start()
     with pytest.raises(BackupError, match="waits for archive_command"):
         await setup.back_up()
-    await setup.server.until("SELECT WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name ~ 'barman')")
+    await setup.server.until("SELECT 1 FROM pg_stat_activity HAVING NOT bool_or(application_name ~ 'barman')")
 
 
 @use_variants("barman-directory-plain")

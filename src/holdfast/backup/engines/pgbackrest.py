@@ -26,7 +26,6 @@ from holdfast.system.files import write_atomically
 STANZA = "holdfast"
 _TYPES = {BackupKind.FULL: "full", BackupKind.DIFFERENTIAL: "diff", BackupKind.INCREMENTAL: "incr"}
 _CONTROL_FILE = "pg_control"
-_SHORT_IO_TIMEOUT_S = 20
 _KEEP_ALL = 9_999_999
 _NOT_IN_ARCHIVE_STATUS = 1
 _PROGRESS = re.compile(r", (\d+(?:\.\d+)?)%\)")
@@ -167,9 +166,8 @@ class PgBackRest:
             if progress is not None and (match := _PROGRESS.search(line)):
                 progress(float(match[1]) / 100)
 
+        await self._context.store.check_presence()  # pgBackRest takes minutes to report an outage
         options = self._build_options() | {"log-level-stderr": "warn" if progress is None else "detail"}
-        if progress is None:  # a short command, which would otherwise take three minutes to report an outage
-            options |= {"io-timeout": _SHORT_IO_TIMEOUT_S, "job-retry": 0}
         variables = {}
         if source is not None:
             options |= {"pg1-path": source.data_dir, "pg1-socket-path": source.socket_dir, "pg1-port": source.port}
