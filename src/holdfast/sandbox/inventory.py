@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from holdfast.sandbox.etcd_installation import find_etcd
 
 def take_inventory(names: list[str], bin_dirs: list[Path]) -> dict[str, dict[str, str]]:
     """Return each program's ``path`` and, in ``lacks``, the reason to download another. Either may be empty."""
-    probes = {
+    probes: dict[str, Callable[[], dict[str, str]]] = {
         "postgresql": _probe_postgresql,
         "etcd": _probe_etcd,
         "pgbackrest": lambda: _probe_pgbackrest(bin_dirs),

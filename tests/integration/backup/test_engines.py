@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 import psutil
@@ -54,7 +53,7 @@ VARIANTS = [
 ]
 
 
-def use_variants(pattern: str = "", *, default: str = "") -> Any:
+def use_variants(pattern: str = "", *, default: str = "") -> pytest.MarkDecorator:
     """Select the variants that match ``pattern``. Only those that contain ``default`` are in the default tier."""
     names = [name for name in VARIANTS if re.search(pattern, name)]
     marks = {name: () if default and default in name else pytest.mark.extended for name in names}
@@ -177,7 +176,7 @@ async def test_backup_restores_with_its_tablespace_in_a_new_location(setup: Setu
     for name in list_segments(backup):
         assert await setup.engine.fetch_wal(name, restored.data / "pg_wal" / name)
     if restored.user is not None:
-        await asyncio.to_thread(subprocess.run, ["chown", "-R", restored.user, open_path], check=True)
+        await asyncio.to_thread(subprocess.run, ["chown", "-R", restored.user, str(open_path)], check=True)
     try:
         await restored.start()
         assert await restored.sql("TABLE orders") == [("confidential",)]

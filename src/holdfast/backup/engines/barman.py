@@ -115,7 +115,7 @@ class Barman:
             self._store.write_stream(_locate_wal(path.name), spool)
 
     def _open_spool(self) -> IO[bytes]:
-        return tempfile.SpooledTemporaryFile(_CHUNK_BYTES, dir=self._context.work_dir)
+        return tempfile.SpooledTemporaryFile(_CHUNK_BYTES, dir=str(self._context.work_dir))
 
     def _has_valid_size(self, name: str, size_bytes: int) -> bool:
         return name.endswith(".history") or size_bytes == self._context.cluster.wal_segment_bytes
