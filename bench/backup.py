@@ -204,7 +204,7 @@ async def compare_engine(
 @contextlib.asynccontextmanager
 async def open_repository(scratch_dir: Path) -> AsyncIterator[dict[str, str]]:
     """Yield the ``[backup]`` settings, which are empty for the local cluster's own directory."""
-    if await ENGINES["pgbackrest"].find_obstacle(BackupSettings(), find_installation(None).major) is None:
+    if await ENGINES["pgbackrest"].find_problem(BackupSettings(), find_installation(None).major) is None:
         yield {}
         return
     async with run_s3_server(scratch_dir / "s3") as server:

@@ -188,14 +188,14 @@ async def _attach(settings: BackupSettings, store: ObjectStore, record: Reposito
 
 
 async def _choose_engine(settings: BackupSettings, major: int, name: str) -> type[Engine]:
-    obstacles = []
+    problems = []
     for engine in ENGINES.values():
         if name in ("auto", engine.name):
-            obstacle = await engine.find_obstacle(settings, major)
-            if obstacle is None:
+            problem = await engine.find_problem(settings, major)
+            if problem is None:
                 return engine
-            obstacles.append(obstacle)
-    raise HostEnvironmentError("no backup engine is usable. " + ". ".join(obstacles or [f"{name} is unknown"]))
+            problems.append(problem)
+    raise HostEnvironmentError("no backup engine is usable. " + ". ".join(problems or [f"{name} is unknown"]))
 
 
 async def _read_record(store: ObjectStore, name: str, record_type: type[RecordT]) -> RecordT | None:

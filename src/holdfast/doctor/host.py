@@ -12,7 +12,7 @@ from typing import Final
 import psutil
 
 from holdfast import __version__
-from holdfast.backup.engines.programs import find_barman_obstacle, find_pgbackrest_obstacle
+from holdfast.backup.engines.programs import find_barman_problem, find_pgbackrest_problem
 from holdfast.config.settings import BackupSettings, NodeSettings, PostgresSettings, TlsSettings, WitnessSettings
 from holdfast.doctor.types import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.model.errors import ConfigurationError, HoldfastError
@@ -69,12 +69,12 @@ def _inspect_postgres(settings: PostgresSettings) -> PostgresFacts:
 
 
 def _inspect_backup_engines(settings: BackupSettings, major: int) -> str:
-    obstacles = []
+    problems = []
     if settings.engine != "barman":
-        obstacles.append(find_pgbackrest_obstacle(major, uses_http=settings.uses_http))
-    if settings.engine != "pgbackrest" and all(obstacles):
-        obstacles.append(find_barman_obstacle())
-    return ". ".join(map(str, obstacles)) if all(obstacles) else ""
+        problems.append(find_pgbackrest_problem(major, uses_http=settings.uses_http))
+    if settings.engine != "pgbackrest" and all(problems):
+        problems.append(find_barman_problem())
+    return ". ".join(map(str, problems)) if all(problems) else ""
 
 
 def _inspect_disk(path: Path) -> tuple[object, DiskFacts]:

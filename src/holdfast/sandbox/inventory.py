@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from holdfast.backup.engines.programs import find_barman_obstacle, find_pgbackrest_obstacle, find_program
+from holdfast.backup.engines.programs import find_barman_problem, find_pgbackrest_problem, find_program
 from holdfast.model.errors import HoldfastError
 from holdfast.postgres.installation import Installation, find_default_installation, inspect_bin_dir
 from holdfast.sandbox.etcd_installation import find_etcd
@@ -24,15 +24,15 @@ def take_inventory(names: list[str], bin_dirs: list[Path]) -> dict[str, dict[str
         "postgresql": _probe_postgresql,
         "etcd": _probe_etcd,
         "pgbackrest": lambda: _probe_pgbackrest(bin_dirs),
-        "barman": lambda: _describe_program("barman", "barman-cloud-backup", find_barman_obstacle()),
+        "barman": lambda: _describe_program("barman", "barman-cloud-backup", find_barman_problem()),
         "seaweedfs": lambda: _describe_program("seaweedfs", "weed", None),
     }
     return {name: probes[name]() for name in names}
 
 
-def _describe_program(package: str, name: str, obstacle: str | None) -> dict[str, str]:
-    path = None if obstacle else find_program(package, name)
-    return {"path": path or "", "lacks": "" if path else obstacle or f"{package} is not installed"}
+def _describe_program(package: str, name: str, problem: str | None) -> dict[str, str]:
+    path = None if problem else find_program(package, name)
+    return {"path": path or "", "lacks": "" if path else problem or f"{package} is not installed"}
 
 
 def _probe_pgbackrest(bin_dirs: list[Path]) -> dict[str, str]:
@@ -43,8 +43,8 @@ def _probe_pgbackrest(bin_dirs: list[Path]) -> dict[str, str]:
     majors = [installation.major for installation in installations if isinstance(installation, Installation)]
     if not majors:
         return {"path": "", "lacks": ""}
-    entry = _describe_program("pgbackrest", "pgbackrest", find_pgbackrest_obstacle(min(majors)))
-    return entry | {"unsupported": find_pgbackrest_obstacle(max(majors)) or ""}
+    entry = _describe_program("pgbackrest", "pgbackrest", find_pgbackrest_problem(min(majors)))
+    return entry | {"unsupported": find_pgbackrest_problem(max(majors)) or ""}
 
 
 def _probe_postgresql() -> dict[str, str]:

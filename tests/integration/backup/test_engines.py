@@ -24,7 +24,7 @@ import pytest
 from holdfast.backup.engines import barman
 from holdfast.backup.engines.barman_endpoint import Endpoint
 from holdfast.backup.engines.interface import BackupSource, Engine, EngineContext
-from holdfast.backup.engines.programs import FETCHED_DIR, find_pgbackrest_obstacle, find_program
+from holdfast.backup.engines.programs import FETCHED_DIR, find_pgbackrest_problem, find_program
 from holdfast.backup.repository import CommittedHistory, Repository, create_repository, list_clusters, open_repository
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
@@ -45,7 +45,7 @@ INSTALLATIONS = {
     engine: installation
     for installation in oldest_and_newest()
     for engine in ("barman", "pgbackrest")
-    if engine == "barman" or find_pgbackrest_obstacle(installation.major) is None
+    if engine == "barman" or find_pgbackrest_problem(installation.major) is None
 }
 """The newest PostgreSQL for each engine. The host's pgBackRest may support none."""
 VARIANTS = [

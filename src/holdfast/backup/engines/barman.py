@@ -28,7 +28,7 @@ import psycopg
 
 from holdfast.backup.engines.barman_endpoint import BUCKET, SERVER_NAME, Endpoint
 from holdfast.backup.engines.interface import BackupSource, EngineContext, ProgressCallback, build_damage_error
-from holdfast.backup.engines.programs import BARMAN_HINT, find_barman_obstacle, find_program
+from holdfast.backup.engines.programs import BARMAN_HINT, find_barman_problem, find_program
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.config.settings import BackupSettings
 from holdfast.model.errors import BackupError
@@ -76,8 +76,8 @@ class Barman:
         self._store = context.store
 
     @classmethod
-    async def find_obstacle(cls, settings: BackupSettings, major: int) -> str | None:
-        return await run_on_disk_thread(find_barman_obstacle)
+    async def find_problem(cls, settings: BackupSettings, major: int) -> str | None:
+        return await run_on_disk_thread(find_barman_problem)
 
     async def initialize(self, source: BackupSource) -> None:
         """Do nothing, because Barman has no metadata outside its backups."""

@@ -46,7 +46,7 @@ class Engine(Protocol):
     def __init__(self, context: EngineContext) -> None: ...
 
     @classmethod
-    async def find_obstacle(cls, settings: BackupSettings, major: int) -> str | None:
+    async def find_problem(cls, settings: BackupSettings, major: int) -> str | None:
         """Return why the engine cannot be used on this host for PostgreSQL ``major``, with a hint, or None."""
 
     async def initialize(self, source: BackupSource) -> None:

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
 from holdfast.backup.engines.interface import BackupSource, EngineContext, ProgressCallback, build_damage_error
-from holdfast.backup.engines.programs import find_pgbackrest_obstacle, find_program
+from holdfast.backup.engines.programs import find_pgbackrest_problem, find_program
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.config.settings import BackupSettings
 from holdfast.model.errors import BackupError
@@ -46,8 +46,8 @@ class PgBackRest:
         self._listed_stems: set[str] = set()
 
     @classmethod
-    async def find_obstacle(cls, settings: BackupSettings, major: int) -> str | None:
-        return await run_on_disk_thread(partial(find_pgbackrest_obstacle, major, uses_http=settings.uses_http))
+    async def find_problem(cls, settings: BackupSettings, major: int) -> str | None:
+        return await run_on_disk_thread(partial(find_pgbackrest_problem, major, uses_http=settings.uses_http))
 
     async def initialize(self, source: BackupSource) -> None:
         await self._run("create the repository", ["stanza-create"], source=source)

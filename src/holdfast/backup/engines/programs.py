@@ -23,7 +23,7 @@ def find_program(package: str, name: str) -> str | None:
     return shutil.which(name, path=FETCHED_DIR / package / "bin") or shutil.which(name)
 
 
-def find_pgbackrest_obstacle(major: int, *, uses_http: bool = False) -> str | None:
+def find_pgbackrest_problem(major: int, *, uses_http: bool = False) -> str | None:
     """Return why pgBackRest cannot back up PostgreSQL ``major`` on this host, with a hint, or None. Blocks."""
     program = find_program("pgbackrest", "pgbackrest")
     if program is None:
@@ -40,7 +40,7 @@ def find_pgbackrest_obstacle(major: int, *, uses_http: bool = False) -> str | No
     return None
 
 
-def find_barman_obstacle() -> str | None:
+def find_barman_problem() -> str | None:
     """Return why Barman cannot be used on this host, with a hint, or None. Blocks."""
     program = find_program("barman", "barman-cloud-backup")
     if program is None:
