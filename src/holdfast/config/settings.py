@@ -368,7 +368,7 @@ class BackupSettings(Section):
 
     @property
     def uses_http(self) -> bool:
-        """Whether the repository is reached without TLS."""
+        """True if the repository is reached without TLS."""
         return self.is_s3 and str(self.s3_endpoint).startswith("http:")
 
     @model_validator(mode="after")
