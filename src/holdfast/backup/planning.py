@@ -37,6 +37,11 @@ class RestoreTarget:
     epoch: int | None = None
     """The epoch in which ``xid`` must have committed. A failover reuses the IDs of discarded transactions."""
 
+    @property
+    def time_ms(self) -> float:
+        """``time`` in Unix milliseconds, without a floating-point error; infinite if there is none."""
+        return float("inf") if self.time is None else round(self.time.timestamp() * 1000, 3)
+
     def __str__(self) -> str:
         if self.xid is not None:
             return f"{'' if self.inclusive else 'just before '}transaction {self.xid}"
@@ -202,7 +207,7 @@ def choose_backup(
     Raises `BackupError` if there is none or a segment is missing. For a time, the caller checks the window's end.
     """
     lsn = archive.end_lsn if target.lsn is None else target.lsn
-    time_ms = float("inf") if target.time is None else target.time.timestamp() * 1000
+    time_ms = target.time_ms
     candidates = [
         (backup, window)
         for window in find_recoverable_windows(archive)

@@ -47,7 +47,7 @@ async def plan_restore(
             last_time = await _find_last_transaction_time(wal, backup, window, progress)
         if target.time < last_time:
             return RestorePlan(archive, backup, StopPoint(target.time), window.end_lsn)
-        if target.time > last_time and target.time.timestamp() * 1000 > max(window.end_ms or 0, backup.finished_ms):
+        if target.time > last_time and target.time_ms > max(window.end_ms or 0, backup.finished_ms):
             raise build_unreachable_error(archive, target, describe_end(window))
     if target.lsn is not None and target.lsn <= window.end_lsn - archive.segment_bytes:
         return RestorePlan(archive, backup, StopPoint(target.lsn, inclusive=False), window.end_lsn)

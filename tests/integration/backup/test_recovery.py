@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 import threading
 import time
@@ -18,7 +19,7 @@ from holdfast.backup.recovery import change_owner
 from holdfast.backup.repository import CommittedHistory
 from holdfast.backup.types import BackupRecord
 from holdfast.backup.verification import verify_backup
-from holdfast.cli.exit_status import EXIT_INTERRUPTED
+from holdfast.cli.exit_status import EXIT_BAD_INPUT, EXIT_INTERRUPTED
 from holdfast.config.settings import CaptureSettings
 from holdfast.drill.backup import load
 from holdfast.forensics.capture.inventory import CaptureWalRange
@@ -177,3 +178,26 @@ async def test_capture_starts_with_its_unarchived_commits_and_stays_unchanged(
         assert await process.wait() == EXIT_INTERRUPTED
     assert verify_capture(capture)[1] == []
     assert list(lab.root.glob("holdfast-scratch-*")) == []
+
+
+@pytest.mark.extended
+async def test_command_needs_a_time_zone_and_a_choice_between_clusters_and_prints_its_report(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.back_up()
+    xid = await source.insert(1)
+    await source.archive()
+    shutil.copytree(lab.root / "repository" / "main-0a", lab.root / "repository" / "main-0b")
+
+    async def run(*options: object) -> tuple[int | None, str]:
+        async with start_restore(
+            lab, "--from", lab.root / "repository", "--dir", lab.root / "new", *options
+        ) as process:
+            output, _ = await process.communicate()
+        return process.returncode, output.decode()
+
+    assert await run() == (EXIT_BAD_INPUT, "")
+    shutil.rmtree(lab.root / "repository" / "main-0b")
+    assert await run("--to-time", "2026-03-01 14:30") == (EXIT_BAD_INPUT, "")
+    status, output = await run("--cluster-id", "0a", "--to-xid", f"1:{xid}")
+    assert status == 0
+    assert all(text in output for text in (f"transaction {xid}", "RPO", "RTO", f"up --dir {lab.root / 'new'}"))

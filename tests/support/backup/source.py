@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import sys
 import time
@@ -71,7 +72,7 @@ class Source:
         return backup
 
     async def archive(self) -> None:
-        now_ms, size = round(time.time() * 1000), self.segment_bytes
+        now_ms, size = math.ceil(time.time() * 1000), self.segment_bytes
         last = parse_segment_number(await self.query("SELECT pg_walfile_name(pg_switch_wal() - 1)"), size)
         for number in range(self.archived_lsn // size, last + 1):
             name = format_segment_name(self.timeline, number * size, size)
