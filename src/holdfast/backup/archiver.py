@@ -123,6 +123,7 @@ class Archiver:
                 self._repository = repository
             repository = self._repository
         self.is_enabled, began_ms = True, monotonic_ms()
+        self._errors.pop("archive", None)
         await self._retain()
         while self._writer is None or self._writer.repository.record != repository.record or self._writer.state is None:
             await self._pause(epoch, began_ms)
@@ -294,11 +295,11 @@ class Archiver:
 
     async def _archive(self, wal: LocalWal) -> bool:
         epoch = wal.end.timeline
-        if not self.is_enabled and self._searched_epoch != epoch:
+        if not self.is_enabled and self._searched_epoch != epoch and self._is_check_due():
+            if await has_cluster(self._settings, self._agent.settings.cluster.name, self._get_cluster_id()):
+                self.is_enabled = True
             self._searched_epoch = epoch
-            self.is_enabled |= await has_cluster(
-                self._settings, self._agent.settings.cluster.name, self._get_cluster_id()
-            )
+            self._errors.pop("archive", None)
         if not self.is_enabled:
             return False
         if "archive" in self._errors:
@@ -315,10 +316,15 @@ class Archiver:
     async def _check_as_standby(self) -> None:
         if self._writer is not None and self._writer.epoch != self._agent.epoch:
             self._writer = None
-        if self.is_enabled and monotonic_ms() >= self._next_check_ms:
-            self._next_check_ms = monotonic_ms() + self._timeouts.archive_stall_timeout_ms
+        if self.is_enabled and self._is_check_due():
             await self._check_repository()
             self._errors.pop("standby", None)
+
+    def _is_check_due(self) -> bool:
+        if monotonic_ms() < self._next_check_ms:
+            return False
+        self._next_check_ms = monotonic_ms() + self._timeouts.archive_stall_timeout_ms
+        return True
 
     async def _check_repository(self) -> None:
         """Raise unless the repository is usable. One that was emptied and recreated is opened again."""
