@@ -160,7 +160,7 @@ def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryK
     scenario = _load_scenarios()[name]
     result: AdoptionResult | BackupDrillResult | CdcResult
     if isinstance(scenario, BackupDrill):
-        result = run_async(run_backup_drill(scenario, repository, drill_args.seed, steps))
+        result = run_async(run_backup_drill(scenario, repository, drill_args.seed, steps, drill_args.report_dir))
     elif isinstance(scenario, CdcDrill):
         result = run_async(run_cdc_drill(steps))
     else:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from holdfast.drill.backup.catalogue import BACKUP_DRILLS
@@ -16,9 +18,9 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 @pytest.mark.parametrize("installation", oldest_and_newest(), ids=version_id)
 @pytest.mark.parametrize("name", BACKUP_DRILLS)
 async def test_backup_drill_finds_no_problem(
-    name: str, installation: Installation, repository: RepositoryKind, monkeypatch: pytest.MonkeyPatch
+    name: str, installation: Installation, repository: RepositoryKind, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv(ENVIRONMENT_VARIABLE, str(readable(installation).bin_dir))
-    result = await run_backup_drill(BACKUP_DRILLS[name], repository, 1, print)
+    result = await run_backup_drill(BACKUP_DRILLS[name], repository, 1, print, tmp_path)
     assert result.problems == []
     assert result.acknowledged > 0

@@ -20,6 +20,7 @@ from holdfast.api.requests import send_request
 from holdfast.backup.recovery import open_isolated_server
 from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.backup.load import Commit, CommitLoad, fetch, read_commits
+from holdfast.drill.campaign import archive_logs
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.model.archive import ArchiveState
 from holdfast.postgres.installation import find_installation
@@ -172,9 +173,12 @@ class BackupDrillContext:
 
 
 async def run_backup_drill(
-    drill: BackupDrill, repository: RepositoryKind, seed: int, report: Callable[[str], None]
+    drill: BackupDrill, repository: RepositoryKind, seed: int, report: Callable[[str], None], report_dir: Path
 ) -> BackupDrillResult:
-    """Run a drill once on a temporary cluster with an encrypted repository. Raises `HoldfastError`."""
+    """Run a drill once on a temporary cluster with an encrypted repository. Raises `HoldfastError`.
+
+    The logs of a run that does not pass are saved in ``report_dir``.
+    """
     async with contextlib.AsyncExitStack() as stack:
         directory = prerequisites.make_temporary_root(3, prerequisites.find_server_user())
         stack.callback(shutil.rmtree, directory, ignore_errors=True)
@@ -189,8 +193,14 @@ async def run_backup_drill(
         await send_request(cluster, "/policy", {"capture_timeout_s": 0})  # other drills cover captures
         load, result = CommitLoad(cluster.write_dsn), BackupDrillResult(cluster.postgresql_version, repository)
         context = BackupDrillContext(cluster, directory, settings, s3, load, random.Random(seed), report, result)
-        await context.wait_for_primary()
-        await load.create_tables()
-        await drill.run(context)
+        has_passed = False
+        try:
+            await context.wait_for_primary()
+            await load.create_tables()
+            await drill.run(context)
+            has_passed = not result.problems
+        finally:
+            if not has_passed:
+                report(f"the logs of this run are in {archive_logs(cluster.layout.root, report_dir / drill.name)}")
         result.acknowledged = len(load.acknowledged)
         return result
