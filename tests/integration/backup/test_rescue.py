@@ -16,19 +16,21 @@ from holdfast.backup.repository import Repository
 from holdfast.backup.rescue.delayed import DelayedStandby
 from holdfast.backup.rescue.extraction import open_extraction
 from holdfast.backup.rescue.load import load_table, resolve_subject
+from holdfast.backup.rescue.source import describe_table
 from holdfast.backup.rescue.standby import StoppedStandby, Workspace
 from holdfast.backup.rescue.types import EventKind, LoadRequest, RescuedTable, RescueRequest, RescueResult
 from holdfast.model.archive import ArchiveState
 from holdfast.model.errors import BackupError
 from holdfast.model.findings import HealthFinding
 from holdfast.model.lsn import Lsn
+from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from holdfast.system.files import make_directory
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.fixtures import installation, lab, template
-from tests.support.postgres.lab import Lab
+from tests.support.postgres.lab import NO_QUORUM, Lab
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = pytest.mark.live
@@ -258,3 +260,43 @@ async def test_delayed_standby_reports_failures_and_is_reseeded_beyond_them(resc
         assert not marker.exists()
     async with rescuer.run_delayed(0):
         await wait_until(lambda: not marker.parent.parent.exists())
+
+
+@pytest.mark.extended
+async def test_replay_continues_after_the_primary_has_raised_max_connections(rescuer: Rescuer) -> None:
+    source = rescuer.source
+    await source.back_up()
+    await rescuer.run("ALTER SYSTEM SET max_connections = 350")
+    await source.server.stop("fast", 60_000)
+    await source.server.start(standby=False)
+    await source.lab.until(source.server, lambda view: view.status is ServerStatus.PRIMARY)
+    await source.server.set_quorum(NO_QUORUM)
+    assert await source.query("SHOW max_connections") == "350"
+    await rescuer.run("INSERT INTO t VALUES (1)", "TRUNCATE t")
+    assert await rescuer.read((await rescuer.rescue("t")).copy) == [1]
+    async with rescuer.run_delayed(1) as standby:
+        await rescuer.wait_until_replayed(standby)
+
+
+@pytest.mark.extended
+async def test_incomplete_transfer_or_archive_creates_no_copy(rescuer: Rescuer) -> None:
+    async def send_one_row() -> AsyncIterator[bytes]:
+        yield b"1\n"
+
+    source = rescuer.source
+    async with await rescuer.connect() as primary:
+        subject = await resolve_subject(primary, "t")
+        table = await describe_table(primary, subject)
+        with pytest.raises(BackupError, match="interrupted"):
+            await load_table(
+                primary, LoadRequest("postgres", subject, EventKind.DROP, table, "r1", False), send_one_row()
+            )
+    assert await source.query("SELECT to_regnamespace('r1')") is None
+
+    await source.back_up()
+    await rescuer.run("TRUNCATE t")
+    await source.archive()
+    await rescuer.run("TRUNCATE t", "SELECT pg_switch_wal()")
+    source.archived_lsn += source.segment_bytes  # the second TRUNCATE is lost
+    with pytest.raises(BackupError, match=r"most recent DROP or TRUNCATE .* is missing from the archive"):
+        await rescuer.rescue("t")
