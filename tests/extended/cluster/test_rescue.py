@@ -31,10 +31,10 @@ async def wait_for_delayed_standby(cluster: LocalCluster) -> None:
 @pytest.mark.timeout(600)
 async def test_delayed_standby_outlasts_a_killed_agent_and_serves_the_command(cluster: LocalCluster) -> None:
     command, primary = ("rescue", "orders", "--dbname", "shop"), await current_leader(cluster)
-    assert_refused(await attempt(cluster, *command), 'database "shop" does not exist')
+    assert_refused(await attempt(cluster, *command), 'database "shop" does not exist', status=1)
     async with await connect(cluster.superuser_dsn(primary, "postgres")) as connection:
         await connection.execute("CREATE DATABASE shop ENCODING LATIN1 LOCALE 'C' TEMPLATE template0")
-    assert_refused(await attempt(cluster, *command), "not archived before the first backup")
+    assert_refused(await attempt(cluster, *command), "not archived before the first backup", status=1)
     await run_json(cluster, "backup", "create")
     await wait_for_delayed_standby(cluster)
     assert "\ndelayed     on n3 (delay 14,400 s): replaying, at 0/" in (await attempt(cluster, "status")).stdout
@@ -63,7 +63,7 @@ async def test_delayed_standby_outlasts_a_killed_agent_and_serves_the_command(cl
         )
         await connection.execute(re.split(r"check the copy and run:", output)[1].encode("latin1"))
         assert await (await connection.execute("SELECT count(*) FROM orders WHERE note = 'ä'")).fetchone() == (50000,)
-    assert_refused(await attempt(cluster, *command), "already exists", "--into")
+    assert_refused(await attempt(cluster, *command), "already exists", "--into", status=1)
 
     await wait_for_delayed_standby(cluster)
     await cluster.stop()
