@@ -115,8 +115,9 @@ class ActionExecutor(Coordinator):
         return True
 
     def _on_job_done(self, kind: type[a.Action], completes: bool, job: asyncio.Task[None]) -> None:
-        self.rebuilding = False
-        self.progress = None
+        if job is self._job:  # the next job can start before this callback runs
+            self.rebuilding = False
+            self.progress = None
         if not job.cancelled() and (job.exception() is not None or completes):
             self.finished_jobs.append((kind, job.exception()))
         self._on_done()
