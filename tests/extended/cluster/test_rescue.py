@@ -54,8 +54,7 @@ async def test_delayed_standby_outlasts_a_killed_agent_and_serves_the_command(cl
         planned = await run_json(cluster, *command, "--dry-run")
         assert (planned["node"], planned["backup"], planned["copy"]["rows"]) == ("n3", None, None)
         done = await attempt(cluster, *command)
-        output, xid = done.stderr + done.stdout, planned["event"]["xid"]
-        print(output)
+        output, xid = done.stdout, planned["event"]["xid"]
         assert f"\nevent    DROP by transaction {xid}, committed at " in output
         assert (
             f"\nsource   the delayed standby, on n3\ncopy     rescue_{xid}.orders, owner postgres, rows: 50,000"
