@@ -59,7 +59,7 @@ async def test_delayed_standby_outlasts_a_killed_agent_and_serves_the_command(cl
         assert (
             f"\nsource   the delayed standby, on n3\ncopy     rescue_{xid}.orders, owner postgres, rows: 50,000"
             in output
-        )
+        ), output
         await connection.execute(re.split(r"check the copy and run:", output)[1].encode("latin1"))
         assert await (await connection.execute("SELECT count(*) FROM orders WHERE note = 'ä'")).fetchone() == (50000,)
     assert_refused(await attempt(cluster, *command), "already exists", "--into", status=1)

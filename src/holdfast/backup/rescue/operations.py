@@ -24,7 +24,7 @@ async def rescue_table(
         primary = await cluster.find_serving_primary()
         if primary is None:
             raise BackupError("the cluster has no primary that could receive the table: see `holdfast status`")
-        reports = await cluster.fetch_reports()
+        reports = await cluster.fetch_required_reports(*cluster.nodes)
         delayed = {name: report.delayed_standby for name, report in reports.items() if report is not None}
         ranks = {
             name: (bool(d and d.is_replaying), d.delay_s if d else 0, name != primary) for name, d in delayed.items()
