@@ -103,7 +103,7 @@ NODE_METRICS: Final[tuple[Metric[NodeMetricsSource], ...]] = (
     _scalar_metric("archive_lag_bytes", _measure_archive_lag, "WAL that is not in the backup repository yet."),
     _scalar_metric(
         "archived_until_timestamp_seconds",
-        lambda n: ms_to_seconds(n.report.archive and n.report.archive.archived_until_ms),
+        lambda n: ms_to_seconds(n.report.archive.archived_until_ms if n.report.archive else None),
         "Unix time up to which the backup repository has all commits.",
     ),
     _scalar_metric("sessions", lambda n: n.health.sessions, "Client sessions on the server."),

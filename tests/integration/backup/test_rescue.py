@@ -20,6 +20,7 @@ from holdfast.backup.rescue.source import describe_table
 from holdfast.backup.rescue.standby import StoppedStandby, Workspace
 from holdfast.backup.rescue.types import EventKind, LoadRequest, RescuedTable, RescueRequest, RescueResult
 from holdfast.model.archive import ArchiveState
+from holdfast.model.cluster_state import NO_QUORUM
 from holdfast.model.errors import BackupError
 from holdfast.model.findings import HealthFinding
 from holdfast.model.lsn import Lsn
@@ -30,7 +31,7 @@ from holdfast.system.files import make_directory
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.fixtures import installation, lab, template
-from tests.support.postgres.lab import NO_QUORUM, Lab
+from tests.support.postgres.lab import Lab
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = pytest.mark.live
