@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from holdfast.drill.backup.load import fetch
+from holdfast.model.lsn import Lsn
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 
@@ -17,3 +19,7 @@ async def test_first_backup_needs_no_configuration_and_appears_in_list_and_statu
     status = (await attempt(cluster, "status")).stdout
     for fragment in (f"newest: {backup['label']} (full, ", "), unverified\n", " recoverable from ", " archive lag: "):
         assert fragment in status
+
+    ((lsn,),) = await fetch(cluster.write_dsn, "SELECT (pg_logical_emit_message(true, 'test', '') - '0/0')::bigint")
+    await run_json(cluster, "down")
+    assert Lsn.parse((await run_json(cluster, "backup", "list"))["windows"][0]["end_lsn"]) > lsn

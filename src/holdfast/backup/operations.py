@@ -28,13 +28,14 @@ from holdfast.backup.types import (
 from holdfast.config.timeouts import BACKUP_LISTING_TIMEOUT_MS, JOB_POLL_INTERVAL_S, JOB_REQUEST_TIMEOUT_MS
 from holdfast.model.archive import ArchiveState
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import BackupError, ConfigurationError, DcsUnavailableError, StoredStateError
+from holdfast.model.errors import BackupError, ConfigurationError, DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.json_record import get_adapter
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 
 T = TypeVar("T")
 MAX_RESTORE_POINT_BYTES = 63
+_SHUTDOWN_TIMEOUT_S = 30
 
 
 async def run_job(
@@ -157,6 +158,18 @@ async def create_restore_point(cluster: ClusterClient, name: str, progress: JobP
         raise ConfigurationError(f"invalid name of a restore point: use 1 to {MAX_RESTORE_POINT_BYTES} bytes of text")
     request = BackupRequest(name=name)
     return await run_job(cluster, await _find_primary(cluster), JobKind.RESTORE_POINT, request, str, progress)
+
+
+async def archive_before_shutdown(cluster: ClusterClient) -> str | None:
+    """Archive the current segment if the cluster archives WAL. Return the reason if that fails or takes too long."""
+    if not any(report and report.archive for report in (await cluster.fetch_reports()).values()):
+        return None
+    try:
+        async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
+            await create_restore_point(cluster, "shutdown", lambda *_: None)
+    except (HoldfastError, TimeoutError) as error:
+        return str(error) or f"they were not archived within {_SHUTDOWN_TIMEOUT_S} s"
+    return None
 
 
 async def fetch_listing(cluster: ClusterClient) -> BackupListing:

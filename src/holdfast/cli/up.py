@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.exit_status import run_async
-from holdfast.cli.output import StepPrinter, directory_option, expand_commands, json_option, print_json
+from holdfast.cli.output import StepPrinter, directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.sandbox.cluster import LocalCluster
@@ -84,6 +84,7 @@ def down(directory: Path, as_json: bool) -> None:
 
 async def _stop(directory: Path, steps: StepPrinter) -> bool:
     from holdfast.api.requests import record_audit_event
+    from holdfast.backup.operations import archive_before_shutdown
     from holdfast.sandbox.cluster import LocalCluster
     from holdfast.sandbox.layout import ClusterLayout, OutdatedDirectoryError
     from holdfast.sandbox.supervisor import stop_processes
@@ -94,10 +95,12 @@ async def _stop(directory: Path, steps: StepPrinter) -> bool:
     except OutdatedDirectoryError:
         steps("stopping a cluster that was created by an earlier version of Holdfast")
         return await stop_processes(RunFiles(ClusterLayout.from_directory(directory).run_dir))
-    steps("stopping the proxy, the nodes and etcd")
     try:
         if cluster.read_supervisor_state().supervisor is not None:
+            if problem := await archive_before_shutdown(cluster):
+                echo(f"WARNING: a restore may lack the last commits: {problem}", err=True)
             await record_audit_event(cluster, "cluster.stopped")
+        steps("stopping the proxy, the nodes and etcd")
         return await cluster.stop()
     finally:
         await cluster.close()
