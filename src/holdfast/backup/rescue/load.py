@@ -164,6 +164,8 @@ async def _build_restore_sql(
     insert = f"INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {copy}"
     if live and request.kind in (EventKind.TIME, EventKind.REWRITE):  # the table still has some of the rows
         insert += " ON CONFLICT DO NOTHING" if live[0][3] else f" EXCEPT ALL SELECT {names} FROM {table}"
+        effect = "leaves an updated row as it is now" if live[0][3] else "ADDS the former version of each updated row"
+        notes.append(f"The INSERT only undoes a DELETE. It {effect}; to undo an UPDATE, write an UPDATE from the copy.")
     return [f"{statement};" for statement in (*statements, insert)], notes
 
 
