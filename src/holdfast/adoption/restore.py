@@ -233,10 +233,12 @@ def _replace_configuration(instance: Instance, prepared_count: int) -> list[str]
     differing = [
         f"{name} = {value}"
         for name, value in source.items()
-        if own.get(name) != value and name not in MANAGED_SETTINGS and not name.startswith("ssl")
+        if own.get(name) != value and name not in MANAGED_SETTINGS and not name.startswith(("ssl", "hot_standby_"))
     ]
     notes = (
-        [f"the source had other parameters, which were not carried over: {'; '.join(differing)}"] if differing else []
+        [f"the source had other parameters, which you can apply with `holdfast config set`: {'; '.join(differing)}"]
+        if differing
+        else []
     )
     if (saved_dir / "pg_hba.conf").read_bytes() != (data_dir / "pg_hba.conf").read_bytes():
         notes.append(f"the source had other HBA rules, which were not carried over: see {saved_dir / 'pg_hba.conf'}")

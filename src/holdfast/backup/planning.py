@@ -239,6 +239,8 @@ def build_unreachable_error(archive: Archive, target: RestoreTarget, reason: str
 
 def _explain_missing_backup(archive: Archive, lsn: Lsn, time_ms: float, label: str | None) -> str:
     named = [backup for backup in archive.usable_backups if label in (None, backup.label)]
+    if any(backup.label == label and backup.kind is BackupKind.LOGICAL for backup in archive.backups):
+        return f"{label} is a logical backup, which `holdfast backup fetch` retrieves for pg_restore"
     if not named:
         return f"the committed history has no physical backup{'' if label is None else f' {label}'}"
     earlier = [backup for backup in named if backup.stop_lsn <= lsn and backup.finished_ms <= time_ms]

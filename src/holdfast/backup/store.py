@@ -202,9 +202,10 @@ class ObjectStore:
         try:
             yield
         except OSError as error:
+            is_change = action not in ("read", "list")
             raise BackupError(
                 f"could not {action} {self.url}/{name}".rstrip("/") + f": {error.strerror or error}. "
-                "Check backup.repository, and that this host can reach and write it"
+                f"Check the repository's location, and that this host can {'write' if is_change else 'read'} it"
             ) from error
 
     def _check_presence(self) -> None:

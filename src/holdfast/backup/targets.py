@@ -25,6 +25,7 @@ from holdfast.postgres.wal.timelines import find_timeline_at
 _TRANSACTION_END = re.compile(r"(?P<kind>COMMIT|ABORT)(?:_PREPARED (?P<xid>\d+):)? (?P<time>[\d-]+ [\d:.]+) UTC")
 _CHECKPOINT = re.compile(r"CHECKPOINT_\w+ .*\bxid (\d+):(\d+);")
 _XID_MODULUS = 1 << 32
+_MAX_LISTED_NAMES = 20
 
 
 async def plan_restore(
@@ -73,15 +74,20 @@ async def _find_last_transaction_time(
 async def _find_target_record(wal: ArchivedWal, target: RestoreTarget, progress: StageCallback) -> WalRecord:
     """Return the commit record of a transaction, or the most recent restore point of a name."""
     windows, point = find_recoverable_windows(wal.archive), f"RESTORE_POINT {target.name}".rstrip()
+    other_names: set[str] = set()
+
+    def is_point(record: WalRecord) -> bool:
+        if record.description.startswith("RESTORE_POINT ") and len(other_names) < _MAX_LISTED_NAMES:
+            other_names.add(record.description.removeprefix("RESTORE_POINT "))
+        return record.description == point
+
     if not windows:
         choose_backup(wal.archive, target)  # raises the error with the reason
     for window in reversed(windows):
         if target.xid is not None:
             record = await _find_commit(wal, window, target.xid, progress)
         else:
-            record = await wal.find_last(
-                window.start_lsn, window.end_lsn, "XLOG", lambda r: r.description == point, progress
-            )
+            record = await wal.find_last(window.start_lsn, window.end_lsn, "XLOG", is_point, progress)
         if record is None:
             continue
         epoch = find_timeline_at(Lsn(record.lsn + 1), wal.archive.history.timeline, wal.archive.switches)
@@ -92,6 +98,7 @@ async def _find_target_record(wal: ArchivedWal, target: RestoreTarget, progress:
             raise build_unreachable_error(wal.archive, target, reason)
         return record
     reason = f"no {'commit with that ID' if target.name is None else 'such point'} is in a recoverable window"
+    reason += f" (found: {', '.join(sorted(other_names))})" if other_names else ""
     gaps = "".join(f", and {describe_end(window)}" for window in windows if window.missing_segment is not None)
     raise build_unreachable_error(wal.archive, target, reason + gaps)
 

@@ -127,7 +127,7 @@ class PrimarySlots:
     def _find_problem(self, slot: Slot, node: str) -> str | None:
         request, at_ms = self._requests.get(node, (None, 0))
         if request is None or monotonic_ms() - at_ms > Timeouts.slot_report_timeout_ms:
-            return "the standby does not report; it must be streaming and have wal_level = logical"
+            return "the standby has not reported; if that lasts, check that it streams and has wal_level = logical"
         if request.slot_ids.get(slot.name) != slot.slot_id or slot.name not in request.problems:
             return "the standby has not copied it yet"
         return request.problems[slot.name]

@@ -134,7 +134,8 @@ def _parse_target(
             return RestoreTarget(xid=int(xid), epoch=int(epoch) if epoch else None, inclusive=before_xid is None)
         return RestoreTarget(lsn=None if to_lsn is None else Lsn.parse(to_lsn), name=to_name)
     except ValueError as error:
-        raise click.UsageError(f"The target is not valid: {error}.") from error
+        hint = " Write a time like '2026-03-01 14:30:00Z'." if to_time is not None else ""
+        raise click.UsageError(f"The target is not valid: {error}.{hint}") from error
 
 
 async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:

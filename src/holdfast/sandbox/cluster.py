@@ -299,7 +299,7 @@ class LocalCluster(ClusterClient):
             await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
         if not self.file.complete:
             await self._create_app_database(primary)
-            progress(f"created role {APP_USER} and database {APP_DATABASE}")
+            progress(f"role {APP_USER} and database {APP_DATABASE} are ready")
             self.file = replace(self.file, complete=True)
             self.layout.save(self.file)
             self._write_plan()
