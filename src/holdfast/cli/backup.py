@@ -73,7 +73,7 @@ def create(kind: str, databases: tuple[str, ...], recreate: bool, as_json: bool)
         lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress, may_recreate=recreate)
     )
     if record.kind != kind:
-        echo(f"NOTICE: this is a full backup, because no earlier backup is usable as a base", err=True)
+        echo("NOTICE: this is a full backup, because no earlier backup is usable as a base", err=True)
     sizes = f"{format_bytes(record.size_bytes)}, {format_bytes(record.stored_bytes)} in the repository"
     hint = f"It is unverified until it has been restored: `holdfast backup verify {record.label}`"
     _report(record, as_json, f"{record.kind} backup {record.label} is complete ({sizes})", hint)
