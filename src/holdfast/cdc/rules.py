@@ -24,6 +24,8 @@ def _is_at_most(xid: int | None, other: int | None) -> bool:
 
 def find_drop_reason(copy: Slot, source: Slot | None, epoch: int, replay_lsn: int) -> str | None:
     """Return why a streaming standby must drop ``copy``, given the primary's slot of that name, or None."""
+    if copy.is_table_sync and copy.walsender_pid is None:  # from a term as the primary; it would hold back vacuum
+        return "it belongs to an interrupted copy of a table"
     if source is None:
         return None if copy.marker is None else "the primary no longer has it"
     if copy.marker is None or copy.slot_id != source.slot_id:

@@ -151,3 +151,9 @@ def test_table_synchronization_slot_is_ready_nowhere() -> None:
 def test_drill_detects_each_defect_of_a_stream(numbers: list[int], problem: str) -> None:
     problems = check_stream("subscriber", [(1, number) for number in numbers], {(1, 1), (1, 2)})
     assert [problem in text for text in problems] == [True] * bool(problem)
+
+
+def test_standby_drops_a_table_sync_slot_only_if_it_is_unused() -> None:
+    unused = Slot("pg_16390_sync_16385_7", "app", "pgoutput", Lsn(1), Lsn(1), 1)
+    assert rules.find_drop_reason(unused, None, 1, 1) is not None
+    assert rules.find_drop_reason(replace(unused, walsender_pid=1), None, 1, 1) is None
