@@ -82,7 +82,7 @@ class ArchivedWal:
             task.cancel()
         await asyncio.gather(*dropped.values(), return_exceptions=True)
         for number in dropped:
-            self._locate(number).unlink(missing_ok=True)
+            await run_in_thread(self._locate(number).unlink, missing_ok=True)
 
     async def scan(
         self, start: int, end: int, manager: str | None, on_record: Callable[[WalRecord], None]

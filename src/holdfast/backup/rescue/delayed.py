@@ -160,7 +160,7 @@ class DelayedStandby:
         if standby.provided_lsn > before:
             self._advanced_at_s = time.monotonic()
         if state is not None:
-            if not self._seeded_file.exists():
+            if not await run_in_thread(self._seeded_file.exists):
                 cluster_id = (await self._source.get_repository()).record.cluster.cluster_id
                 await run_in_thread(write_durably, self._seeded_file, cluster_id, None)
             self.report = DelayedStandbyReport(

@@ -177,6 +177,8 @@ async def _list_caveats(connection: Connection, request: LoadRequest, columns: S
             notes.append(f"Column {name} has type {column.base_type or 'text'} instead of {column.source.type_name}.")
         if column.source.collation_oid and column.collation is None:
             notes.append(f"Column {name} has the default collation, because its own was dropped.")
+    if request.table.has_row_security:
+        notes.append("Row-level security has no policies and is not forced, so the owner can read every row.")
     if request.table.has_inheritance_children:
         notes.append("The copy has no rows of tables that inherit from this one. Rescue each of them separately.")
     for (publication,) in await _fetch(connection, "SELECT pubname FROM pg_publication WHERE puballtables", ()):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -35,6 +35,7 @@ from holdfast.backup.rescue.types import (
     RescueSubject,
 )
 from holdfast.backup.types import JobAccess, JobProgress
+from holdfast.config.timeouts import REPLAY_STALL_TIMEOUT_S
 from holdfast.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError, StoredStateError
 from holdfast.model.findings import HealthFinding
 from holdfast.model.json_record import JsonRecord
@@ -142,7 +143,7 @@ class RescueService:
         """Create the copy from the rows that follow the request."""
         request = await _read_header(body, LoadRequest)
         async with self._connect(request.dbname) as connection:
-            copy = await load_table(connection, request, body.iter_chunked(4 * CHUNK_BYTES))
+            copy = await load_table(connection, request, _read_rows(body))
         if copy.rows is not None:
             name = format_name(request.dbname, copy.schema, copy.name)
             self._agent.event_log.record("table.rescued", self._agent.epoch, copy=name, rows=copy.rows)
@@ -161,6 +162,15 @@ class RescueService:
         except psycopg.Error as error:
             # The full text could quote a row.
             raise PostgresError(f"the rescue failed on the primary: {error.diag.message_primary or error}") from error
+
+
+async def _read_rows(body: aiohttp.StreamReader) -> AsyncIterator[bytes]:
+    """Yield the rest of a request. It ends early if the sender is lost, so that the transaction rolls back."""
+    with suppress(TimeoutError):
+        while not body.at_eof():
+            async with asyncio.timeout(REPLAY_STALL_TIMEOUT_S):
+                chunk = await body.read(4 * CHUNK_BYTES)
+            yield chunk
 
 
 async def _read_header(body: aiohttp.StreamReader, record_type: type[RecordT]) -> RecordT:

@@ -111,7 +111,7 @@ class ArchiveStandby:
     async def provide(self, limit: int) -> None:
         """Extend the server's WAL up to ``limit``. The rest of the segment stays zeroed."""
         while self.provided_lsn < limit:
-            require_space(self.server.data_dir, self._reserve_bytes)
+            await run_in_thread(require_space, self.server.data_dir, self._reserve_bytes)
             number = self.provided_lsn // self._size
             numbers = range(number, min(number + LOOKAHEAD_SEGMENTS, (limit - 1) // self._size + 1))
             paths = await asyncio.gather(*map(self.wal.get, numbers))
@@ -121,7 +121,7 @@ class ArchiveStandby:
     async def poll(self) -> ReplayState | None:
         """Return the server's state, or None if it does not accept connections yet."""
         self.server.require_alive()
-        require_space(self.server.data_dir, self._reserve_bytes)
+        await run_in_thread(require_space, self.server.data_dir, self._reserve_bytes)
         try:
             async with asyncio.timeout(ISOLATED_QUERY_TIMEOUT_S):
                 session = await self.server.connect(settings=SESSION_SETTINGS)
