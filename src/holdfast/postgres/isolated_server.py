@@ -61,8 +61,10 @@ class IsolatedServer:
         own = {"data_directory": self.data_dir, "hba_file": hba_file, "cluster_name": f"holdfast_{self._purpose}"}
         address = {"unix_socket_directories": self.socket_dir, "port": self.port}
         # Prefetching reads WAL ahead of replay, and so asks for segments that replay may never need.
-        prefetch = {"recovery_prefetch": "off"} if self.installation.major >= 15 else {}
-        merged = {**_ISOLATION_SETTINGS, **own, **address, **prefetch, **settings}
+        by_version = {"recovery_prefetch": "off"}
+        if self.installation.major < 15:  # an absolute path would be that of the live server
+            by_version = {"stats_temp_directory": "pg_stat_tmp"}
+        merged = {**_ISOLATION_SETTINGS, **own, **address, **by_version, **settings}
         command = [self.installation.get_program_path("postgres"), "-D", str(self.data_dir)]
         command += [*(f"--{name}={value}" for name, value in merged.items()), *options]
         self.postmaster = Postmaster.spawn(command, self.log_file, self.user, self.data_dir, asyncio.Event())
