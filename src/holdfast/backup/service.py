@@ -98,7 +98,8 @@ class BackupService:
         self._has_cleaned_up.set()
         while self._settings.repository is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wake.wait(), BACKUP_SCHEDULE_INTERVAL_S)
+                async with asyncio.timeout(BACKUP_SCHEDULE_INTERVAL_S):
+                    await self._wake.wait()
             self._wake.clear()
             with contextlib.suppress(DcsUnavailableError):
                 await self._evaluate()
