@@ -39,6 +39,7 @@ from holdfast.backup.recovery import change_owner
 from holdfast.backup.repository import ENGINES
 from holdfast.backup.types import BackupRecord
 from holdfast.config.settings import BackupSettings
+from holdfast.drill.backup.load import fetch
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name
@@ -47,7 +48,7 @@ from holdfast.sandbox.configs import build_node_settings
 from holdfast.sandbox.s3_server import run_s3_server
 from holdfast.sandbox.startup import temporary_cluster
 from holdfast.storage.s3 import S3Credentials
-from holdfast.system.account import OsUser, resolve_os_user
+from holdfast.system.account import resolve_os_user
 from holdfast.system.files import read_secret
 from holdfast.system.logging_setup import configure_quiet_logs
 
@@ -60,8 +61,8 @@ INSERT INTO payload SELECT n, md5(n || 'a') || md5(n || 'b') || md5(n || 'c') ||
 console = Console(stderr=True)
 
 
-async def run(*command: object, user: OsUser | None = None, variables: Mapping[str, str] = os.environ) -> str:
-    result = await run_executable([str(word) for word in command], user, variables=variables)
+async def run(*command: object, variables: Mapping[str, str] = os.environ) -> str:
+    result = await run_executable([str(word) for word in command], None, variables=variables)
     if result.status != 0:
         raise SystemExit(f"{command[0]} failed: {result.combined_output}")
     return result.stdout
@@ -109,25 +110,32 @@ class BareEngine:
         starts = range(backup.start_lsn // size * size, backup.stop_lsn, size)
         names = [format_history_name(backup.timeline)] * (backup.timeline > 1)
         names += [format_segment_name(backup.timeline, lsn, size) for lsn in starts]
+        await asyncio.to_thread(target.mkdir, 0o700)
         if self.s3 is not None:
             await self._run_barman("restore", directory, "barman", backup.label, target)
             for name in names:
                 await self._run_barman("wal-restore", directory, "barman", name, target / "pg_wal" / name)
         else:
             options = [f"--pg1-path={target}", f"--repo1-path={self.cluster.layout.backups / directory / 'pgbackrest'}"]
-            await self._run_pgbackrest("restore", "--type=none", "--process-max=2", f"--set={backup.label}", *options)
+            await self._run_pgbackrest(
+                "restore", "--type=preserve", "--process-max=2", f"--set={backup.label}", *options
+            )
             for name in names:
                 await self._run_pgbackrest("archive-get", *options, name, target / "pg_wal" / name)
         await self._replay(target)
 
     async def _replay(self, data_dir: Path) -> None:
+        settings = f"listen_addresses = ''\nunix_socket_directories = '{data_dir}'\nwal_level = logical\n"
         for name in ("postgresql.conf", "postgresql.auto.conf"):
-            (data_dir / name).write_text(f"listen_addresses = ''\nunix_socket_directories = '{data_dir}'\n")
+            (data_dir / name).write_text(settings)
         user, pg_ctl = resolve_os_user(None), Path(self.cluster.file.postgresql.path) / "pg_ctl"
         await asyncio.to_thread(data_dir.chmod, 0o700)
         change_owner(data_dir, user)
+        log_file = data_dir / "startup.log"
         for action in ("start", "stop"):
-            await run(pg_ctl, action, "-D", data_dir, "-l", data_dir / "log", "-t", 600, user=user, variables={})
+            command = [str(pg_ctl), action, f"--pgdata={data_dir}", f"--log={log_file}", "--timeout=600"]
+            if (await run_executable(command, user)).status != 0:
+                raise SystemExit(f"the restored server failed to {action}: {log_file.read_text()}")
 
     async def _run_pgbackrest(self, *arguments: object, **variables: str) -> None:
         options = ["--stanza=holdfast", f"--config={os.devnull}", f"--lock-path={self.scratch_dir}"]
@@ -183,6 +191,7 @@ async def compare_engine(
     bare, target = BareEngine(cluster, await find_primary(cluster), scratch_dir, s3), scratch_dir / "restored"
     times: dict[str, list[float]] = {"backup": [], "bare_backup": [], "restore": [], "bare_restore": []}
     peaks_mib: list[int] = []
+    await fetch(cluster.superuser_dsn(bare.primary, "app"), "CHECKPOINT")  # pgBackRest needs one after a promotion
     for _ in range(rounds):
         times["bare_backup"].append(await time_call(bare.back_up()))
         taking = asyncio.ensure_future(back_up(cluster, peaks_mib))
