@@ -7,7 +7,7 @@ Creates a temporary cluster of three nodes with default settings, and measures:
 - `holdfast backup create` and `holdfast restore`, each alternating with the engine's own commands. The bare restore
   includes fetching the backup's WAL and replaying it. Barman's tools need S3, so both sides then use SeaweedFS.
 - The peak memory of the primary's agent during a backup, compared with the same in an empty cluster.
-- The write stall of a failover, before and after archiving has begun.
+- The write stall of a failover, alternating between two empty clusters of which one archives.
 - The delay that the proxy adds to change data capture (see cdc_delay.py).
 """
 
@@ -32,14 +32,14 @@ import cdc_delay
 import psutil
 import psycopg
 from rich.console import Console
-from tls_failover import compute_ratio, measure_failover, wait_until_healthy
+from tls_failover import FailoverSample, compute_ratio, measure_failover, wait_until_healthy
 
 from holdfast.backup.engines.programs import find_program
 from holdfast.backup.recovery import change_owner
 from holdfast.backup.repository import ENGINES
 from holdfast.backup.types import BackupRecord
 from holdfast.config.settings import BackupSettings
-from holdfast.drill.backup.load import fetch
+from holdfast.incident.phases import PHASES
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name
@@ -181,8 +181,16 @@ async def load(cluster: LocalCluster, gib: float) -> int:
     return int(size_bytes)
 
 
-async def measure_stalls(cluster: LocalCluster, first: int, count: int) -> list[float]:
-    return [round((await measure_failover(cluster, n, "postgres")).stall_ms) for n in range(first, first + count)]
+async def compare_stalls(plain: LocalCluster, archiving: LocalCluster, rounds: int) -> dict[str, Any]:
+    """Alternate failovers between two clusters of the same size, of which the second archives."""
+    samples: tuple[list[FailoverSample], ...] = [], []
+    for number in range(rounds):
+        for index in (0, 1) if number % 2 else (1, 0):
+            samples[index].append(await measure_failover((plain, archiving)[index], number, "postgres"))
+    stalls_ms = [[round(sample.stall_ms) for sample in column] for column in samples]
+    phases_ms = [{p: round(statistics.median(s.phases_ms[p] for s in column)) for p in PHASES} for column in samples]
+    ratio = [round(value, 2) for value in compute_ratio(*stalls_ms)]
+    return {"stall_ms": stalls_ms, "phases_ms": phases_ms, "stall_ratio_and_interval": ratio}
 
 
 async def compare_engine(
@@ -191,7 +199,6 @@ async def compare_engine(
     bare, target = BareEngine(cluster, await find_primary(cluster), scratch_dir, s3), scratch_dir / "restored"
     times: dict[str, list[float]] = {"backup": [], "bare_backup": [], "restore": [], "bare_restore": []}
     peaks_mib: list[int] = []
-    await fetch(cluster.superuser_dsn(bare.primary, "app"), "CHECKPOINT")  # pgBackRest needs one after a promotion
     for _ in range(rounds):
         times["bare_backup"].append(await time_call(bare.back_up()))
         taking = asyncio.ensure_future(back_up(cluster, peaks_mib))
@@ -211,12 +218,12 @@ async def compare_engine(
 
 
 @contextlib.asynccontextmanager
-async def open_repository(scratch_dir: Path) -> AsyncIterator[dict[str, str]]:
+async def open_repository(s3_dir: Path) -> AsyncIterator[dict[str, str]]:
     """Yield the ``[backup]`` settings, which are empty for the local cluster's own directory."""
     if await ENGINES["pgbackrest"].find_problem(BackupSettings(), find_installation(None).major) is None:
         yield {}
         return
-    async with run_s3_server(scratch_dir / "s3") as server:
+    async with run_s3_server(s3_dir) as server:
         yield server.settings
 
 
@@ -224,30 +231,27 @@ async def measure(options: argparse.Namespace, scratch_dir: Path) -> dict[str, A
     def start(settings: dict[str, str]) -> contextlib.AbstractAsyncContextManager[LocalCluster]:
         return temporary_cluster(nodes=3, progress=lambda _: None, parameters={"wal_level": "logical"}, backup=settings)
 
-    async with open_repository(scratch_dir) as settings, start(settings) as cluster:
+    async with open_repository(scratch_dir / "large") as settings, start(settings) as cluster:
         results: dict[str, Any] = {"postgresql": cluster.postgresql_version}
         results["database_bytes"] = await load(cluster, options.gib)
         console.print(f"  loaded {results['database_bytes']:,} bytes")
-        before_ms = await measure_stalls(cluster, 0, options.failovers)
         s3 = BackupSettings.model_validate(settings) if settings else None
         results |= await compare_engine(cluster, scratch_dir, s3, options.rounds)
-        after_ms = await measure_stalls(cluster, options.failovers, options.failovers)
-        if options.failovers:
-            results["stall_ms"] = {"without_archiving": before_ms, "with_archiving": after_ms}
-            results["stall_ratio_and_interval"] = [round(value, 2) for value in compute_ratio(before_ms, after_ms)]
         results["cdc"] = await cdc_delay.measure(cluster, [50, 500], 10)
+    async with open_repository(scratch_dir / "small") as settings, start(settings) as plain, start(settings) as empty:
         peaks_mib: list[int] = []
-        async with start(settings) as empty:
-            await find_primary(empty)
-            await back_up(empty, peaks_mib)
-        return results | {"agent_peak_mib_when_empty": peaks_mib[0]}
+        await find_primary(plain)
+        await find_primary(empty)
+        await back_up(empty, peaks_mib)
+        results["agent_peak_mib_when_empty"] = peaks_mib[0]
+        return results | await compare_stalls(plain, empty, options.failovers)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--gib", type=float, default=2, help="size of the database [2]")
-    parser.add_argument("--rounds", type=int, default=2, help="backups and restores by each side [2]")
-    parser.add_argument("--failovers", type=int, default=6, help="failovers with and without archiving [6]")
+    parser.add_argument("--rounds", type=int, default=3, help="backups and restores by each side [3]")
+    parser.add_argument("--failovers", type=int, default=10, help="failovers with and without archiving [10]")
     parser.add_argument("--output", type=Path, help="also write the results to this file")
     options = parser.parse_args()
     configure_quiet_logs()

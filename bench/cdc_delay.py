@@ -29,11 +29,13 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from rich.console import Console
 from rich.table import Table
 
+from holdfast.cdc.operations import read_slots
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.startup import temporary_cluster
 
 TARGET_P99_MS = 10.0
 DELIVERY_TIMEOUT_S = 15.0
+COPY_TIMEOUT_S = 120.0
 ROW = re.compile(rb"table public\.changes: INSERT: n\[integer\]:(\d+)")
 
 Times = dict[int, float]
@@ -104,6 +106,9 @@ async def measure(cluster: LocalCluster, rates: list[int], seconds: float) -> li
             await writer.execute("SELECT pg_create_logical_replication_slot(%s, 'test_decoding')", (slot,))
         async with consume(cluster, direct_dsn, "direct") as direct, consume(cluster, proxy_dsn, "proxied") as proxied:
             await write(writer, 100, 1.0, (direct, proxied))
+            async with asyncio.timeout(COPY_TIMEOUT_S):  # copying the slots can restart the standbys
+                while (await read_slots(cluster)).list_not_ready():
+                    await write(writer, 100, 1.0, (direct, proxied))
             for rate in rates:
                 acknowledged = await write(writer, rate, seconds, (direct, proxied))
                 results.append(
