@@ -93,6 +93,7 @@ class Archiver:
         self._repository: Repository | None = None
         self._repository_lock = asyncio.Lock()
         self._retention_lock = asyncio.Lock()
+        self._is_awaited = asyncio.Event()
         self._writer: ArchiveWriter | None = None
         self._searched_epoch = 0
         self._queued_epoch = 0
@@ -150,6 +151,8 @@ class Archiver:
                 if writer.state is not None and writer.state.archived_lsn >= lsn:
                     return writer.state
                 writer.requested_lsn = max(writer.requested_lsn, lsn)
+                if "archive" not in self._errors:
+                    self._is_awaited.set()
             await self._pause(epoch, began_ms)
 
     def extend_report(self, report: NodeReport) -> NodeReport:
@@ -291,7 +294,10 @@ class Archiver:
             except (HoldfastError, OSError) as error:
                 self._record_error(task, error)
             self._update_state()
-            await asyncio.sleep(pause_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._is_awaited.wait()
+            self._is_awaited.clear()
 
     async def _archive(self, wal: LocalWal) -> bool:
         epoch = wal.end.timeline
