@@ -15,7 +15,9 @@ import pyrage
 import pytest
 import trustme
 
+from holdfast.backup.engines.programs import find_pgbackrest_problem, find_program
 from holdfast.security.pki import CertificateAuthority
+from tests.support.installations import oldest_and_newest
 from tests.support.project_files import ROOT
 from tests.support.provision import commands
 from tests.support.provision.machines import Machines
@@ -38,6 +40,7 @@ HOSTS = dict(re.findall(r"^\| `([\w-]+)` \| ([\d.]+) \|", TUTORIAL, re.MULTILINE
 FIRST, ADDRESS = next(iter(HOSTS.items()))
 ADDED = "pg-prod-04"
 PSQL = "PGPASSWORD=change-me psql -U app -Atc"
+INSTALL_PYRAGE = "/usr/local/lib/holdfast/bin/pip install --no-index /usr/local/wheels/pyrage-*.whl"
 OPERATOR, READER, FOREIGN = "cluster/operator", "cluster/reader", "/usr/local/foreign"
 PUT = {"key": b64encode(b"/holdfast/main/intruder").decode(), "value": ""}
 HAS_IPV6 = Path("/proc/sys/net/ipv6").exists()
@@ -173,6 +176,8 @@ def test_replication_requires_tls(workstation: Workstation) -> None:
     for host in HOSTS:
         command = f"PGPASSWORD=$(cat /etc/holdfast/replication) psql '{connection} sslmode=disable' -c IDENTIFY_SYSTEM"
         assert "no encryption" in machines.attempt(host, command).stderr
+    consumer = "PGPASSWORD=$(cat cluster/operator/superuser) psql 'user=postgres dbname=app replication=database'"
+    assert workstation.run(f"{consumer} -Atc IDENTIFY_SYSTEM").endswith("|app\n")  # through a proxy
 
 
 def test_postgresql_survives_a_crash_of_its_agent(workstation: Workstation) -> None:
@@ -208,7 +213,7 @@ def test_host_is_added_as_documented_and_removed(workstation: Workstation) -> No
     workstation.run(f"""
         echo {identity} > identity
         printf '[capture]\\nrecipients = ["{identity.to_public()}"]' >> cluster/hosts/{ADDED}/config/agent.toml
-        /usr/local/lib/holdfast/bin/pip install --no-index /usr/local/wheels/pyrage-*.whl""")
+        {INSTALL_PYRAGE}""")
     workstation.run("\n".join(steps))
     status = workstation.wait_until_healthy()
     assert (len(status["nodes"]), len(status["proxies"])) == (4, 4)
@@ -243,6 +248,48 @@ def test_status_and_rebuild_work_after_the_loss_of_etcd(workstation: Workstation
     assert workstation.wait_until_healthy()["epoch"] > epoch
     assert workstation.run(f"{PSQL} 'table greetings'") == rows
     assert "user name is empty" in workstation.send((f"https://{ADDRESS}:2379/v3/kv/put", READER, READER, PUT))[0][1]
+
+
+def test_shared_repository_recovers_a_dropped_table_and_a_lost_cluster(workstation: Workstation) -> None:
+    if problem := find_pgbackrest_problem(oldest_and_newest()[-1].major):
+        pytest.skip(problem)
+    machines = workstation.machines
+    shutil.copy(str(find_program("pgbackrest", "pgbackrest")), machines.shared / "bin")
+    workstation.run(f"{INSTALL_PYRAGE}; install -d -o postgres -g postgres -m 700 /usr/local/backups")
+    configure = """
+        cd /etc/holdfast
+        echo passphrase > backup-key; chown postgres: backup-key; chmod 600 backup-key
+        printf '\\n[backup]\\nrepository = "/usr/local/backups"\\nkey_file = "%s"\\n' $PWD/backup-key >> agent.toml"""
+    for host in HOSTS:
+        machines.run(host, configure)
+    workstation.wait_until_healthy()
+    workstation.run("holdfast restart --rolling --agents")
+    workstation.wait_until_healthy()
+    run_commands(workstation, commands.BACKUP)
+    assert re.search("newest: .*, verified", workstation.attempt("holdfast status").stdout)
+
+    rows = workstation.run(f"""{PSQL} "insert into greetings values ('only in WAL')" -c 'table greetings' -q""")
+    workstation.run(f"{PSQL} 'drop table greetings'")
+    run_commands(workstation, commands.RESCUE)
+    assert workstation.run(f"{PSQL} 'table rescued.greetings'") == rows
+
+    former = workstation.wait_until_healthy()
+    for host in sorted(HOSTS, key=lambda name: name == former["primary"]):  # the primary last, to avoid switchovers
+        machines.run(host, "systemctl stop holdfast-agent holdfast-proxy")
+    for host in HOSTS:
+        machines.run(host, "systemctl kill holdfast-etcd; rm -r /var/lib/holdfast /var/lib/holdfast-etcd")
+    for host in HOSTS:
+        machines.run(host, "install -d -o postgres -g postgres -m 700 /var/lib/holdfast{,/state}")
+        machines.run(host, "systemctl start holdfast-etcd")
+    restore = "holdfast restore --config /etc/holdfast/agent.toml"
+    assert "sudo -u postgres" in machines.attempt(FIRST, restore).stderr
+    assert "Nothing was changed" in machines.run(FIRST, f"runuser -u postgres -- {restore} --dry-run")
+    machines.run(FIRST, f"runuser -u postgres -- {restore}")
+    for host in HOSTS:
+        machines.run(host, "systemctl start holdfast-agent holdfast-proxy")
+    status = workstation.wait_until_healthy()
+    assert (status["primary"], status["epoch"]) == (FIRST, former["epoch"] + 1)
+    assert workstation.run(f"{PSQL} 'table rescued.greetings'") == rows
 
 
 def write_certificates(directory: Path) -> None:

@@ -72,7 +72,18 @@ ADDED_HOST = (
     ("node remove pg-prod-04", "pg-prod-04 is removed"),
 )
 
-REMOTE = (*ROUTINE, *CONFIGURATION, *ADDED_HOST)
+BACKUP = (
+    ("backup create", "full backup .* is complete"),
+    ("backup verify", "is verified"),
+    ("backup list", "\\(pgbackrest\\)\\n.*\\n.* full .* verified .*\\nrecoverable from"),
+)
+
+RESCUE = (
+    ("rescue greetings --dbname app --into rescued", "rescued.greetings, owner app"),
+    ("backup mark rescued", "is archived"),
+)
+
+REMOTE = (*ROUTINE, *CONFIGURATION, *ADDED_HOST, *BACKUP, *RESCUE)
 
 LOCAL = {
     "runs a process on its own host": ("agent", "proxy", "witness", "supervise"),
