@@ -120,6 +120,9 @@ class Policy(validation.DynamicSettings):
     """Create a new or reinitialized node from the newest backup and the archived WAL, instead of from the primary."""
     commit_tracking: bool = False
     """Add a token to each writing transaction, so that the proxy can report the outcome of an interrupted commit."""
+    transaction_replay: tuple[str, ...] = Field((), max_length=1000)
+    """Sessions whose interrupted transactions the proxy replays on a new primary: a list of `ROLE`, `ROLE@DATABASE`,
+    `@DATABASE` or `*`. Their transactions must have no effects outside the database."""
     objective_rto_ms: int | None = Field(None, ge=0, le=86_400_000)
     """Recovery time objective, against which incident reports are evaluated."""
     objective_rpo_ms: int | None = Field(None, ge=0, le=86_400_000)
@@ -175,6 +178,10 @@ class Policy(validation.DynamicSettings):
             if name in self.route_overrides:
                 return self.route_overrides[name]
         return self.route
+
+    def allows_replay(self, user: str, database: str) -> bool:
+        """Return whether `transaction_replay` covers the sessions of a login role in a database."""
+        return any(name in self.transaction_replay for name in ("*", user, f"@{database}", f"{user}@{database}"))
 
     def get_traffic_classes(self) -> dict[str, traffic_classes.TrafficClass]:
         """Return the built-in and the configured classes by name."""
@@ -236,6 +243,14 @@ class Policy(validation.DynamicSettings):
                 )
         return max_staleness_s_by_query
 
+    @field_validator("transaction_replay", mode="before")
+    @classmethod
+    def _parse_replay_entries(cls, value: object) -> tuple[str, ...]:
+        entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value
+        if not isinstance(entries, list | tuple) or not all(map(_is_replay_entry, entries)):
+            raise ValueError("should be a list of ROLE, ROLE@DATABASE, @DATABASE or *, such as app,@shop")
+        return tuple(entries)
+
     @field_validator("backup_time_utc")
     @classmethod
     def _validate_time_of_day(cls, text: str | None) -> str | None:
@@ -273,6 +288,13 @@ class Policy(validation.DynamicSettings):
             return Policy.model_validate(merged)
         except ValidationError as error:
             raise ConfigurationError("; ".join(_format_error(e) for e in error.errors())) from error
+
+
+def _is_replay_entry(entry: object) -> bool:
+    """Reject patterns and Boolean words, which would otherwise be taken for role names and match nothing."""
+    if not isinstance(entry, str) or entry in ("", "on", "off", "all"):
+        return False
+    return entry == "*" or not ("*" in entry or entry.endswith("@"))
 
 
 def _format_error(error: Any) -> str:

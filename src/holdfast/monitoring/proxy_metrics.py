@@ -71,6 +71,8 @@ def _seconds_getter(key_ms: str) -> ValueGetter:
 
 _global_metric = _metric_factory((), lambda status: [(status,)])
 _replication_metric = _metric_factory((), lambda status: [(status["replication"],)])
+_replay_metric = _metric_factory((), lambda status: [(status["transaction_replay"],)])
+_ineligible_metric = _metric_factory(("reason",), lambda status: status["transaction_replay"]["ineligible"].items())
 _hold_metric = _metric_factory(("port",), lambda status: status["held"].items())
 _port_metric = _metric_factory(("port",), lambda status: status["counters"].items())
 _limiter_metric = _metric_factory(("port",), lambda status: status["admission"].items())
@@ -116,6 +118,14 @@ PROXY_METRICS: Final = (
         _class_counter("rolled_back"),
         "Transactions rolled back by a server failure.",
     ),
+    _replay_metric("transactions_replayed_total", "replayed", "Interrupted transactions that were replayed."),
+    _replay_metric("replays_mismatched_total", "mismatched", "Replays rolled back because a response differed."),
+    _replay_metric(
+        "replays_abandoned_total",
+        "abandoned",
+        "Replays ended by a timeout, a rejection, the client or another failure.",
+    ),
+    _ineligible_metric("replays_ineligible_total", int, "Interrupted transactions that could not be replayed."),
     _port_metric(
         "sessions_timed_out_total", "sessions_timed_out", "Sessions that the proxy terminated for a class limit."
     ),

@@ -604,6 +604,7 @@ class Proxy:
             "stale_results": {kind.value: endpoint.stale_cache.status() for kind, endpoint in self.endpoints.items()},
             "durability_opt_outs": self._collect_opt_outs(),
             "commit_tracking": self.endpoints[EndpointKind.WRITE].commit_tracker.status(),
+            "transaction_replay": self.endpoints[EndpointKind.WRITE].replays.status(),
             "admission": {kind.value: endpoint.admission.status() for kind, endpoint in self.endpoints.items()},
         }
 

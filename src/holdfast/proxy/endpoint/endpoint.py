@@ -28,6 +28,7 @@ from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.holds import FirstAttemptLatch, HoldFailedError, ServerRequester, StatementHold
 from holdfast.proxy.endpoint.lost_sessions import InterruptedTransactions
 from holdfast.proxy.endpoint.preconnect import Preconnect, drop_unused_connection
+from holdfast.proxy.endpoint.replay_tracker import ReplayTracker
 from holdfast.proxy.errors import (
     build_connection_limit_error,
     build_database_paused_error,
@@ -101,6 +102,7 @@ class Endpoint:
     interrupted_transactions: InterruptedTransactions = field(default_factory=InterruptedTransactions)
     commit_tracker: CommitTracker = field(init=False)
     commit_verifier: CommitVerifier = field(init=False)
+    replays: ReplayTracker = field(default_factory=ReplayTracker)
     opt_outs: DurabilityOptOuts = field(default_factory=DurabilityOptOuts)
     stale_cache: StaleCache = field(default_factory=StaleCache)
     orphans: OrphanedStatements = field(init=False)
