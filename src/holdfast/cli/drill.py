@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +22,7 @@ from holdfast.cli.output import StepPrinter, emit_result, expand_commands, json_
 from holdfast.model.formatting import format_duration
 
 if TYPE_CHECKING:
+    from holdfast.config.settings import PoolMode
     from holdfast.drill.adoption.scenario import AdoptionDrill, AdoptionResult
     from holdfast.drill.backup.context import BackupDrill, BackupDrillResult, RepositoryKind
     from holdfast.drill.cdc.scenario import CdcDrill, CdcResult
@@ -107,6 +108,14 @@ def list_drills(as_json: bool) -> None:
     default=None,
     help="Repository of a backup drill; s3 starts a local SeaweedFS server.  [default: directory]",
 )
+@click.option(
+    "--pool-mode",
+    type=click.Choice(("session", "transaction")),
+    default=None,
+    help="Pool mode of the proxies on simulated hosts.  [default: depends on the drill]",
+)
+@click.option("--offender", metavar="NAME", default=None, help="Run only this offender of unannounced-overload.")
+@click.option("--no-control", is_flag=True, help="Run only the protected trials of an overload drill.")
 @click.pass_context
 def run_drill(
     ctx: click.Context,
@@ -118,21 +127,26 @@ def run_drill(
     directory: Path | None,
     nodes: int | None,
     repository: RepositoryKind | None,
+    pool_mode: PoolMode | None,
+    offender: str | None,
+    no_control: bool,
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes."""
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
 
     if repository is not None and name not in BACKUP_DRILLS:
         raise click.UsageError(f"--repository is for the backup drills: {', '.join(BACKUP_DRILLS)}.")
+    on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
+    if (pool_mode or offender or no_control) and (on_loopback or directory or name not in _load_catalogue()):
+        raise click.UsageError("--pool-mode, --offender and --no-control are for a single drill on simulated hosts.")
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
         ctx.exit(_run_scenario(name, drill_args, repository or "directory"))
-    on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")
-        ctx.exit(_run_on_hosts(name, drill_args, runs, no_resume))
+        ctx.exit(_run_on_hosts(_select_drills(name, pool_mode, offender, no_control), drill_args, runs, no_resume))
     if name != LOOPBACK_DRILL:
         raise click.UsageError(
             f"{name} requires simulated hosts: omit --on and --dir (only {LOOPBACK_DRILL} runs without them)."
@@ -173,7 +187,18 @@ def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryK
     return EXIT_FAILED if result.problems else 0
 
 
-def _run_on_hosts(name: str, drill_args: DrillArguments, runs: int | None, no_resume: bool) -> int:
+def _select_drills(name: str, pool_mode: PoolMode | None, offender: str | None, no_control: bool) -> list[Drill]:
+    from holdfast.drill.overload.drills import select_trials
+
+    if name == ALL:
+        return list(_load_catalogue().values())
+    selected = _load_catalogue()[name]
+    if offender or no_control:
+        selected = select_trials(selected, offender, has_control=not no_control)
+    return [replace(selected, pooling=pool_mode or selected.pooling)]
+
+
+def _run_on_hosts(drills: list[Drill], drill_args: DrillArguments, runs: int | None, no_resume: bool) -> int:
     """Run drills in a new network namespace, and return the exit status."""
     from holdfast.drill.hosts import namespaces
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -181,13 +206,13 @@ def _run_on_hosts(name: str, drill_args: DrillArguments, runs: int | None, no_re
     check_output_paths(drill_args)
     namespaces.enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
     configure_quiet_logs()
-    entries, remaining = run_async(_run_campaign(name, drill_args, runs, no_resume))
-    _write_json(drill_args, entries, single_run=runs is None and name != ALL)
+    entries, remaining = run_async(_run_campaign(drills, drill_args, runs, no_resume))
+    _write_json(drill_args, entries, single_run=runs is None and len(drills) == 1)
     return 0 if all(e.result is not None and e.result.passed for e in entries) and not remaining else EXIT_FAILED
 
 
 async def _run_campaign(
-    name: str, drill_args: DrillArguments, runs: int | None, no_resume: bool
+    drills: list[Drill], drill_args: DrillArguments, runs: int | None, no_resume: bool
 ) -> tuple[list[ArchiveEntry], int]:
     from holdfast.drill.campaign import Campaign, PlannedRun, plan_runs, run_campaign
     from holdfast.drill.options import DrillOptions
@@ -196,7 +221,7 @@ async def _run_campaign(
 
     to_stderr = drill_args.as_json
     steps = StepPrinter(err=to_stderr)
-    drills = list(_load_catalogue().values()) if name == ALL else [_load_catalogue()[name]]
+    name = drills[0].name if len(drills) == 1 else ALL
     archive = DrillArchive(drill_args.report_dir.absolute() / HISTORY_FILE)
     state_file = drill_args.report_dir.absolute() / f"unfinished-{name}.json"
     campaign = Campaign.resume(state_file, plan_runs(drills, runs or 1, drill_args.seed), start_over=no_resume)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from holdfast import __version__
-from holdfast.drill.overload.compare import LEAD_IN_S, SETTLE_S, OverloadComparison
+from holdfast.drill.overload.compare import LEAD_IN_S, OverloadComparison
 from holdfast.drill.overload.summary import build_time_series
 from holdfast.drill.results.result import CriticalClientStats, DrillResult, WriteStats
 from holdfast.drill.results.series import DrillChartData, DrillSeries
@@ -138,11 +138,17 @@ def _build_comparison_tiles(
 
 def _build_comparison(comparison: OverloadComparison) -> tuple[dict[str, object], dict[str, object]]:
     """Return the template variables and the chart data of an overload comparison."""
-    to_s = comparison.scenario.duration_s
-    off, on = (build_time_series(trial, -LEAD_IN_S, to_s) for trial in (comparison.unprotected, comparison.protected))
+    from_s, to_s = comparison.scenario.get_window_s(protected=True)
+    on = build_time_series(comparison.protected, -LEAD_IN_S, to_s)
+    control = build_time_series(
+        comparison.unprotected, -LEAD_IN_S, comparison.scenario.get_window_s(protected=False)[1]
+    )
+    off = {key: values + [None] * (len(on[key]) - len(values)) for key, values in control.items()} | {
+        "at_s": on["at_s"]
+    }
     columns = zip(off["at_s"], off["tps"], on["tps"], off["p99_ms"], on["p99_ms"], strict=True)
     rows = [(f"{at_s:+.2f}", *map(_format_cell, values)) for at_s, *values in columns]
-    data: dict[str, object] = {"comparison": {"off": off, "on": on}, "phases": [], "shaded": (SETTLE_S, to_s)}
+    data: dict[str, object] = {"comparison": {"off": off, "on": on}, "phases": [], "shaded": (from_s, to_s)}
     return {"unit": comparison.scenario.unit, "rows": rows}, data
 
 

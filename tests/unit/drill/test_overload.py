@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
+import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +18,6 @@ from holdfast.drill.load.client_group import (
     UNFINISHED,
     ClientGroup,
     ClientStats,
-    GeneratorReport,
     StatementResult,
 )
 from holdfast.drill.overload.compare import (
@@ -25,19 +26,20 @@ from holdfast.drill.overload.compare import (
     OverloadScenario,
     OverloadTrial,
     add_failed_logins,
-    build_policy_reset,
 )
-from holdfast.drill.overload.drills import OVERLOAD_DRILLS
+from holdfast.drill.overload.drills import OVERLOAD_DRILLS, SHORT_TRANSACTIONS, select_trials
 from holdfast.drill.overload.generator_process import spawn_generator
-from holdfast.drill.overload.lag import ReadRoutingHistory, ReadRoutingSample
+from holdfast.drill.overload.lag import LAG_SCENARIO, ReadRoutingHistory, ReadRoutingSample
 from holdfast.drill.overload.summary import to_result_fields
 from holdfast.drill.report import render_report
 from holdfast.drill.results.result import DrillResult
 from holdfast.drill.results.summary import format_figures, format_headline, format_summary
+from holdfast.model.errors import ConfigurationError
 from tests.support.drill.servers import Server
 from tests.unit.drill.test_report import make_result, make_samples
 
 BEGAN_MS = 1_700_000_000_000.0
+CRITICAL_POLICY = {"classes": {"critical": {"application_names": ["pay"]}}}
 NORMAL = ClientStats(tps=40, p50_ms=10, p99_ms=30, refused=0, failed=0)
 
 
@@ -54,7 +56,7 @@ def make_trial(measured: Sequence[StatementResult], failovers: int = 0) -> Overl
 
 
 def make_comparison(protected: OverloadTrial, unprotected: OverloadTrial | None = None) -> OverloadComparison:
-    scenario = OverloadScenario("too much", (), {"max_concurrent_statements": 4})
+    scenario = OverloadScenario("too much", ())
     return OverloadComparison(scenario, 130.0, unprotected or make_trial(make_results(3000, per_s=10)), protected)
 
 
@@ -71,12 +73,13 @@ def test_client_stats_separate_successes_rejections_and_failures() -> None:
     assert ClientStats.from_results([], BEGAN_MS, BEGAN_MS + 8000).p99_ms == 8000
 
 
-def test_baseline_is_taken_from_faster_trial() -> None:
-    fast, slow = (
-        make_trial(make_results(60)),
-        replace(make_trial(make_results(3000, per_s=10)), baseline=replace(NORMAL, p99_ms=300)),
-    )
-    assert make_comparison(fast, slow).baseline == make_comparison(slow, fast).baseline == NORMAL
+def test_unannounced_overload_requires_throughput_and_progress_but_not_latency() -> None:
+    scenario = OverloadScenario("too much", (), critical=SHORT_TRANSACTIONS)
+    slow = replace(make_trial(make_results(300)), others_tps=0.5)
+    comparison = replace(make_comparison(slow), scenario=scenario)
+    assert comparison.find_problems() == []
+    assert "no statement" in replace(comparison, protected=replace(slow, others_tps=0.0)).find_problems()[0]
+    assert "inconclusive" in replace(comparison, unprotected=slow).find_problems()[0]
 
 
 def test_comparison_evaluates_both_trials() -> None:
@@ -115,12 +118,12 @@ def routing_history(left_s: float, back_s: float, left: int = 1) -> ReadRoutingH
 
 
 def test_lagging_standby_must_be_excluded_and_readmitted_on_time() -> None:
-    assert routing_history(3, 23).find_problems() == []
+    assert routing_history(12, 23).find_problems() == []
     assert "never excluded" in routing_history(99, 99).find_problems()[0]
-    assert "excluded 9000 ms after" in routing_history(10, 23).find_problems()[0]
-    assert "before the delay" in routing_history(3, 21).find_problems()[0]
-    assert "not readmitted within" in routing_history(3, 99).find_problems()[0]
-    assert "excluded 4 times" in routing_history(3, 23, left=4).find_problems()[0]
+    assert "excluded 14000 ms after" in routing_history(15, 23).find_problems()[0]
+    assert "before the delay" in routing_history(12, 21).find_problems()[0]
+    assert "not readmitted within" in routing_history(12, 99).find_problems()[0]
+    assert "excluded 4 times" in routing_history(12, 23, left=4).find_problems()[0]
 
 
 def test_result_and_report_show_both_trials() -> None:
@@ -130,7 +133,7 @@ def test_result_and_report_show_both_trials() -> None:
     assert result.protected is not None
     assert (result.protected.critical.tps_ratio, result.protected.critical.p99_ratio) == (1.0, 2.0)
     assert result.unprotected.critical.tps_ratio == 0.25
-    assert result.protected.policy == {"max_concurrent_statements": 4}
+    assert result.protected.policy == CRITICAL_POLICY
     assert format_headline(result).startswith(
         "Critical clients kept 100% of their throughput with protection on, and 25%"
     )
@@ -146,26 +149,21 @@ def test_result_and_report_show_both_trials() -> None:
     assert 'id="throughput"' not in page
 
 
-def test_policy_reset_clears_every_setting() -> None:
-    policy = {"max_concurrent_statements": 4, "classes": {"critical": {"weight": 100}, "normal": {"weight": 5}}}
-    assert build_policy_reset(policy) == {
-        "max_concurrent_statements": None,
-        "classes": {"critical": None, "normal": None},
-    }
+def test_policies_name_at_most_the_critical_class() -> None:
+    for drill in OVERLOAD_DRILLS:
+        action = drill.steps[0].action
+        for scenario in action.scenarios if isinstance(action, CompareProtection) else (LAG_SCENARIO,):
+            assert scenario.protected_policy == ({} if drill.name == "unannounced-overload" else CRITICAL_POLICY)
 
 
-def test_every_scenario_defines_critical_class() -> None:
-    scenarios = [
-        step.action.scenario
-        for drill in OVERLOAD_DRILLS
-        for step in drill.steps
-        if isinstance(step.action, CompareProtection)
-    ]
-    assert len(scenarios) == len(OVERLOAD_DRILLS) - 1  # the read routing drill has only critical clients
-    for scenario in scenarios:
-        classes = scenario.protected_policy["classes"]
-        assert isinstance(classes, dict)
-        assert classes["critical"]["application_names"] == ["pay"]
+def test_partial_drill_has_its_own_name() -> None:
+    part = select_trials(OVERLOAD_DRILLS[0], "sorts", has_control=False)
+    assert (part.name, part.fault) == (
+        "unannounced-overload.sorts.no-control",
+        "80 clients that run a large sort in a transaction",
+    )
+    with pytest.raises(ConfigurationError, match="choose from scans, sorts, dropped-index"):
+        select_trials(OVERLOAD_DRILLS[0], "joins", has_control=True)
 
 
 @pytest.fixture
@@ -177,17 +175,24 @@ async def server(open_path: Path, bin_dir: Path) -> AsyncIterator[Server]:
     instance.kill()
 
 
-async def test_generator_applies_rate_and_timeout(server: Server) -> None:
-    steady = ClientGroup("steady", "SELECT %(account)s", clients=4, rate_per_s=100)
-    timed_out = ClientGroup("hurried", "SELECT pg_sleep(60)", clients=2, timeout_s=0.2)
-    async with spawn_generator(f"{server.dsn} password=x", [steady, timed_out], seed=1) as clients:
-        clients.start(2.0)
-        report = await clients.read_report()
-    assert report == GeneratorReport.from_dict(report.to_dict())
-    steady_results = report.results["steady"]
-    assert 100 <= len(steady_results) <= 201
-    assert {result.error for result in steady_results} <= {"", UNFINISHED}
-    assert {result.error for result in report.results["hurried"]} == {CLIENT_TIMEOUT, UNFINISHED}
+async def test_generator_applies_rate_timeout_and_transaction(server: Server) -> None:
+    groups = [
+        ClientGroup("steady", "SELECT %(account)s", clients=4, rate_per_s=100),
+        ClientGroup("hurried", "SELECT pg_sleep(60)", clients=2, timeout_s=0.2),
+        ClientGroup("explicit", "SAVEPOINT requires_transaction", clients=1, rate_per_s=10, in_transaction=True),
+    ]
+    async with spawn_generator(f"{server.dsn} password=x", groups, seed=1) as clients:
+        started_s = time.time()
+        clients.start()
+        while True:
+            await asyncio.sleep(1)
+            results = await clients.read_results()
+            outcomes = {name: {result.error for result in group} - {UNFINISHED} for name, group in results.items()}
+            if len(results["steady"]) >= 100 and all(outcomes.values()):
+                break
+        assert len(results["steady"]) <= 100 * (time.time() - started_s) + 1
+    assert outcomes == {"steady": {""}, "hurried": {CLIENT_TIMEOUT}, "explicit": {""}}
+    assert results["hurried"][-1].error == UNFINISHED
 
 
 def test_failed_logins_count_as_rejections() -> None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 # Codes that take the place of an SQLSTATE in a result.
 CLIENT_TIMEOUT = "client timeout"
 CONNECTION_LOST = "connection lost"
-UNFINISHED = "unfinished"  # still running when the load ended
+UNFINISHED = "unfinished"  # still running at the time of the report
 STALE = "stale"  # a read missed the client's own write
 
 REJECTION_CODES = frozenset({"53300", "53400", "57P03", CLIENT_TIMEOUT})
@@ -33,6 +33,8 @@ class ClientGroup:
     """Time after which a client abandons a statement and sends the next."""
     login_storm: bool = False
     """If true, each arrival is a new client that logs in, runs one query without a timeout, and stays connected."""
+    in_transaction: bool = False
+    """If true, BEGIN and COMMIT are sent as separate requests around the statement, as most drivers do."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -49,22 +51,20 @@ class StatementResult(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class GeneratorReport:
-    """Final output of a load generator."""
+    """Results of a load generator so far."""
 
     results: Mapping[str, Sequence[StatementResult]]
     """Results by client group name."""
-    loop_lag_ms: float
-    """99th percentile of the generator's event loop lag."""
     cpu_fraction: float
     """Fraction of one CPU that the generator used."""
 
     @classmethod
     def from_dict(cls, raw: Mapping[str, Any]) -> GeneratorReport:
         results = {name: [StatementResult(*fields) for fields in entries] for name, entries in raw["results"].items()}
-        return cls(results, raw["loop_lag_ms"], raw["cpu_fraction"])
+        return cls(results, raw["cpu_fraction"])
 
     def to_dict(self) -> dict[str, Any]:
-        return asdict(self)
+        return {"results": self.results, "cpu_fraction": self.cpu_fraction}
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 from holdfast.api.requests import send_request
 from holdfast.drill.errors import FaultInjectionError
@@ -17,15 +17,14 @@ from holdfast.drill.load.client_group import (
     REJECTION_CODES,
     ClientGroup,
     ClientStats,
-    GeneratorReport,
     StatementResult,
 )
 from holdfast.drill.overload import ramp_check
 from holdfast.drill.overload.cold_cache import clear_standby_caches
 from holdfast.drill.overload.cpu_affinity import get_available_cpus, isolate_server_cpu, read_idle_time_s
 from holdfast.drill.overload.dataset import PAYMENT_SQL, create_shop_tables
-from holdfast.drill.overload.generator_process import spawn_generator
-from holdfast.drill.overload.server_load import compute_peak_load, sample_server_load
+from holdfast.drill.overload.generator_process import GeneratorProcess, spawn_generator
+from holdfast.drill.overload.server_load import compute_peak_load, sample_server_load, terminate_leftovers
 from holdfast.drill.results.result import PeakServerLoad, RampResult
 from holdfast.drill.scenario import DrillAction, DrillContext
 from holdfast.model.errors import DcsUnavailableError
@@ -35,31 +34,35 @@ COMPARISON_KEY: Final = "comparison"
 """Key of the `OverloadComparison` in `DrillContext.saved`."""
 CRITICAL_APPLICATION: Final = "pay"
 """application_name of the critical clients."""
-CRITICAL_CLIENTS = 32
-BASELINE_LOAD_FRACTION = 0.3
-"""Load of the critical clients as a fraction of the measured capacity."""
 
-CAPACITY_S, BASELINE_S = 5.0, 10.0
-"""Durations of the capacity measurement, and of the baseline measurement before each trial."""
+CAPACITY_S, BASELINE_S = 4.0, 10.0
+"""Durations of the capacity measurement, and of the baseline measurement before the first trial."""
 LEAD_IN_S = 2.0
-"""Time between the baseline measurement and the start of the overload."""
+"""Time for which the critical clients run before the overload of each later trial."""
 SETTLE_S, MEASURE_S = 10.0, 8.0
 """Time allowed for the protection to take effect, and the length of the measurement that follows."""
+CONTROL_S = 4.0
+"""Length of the measurement without protection, and the time that a constant overload needs to build up before it."""
 WARM_UP_S = 0.5
 """Time excluded from capacity and baseline measurements while caches fill."""
 
 MIN_TPS_RATIO, MAX_P99_RATIO = 0.9, 3.0
 """Pass criteria for the critical clients with protection on, relative to the baseline."""
-MAX_GENERATOR_CPU_FRACTION = 0.8
-"""CPU usage above which the load generator, not the server, was the bottleneck."""
+TARGET_P99_RATIO = 5.0
+"""Goal for clients that the policy does not name. It is reported, but is not a pass criterion."""
 MAX_IDLE_FRACTION = 0.25
 """Idle time of the server's CPU above which the server was not the bottleneck of the capacity measurement."""
 
+CRITICAL_CLASS_POLICY: Final[Mapping[str, object]] = {
+    "classes": {"critical": {"application_names": [CRITICAL_APPLICATION]}}
+}
+"""The policy of all overload drills that have a critical class."""
 UNPROTECTED_POLICY: Final[Mapping[str, object]] = {
     "admission": False,
     "quarantine": "off",
     "breaker_failure_threshold": 0,
 }
+PAYMENTS: Final = ClientGroup(CRITICAL_APPLICATION, PAYMENT_SQL, clients=32, capacity_multiple=0.3)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +72,16 @@ class OverloadScenario:
     description: str
     client_groups: tuple[ClientGroup, ...]
     """A group named `CRITICAL_APPLICATION` consists of critical clients that log in during the overload."""
-    protected_policy: Mapping[str, object]
-    """Policy changes, in the format of `holdfast policy set`."""
-    critical_statement: str = PAYMENT_SQL
+    name: str = ""
+    """Name that selects one of several scenarios of a drill."""
+    critical: ClientGroup = PAYMENTS
+    """The clients whose throughput and latency are measured."""
+    prepare: tuple[DrillAction, ...] = ()
+    """Actions before each trial."""
     faults: tuple[DrillAction, ...] = ()
     """Faults injected at the start of the overload."""
+    head_start_s: float = 0.0
+    """Time for which the client groups run before the faults."""
     max_failovers: int = 0
     """Failovers allowed with protection on."""
     bypass_proxy: bool = False
@@ -81,10 +89,25 @@ class OverloadScenario:
     unprotected_policy: Mapping[str, object] = field(default_factory=lambda: UNPROTECTED_POLICY)
     unit: str = "payments"
     """Name of the critical clients' unit of work in reports."""
-    duration_s: float = SETTLE_S + MEASURE_S
-    """Duration of the overload. The first `SETTLE_S` are excluded from the steady-state statistics."""
+    is_transient: bool = False
+    """If true, the overload may subside by itself, so the control is not measured before `SETTLE_S` either."""
     is_peak: bool = False
-    """If true, the load starts before the faults, standby caches are cold, and a third trial tests the ramp alone."""
+    """If true, standby caches are cold, and a third trial tests the ramp."""
+
+    @property
+    def is_unannounced(self) -> bool:
+        """True if the policy does not name the measured clients."""
+        return self.critical.name != CRITICAL_APPLICATION
+
+    @property
+    def protected_policy(self) -> Mapping[str, object]:
+        """Policy changes, in the format of `holdfast policy set`."""
+        return {} if self.is_unannounced else CRITICAL_CLASS_POLICY
+
+    def get_window_s(self, *, protected: bool) -> tuple[float, float]:
+        """Return the start and the end of a trial's measurement, relative to the start of the overload."""
+        from_s = SETTLE_S if protected or self.is_transient else CONTROL_S
+        return from_s, from_s + (MEASURE_S if protected else CONTROL_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,17 +115,44 @@ class OverloadTrial:
     """Measurements of the critical clients in one trial. Times are Unix milliseconds."""
 
     steady_stats: ClientStats
-    """Statistics from `SETTLE_S` after the start of the overload."""
+    """Statistics in the window of the measurement."""
     overall_stats: ClientStats
     """Statistics from the start of the overload."""
     failovers: int
     started_ms: float
     results: Sequence[StatementResult]
     baseline: ClientStats
-    """Statistics immediately before the overload."""
+    """Statistics before the first overload of the drill."""
     servers: PeakServerLoad | None = None
     others_tps: float | None = None
-    """Throughput of the other client groups during the overload."""
+    """Throughput of the other client groups in the window of the measurement."""
+
+    @property
+    def ratios(self) -> tuple[float, float]:
+        """The critical clients' throughput and p99 latency relative to the baseline."""
+        return self.steady_stats.tps / self.baseline.tps, self.steady_stats.p99_ms / self.baseline.p99_ms
+
+
+def check_protected_trial(scenario: OverloadScenario, trial: OverloadTrial) -> list[str]:
+    """Return the pass criteria that a trial with protection on violates."""
+    (ratio, p99_ratio), overall, problems = trial.ratios, trial.overall_stats, []
+    if ratio < MIN_TPS_RATIO:
+        problems.append(f"critical clients kept {ratio:.0%} of their throughput (minimum 90%)")
+    if p99_ratio > MAX_P99_RATIO and not scenario.is_unannounced:
+        problems.append(f"the p99 latency of critical clients was {p99_ratio:.1f} times normal")
+    if scenario.is_unannounced and not trial.others_tps:
+        problems.append("the offender completed no statement")
+    if overall.refused:
+        problems.append(f"{overall.refused} statements of critical clients were rejected")
+    if overall.failed and not scenario.max_failovers:
+        problems.append(f"{overall.failed} statements of critical clients failed")
+    if overall.stale:
+        problems.append(f"{overall.stale} reads were stale")
+    if trial.failovers > scenario.max_failovers:
+        problems.append(f"the cluster failed over {trial.failovers} times")
+    if trial.servers is not None and trial.servers.is_full:
+        problems.append(str(trial.servers))
+    return [f"with protection on, {problem}" for problem in problems]
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,63 +161,58 @@ class OverloadComparison:
 
     scenario: OverloadScenario
     capacity_tps: float | None
-    """None if the critical clients run closed-loop."""
+    """None if the load does not depend on it."""
     unprotected: OverloadTrial
     protected: OverloadTrial
     ramp: RampResult | None = None
 
-    @property
-    def baseline(self) -> ClientStats:
-        """The baseline with the lower p99 latency, since the first trial may have affected the second."""
-        return min(self.unprotected.baseline, self.protected.baseline, key=lambda stats: stats.p99_ms)
-
-    def ratios(self, trial: OverloadTrial) -> tuple[float, float]:
-        """Return the critical clients' throughput and p99 latency relative to the baseline."""
-        return trial.steady_stats.tps / self.baseline.tps, trial.steady_stats.p99_ms / self.baseline.p99_ms
-
     def find_problems(self) -> list[str]:
         """Return the violated pass criteria. A scenario that does no harm without protection is also a failure."""
-        ratio, p99_ratio = self.ratios(self.protected)
-        problems = []
-        if ratio < MIN_TPS_RATIO:
-            problems.append(f"with protection on, critical clients kept {ratio:.0%} of their throughput (minimum 90%)")
-        if p99_ratio > MAX_P99_RATIO:
-            problems.append(f"with protection on, the p99 latency of critical clients was {p99_ratio:.1f} times normal")
-        overall = self.protected.overall_stats
-        if overall.refused:
-            problems.append(f"with protection on, {overall.refused} statements of critical clients were rejected")
-        if overall.failed and not self.scenario.max_failovers:
-            problems.append(f"with protection on, {overall.failed} statements of critical clients failed")
-        if overall.stale:
-            problems.append(f"with protection on, {overall.stale} reads were stale")
-        if self.protected.failovers > self.scenario.max_failovers:
-            problems.append(f"with protection on, the cluster failed over {self.protected.failovers} times")
-        if self.protected.servers is not None and self.protected.servers.is_full:
-            problems.append(f"with protection on, {self.protected.servers}")
+        problems = check_protected_trial(self.scenario, self.protected)
         problems += ramp_check.check_ramp(self.ramp) if self.ramp is not None else []
-        ratio, p99_ratio = self.ratios(self.unprotected)
-        off = self.unprotected.overall_stats
-        if ratio >= MIN_TPS_RATIO and p99_ratio <= MAX_P99_RATIO and not off.refused and not off.stale:
+        (ratio, p99_ratio), off = self.unprotected.ratios, self.unprotected.overall_stats
+        is_slow = p99_ratio > MAX_P99_RATIO and not self.scenario.is_unannounced
+        if ratio >= MIN_TPS_RATIO and not is_slow and not off.refused and not off.stale:
             problems.append("the scenario caused no overload with protection off, so the run is inconclusive")
         return problems
 
 
 @dataclass(frozen=True, slots=True)
 class CompareProtection(DrillAction):
-    """Action that measures capacity, then runs the scenario with protection off and on."""
+    """Action that runs scenarios with protection on, and then off as a control. They have the same critical clients.
 
-    scenario: OverloadScenario
+    The protected trials come first, so that the proxies have not seen the overload before.
+    """
+
+    scenarios: tuple[OverloadScenario, ...]
+    has_control: bool = True
 
     @property
     def description(self) -> str:
-        return self.scenario.description
+        return "; then ".join(scenario.description for scenario in self.scenarios)
 
     async def perform(self, context: DrillContext) -> None:
-        comparison = await OverloadMeasurement(context, self.scenario).run()
-        context.save(COMPARISON_KEY, comparison)
+        await create_shop_tables(context.cluster.write_dsn, context.workload.schema)
+        measurement, comparisons = OverloadMeasurement(context), []
+        context.cleanups.append(lambda: apply_policy(context, {}))
+        async with measurement.keep_primary_pinned():
+            await measurement.measure_capacity(self.scenarios[0])
+            trials = [await measurement.run_trial(scenario, protected=True) for scenario in self.scenarios]
+            for scenario, protected in zip(self.scenarios, trials, strict=True):
+                problems = check_protected_trial(scenario, protected)
+                if self.has_control:
+                    ramp = await measurement.measure_ramp(scenario) if scenario.is_peak else None
+                    control = await measurement.run_trial(scenario, protected=False)
+                    comparisons.append(OverloadComparison(scenario, measurement.capacity_tps, control, protected, ramp))
+                    problems = comparisons[-1].find_problems()
+                for problem in problems:
+                    context.record_problem(f"{scenario.name}: {problem}" if scenario.name else problem)
+        context.save(COMPARISON_KEY, max(comparisons, key=_rank_by_harm, default=None))
         context.saved.pop("fault_at_ms", None)  # measure from the start of the load, not from a later fault
-        for problem in comparison.find_problems():
-            context.record_problem(problem)
+
+
+def _rank_by_harm(comparison: OverloadComparison) -> tuple[bool, float]:
+    return bool(comparison.find_problems()), comparison.protected.ratios[1]
 
 
 @dataclass(slots=True)
@@ -175,156 +220,155 @@ class OverloadMeasurement:
     """State of one run of `CompareProtection`."""
 
     context: DrillContext
-    scenario: OverloadScenario
+    capacity_tps: float | None = None
+    _baseline: ClientStats | None = None
     _pinned: tuple[str, int] | None = None
-    _capacity: float = 0.0
-
-    async def run(self) -> OverloadComparison:
-        """Run all trials. Raises `FaultInjectionError` if the measurement is invalid."""
-        context = self.context
-        await create_shop_tables(context.cluster.write_dsn, context.workload.schema)
-        context.cleanups.append(self._reset_policy)
-        async with self._keep_primary_pinned():
-            await self._reset_policy()  # lets the proxies learn the baseline concurrency
-            context.report_progress("measuring server capacity")
-            self._capacity = await self._measure_capacity_tps()
-            context.record_evidence(f"capacity: {self._capacity:.0f} payments per second")
-            critical = self._resolve_group(replace(self._critical_group, capacity_multiple=BASELINE_LOAD_FRACTION))
-            unprotected = await self._run_trial(critical, protected=False)
-            protected = await self._run_trial(critical, protected=True)
-            ramp = await self._measure_ramp(critical) if self.scenario.is_peak else None
-        return OverloadComparison(self.scenario, self._capacity, unprotected, protected, ramp)
-
-    @property
-    def _critical_group(self) -> ClientGroup:
-        return ClientGroup(CRITICAL_APPLICATION, self.scenario.critical_statement, CRITICAL_CLIENTS)
 
     def _resolve_group(self, group: ClientGroup) -> ClientGroup:
-        rate_per_s = group.rate_per_s + group.capacity_multiple * self._capacity
+        rate_per_s = group.rate_per_s + group.capacity_multiple * (self.capacity_tps or 0.0)
         return replace(
             group, statement=group.statement.replace("{shop}", self.context.workload.schema), rate_per_s=rate_per_s
         )
 
-    async def _measure_capacity_tps(self) -> float:
-        """Measure closed-loop throughput. Raises `FaultInjectionError` if the server was not the bottleneck."""
-        core = min(get_available_cpus())
-        before_s, started_s = read_idle_time_s(core), time.monotonic()
-        results = await self._run_group(self._resolve_group(self._critical_group), CAPACITY_S)
-        idle_share = (read_idle_time_s(core) - before_s - (time.monotonic() - started_s - CAPACITY_S)) / CAPACITY_S
-        if idle_share > MAX_IDLE_FRACTION:
+    def _report(self, message: str) -> None:
+        self.context.report_progress(message)
+        self.context.record_evidence(message)
+
+    async def measure_capacity(self, scenario: OverloadScenario) -> None:
+        """Measure closed-loop throughput if the load depends on it.
+
+        Raises `FaultInjectionError` if the server was not the bottleneck.
+        """
+        if not scenario.critical.capacity_multiple:
+            return
+        await apply_policy(self.context, scenario.protected_policy)
+        core, group = min(get_available_cpus()), self._resolve_group(scenario.critical)
+        async with spawn_generator(self.context.cluster.write_dsn, [group], seed=1) as clients:
+            clients.start()
+            await asyncio.sleep(WARM_UP_S)
+            idle_s, from_ms = read_idle_time_s(core), _now_ms()
+            await asyncio.sleep(CAPACITY_S)
+            idle_s, to_ms = read_idle_time_s(core) - idle_s, _now_ms()
+            results = (await clients.read_results())[group.name]
+        if (idle_share := 1000 * idle_s / (to_ms - from_ms)) > MAX_IDLE_FRACTION:
             raise FaultInjectionError(
                 f"the server's CPU was idle {idle_share:.0%} of the time, so the server is not the bottleneck"
             )
-        ends_ms = results[-1].at_ms
-        return ClientStats.from_results(results, ends_ms - 1000 * (CAPACITY_S - WARM_UP_S), ends_ms).tps
+        self.capacity_tps = ClientStats.from_results(results, from_ms, to_ms).tps
+        self._report(f"capacity: {self.capacity_tps:.0f} {scenario.unit} per second")
 
-    async def _run_group(self, group: ClientGroup, duration_s: float) -> Sequence[StatementResult]:
-        async with spawn_generator(self.context.cluster.write_dsn, [group], seed=1) as clients:
-            clients.start(duration_s)
-            report = await clients.read_report()
-        return _validate_report(report)[group.name]
-
-    async def _prepare(self) -> int:
-        """Reset the policy, wait until the cluster is healthy, and return its epoch."""
-        await self._reset_policy()
+    async def _prepare(self, scenario: OverloadScenario, policy: Mapping[str, object]) -> int:
+        """Wait until the cluster is healthy, apply the policy, and return the cluster's epoch."""
         if not await self.context.cluster.wait_until_healthy(60.0):
             raise FaultInjectionError("the cluster did not become healthy within 60 s after the overload")
-        if self.scenario.is_peak:
+        if scenario.is_peak:
             await clear_standby_caches(self.context)
+        await self._perform(scenario.prepare)
+        await apply_policy(self.context, policy)
         return (await self.context.read_cluster_state()).epoch
 
-    async def _inject_faults(self) -> None:
-        for fault in self.scenario.faults:
-            await fault.perform(self.context)
-            self.context.record_evidence(await fault.verify(self.context))
+    async def _perform(self, actions: Sequence[DrillAction]) -> None:
+        for action in actions:
+            await action.perform(self.context)
+            self.context.record_evidence(await action.verify(self.context))
 
-    async def _run_trial(self, critical: ClientGroup, *, protected: bool) -> OverloadTrial:
-        context, scenario, epoch = self.context, self.scenario, await self._prepare()
-        async with AsyncExitStack() as stack:
-            dsn = context.cluster.write_dsn
-            critical_generator = await stack.enter_async_context(spawn_generator(dsn, [critical], seed=2))
-            groups = [self._resolve_group(group) for group in scenario.client_groups]
-            others_dsn = await self._direct_primary_dsn() if scenario.bypass_proxy and not protected else dsn
-            others = await stack.enter_async_context(spawn_generator(others_dsn, groups, seed=3, idle_priority=True))
-            samples = await stack.enter_async_context(
-                sample_server_load(context, [item.name for item in (critical, *groups)])
-            )
-            context.report_progress("measuring the baseline of the critical clients")
-            critical_generator.start(BASELINE_S + LEAD_IN_S + scenario.duration_s)
-            baseline_ms = time.time() * 1000
-            await asyncio.sleep(BASELINE_S)
-            await self._apply_policy(protected=protected)
-            ahead_s = LEAD_IN_S if scenario.is_peak else 0.0
-            await asyncio.sleep(LEAD_IN_S - ahead_s)
-            others.start(ahead_s + scenario.duration_s)
-            await asyncio.sleep(ahead_s)
+    async def run_trial(self, scenario: OverloadScenario, *, protected: bool) -> OverloadTrial:
+        """Run one trial; the first also measures the baseline. Raises `FaultInjectionError` if it is invalid."""
+        context, dsn = self.context, self.context.cluster.write_dsn
+        epoch = await self._prepare(scenario, scenario.protected_policy if protected else scenario.unprotected_policy)
+        critical, *groups = map(self._resolve_group, (scenario.critical, *scenario.client_groups))
+        names, (from_s, to_s) = (
+            [group.name for group in (critical, *groups)],
+            scenario.get_window_s(protected=protected),
+        )
+        others_dsn = await self._direct_primary_dsn() if scenario.bypass_proxy and not protected else dsn
+        async with (
+            spawn_generator(dsn, [critical], seed=2) as clients,
+            spawn_generator(others_dsn, groups, seed=3, idle_priority=True) as others,
+            sample_server_load(context, names) as samples,
+        ):
+            await self._start_critical_clients(scenario, clients)
+            others.start()
+            await asyncio.sleep(scenario.head_start_s)
             context.report_progress(f"{scenario.description}, with protection {'on' if protected else 'off'}")
-            started_ms = time.time() * 1000
-            await self._inject_faults()
-            results = _validate_report(await critical_generator.read_report())[critical.name]
-            other = dict(_validate_report(await others.read_report()))
-        for group in groups:
-            if group.login_storm and (connected := len(other[group.name])) < group.clients:
-                raise FaultInjectionError(
-                    f"the load generator opened only {connected} of {group.clients} connections in time"
-                )
-        measure_from_ms, ends_ms = started_ms + 1000 * SETTLE_S, started_ms + 1000 * scenario.duration_s
-        stats, overall = (
-            ClientStats.from_results(results, measure_from_ms, ends_ms),
-            ClientStats.from_results(results, started_ms, ends_ms),
-        )
-        baseline = ClientStats.from_results(results, baseline_ms + 1000 * WARM_UP_S, baseline_ms + 1000 * BASELINE_S)
+            started_ms = _now_ms()
+            await self._perform(scenario.faults)
+            await asyncio.sleep(to_s - (_now_ms() - started_ms) / 1000)
+            results = (await clients.read_results())[critical.name]
+            ends_ms, other = _now_ms(), dict(await others.read_results())
+        await terminate_leftovers(context, names)
+        _check_delivery(groups, other)
+        from_ms = started_ms + 1000 * from_s
+        overall = ClientStats.from_results(results, started_ms, ends_ms)
         if logins := other.pop(CRITICAL_APPLICATION, ()):
-            overall = add_failed_logins(overall, logins)
-            longest_ms = max(login.duration_ms for login in logins)
-            context.record_evidence(
-                f"logins of critical clients: {_format_outcomes(logins)}, within {longest_ms / 1000:.1f} s"
-            )
-        others_tps = round(ClientStats.from_results([*chain(*other.values())], started_ms, ends_ms).tps, 1)
-        context.record_evidence(f"baseline: {_format_stats(baseline)}")
-        context.record_evidence(
-            f"protection {'on' if protected else 'off'}: {_format_stats(stats)}, {overall.refused} rejected, "
-            f"{overall.failed} failed"
+            overall, longest_s = add_failed_logins(overall, logins), max(login.duration_ms for login in logins) / 1000
+            self._report(f"logins of critical clients: {_format_outcomes(logins)}, within {longest_s:.1f} s")
+        assert self._baseline is not None
+        trial = OverloadTrial(
+            ClientStats.from_results(results, from_ms, ends_ms),
+            overall,
+            await self._count_failovers(epoch),
+            started_ms,
+            results,
+            self._baseline,
+            compute_peak_load([sample for sample in samples if sample.at_ms >= started_ms]),
+            round(ClientStats.from_results([*chain(*other.values())], from_ms, ends_ms).tps, 1),
         )
-        context.record_evidence(str(servers := compute_peak_load([s for s in samples if s.at_ms >= started_ms])))
-        for name, group_results in other.items():
-            context.record_evidence(f"{name}: {_format_outcomes(group_results)}")
-        return OverloadTrial(
-            stats, overall, await self._count_failovers(epoch), started_ms, results, baseline, servers, others_tps
-        )
+        self._report(_format_trial(scenario, trial, protected=protected))
+        self._report(f"other clients: {trial.others_tps}/s; in all, {_format_outcomes([*chain(*other.values())])}")
+        self._report(str(trial.servers))
+        return trial
 
-    async def _measure_ramp(self, critical: ClientGroup) -> RampResult:
-        """Run a trial with closed-loop clients and no concurrency limit, since a low limit would hide the ramp."""
-        context, epoch = self.context, await self._prepare()
-        await send_request(
-            context.namespace_cluster, "/policy", {"classes": {"critical": {"application_names": [critical.name]}}}
-        )
+    async def _start_critical_clients(self, scenario: OverloadScenario, clients: GeneratorProcess) -> None:
+        """Run the critical clients alone, long enough for a baseline if there is none yet."""
+        clients.start()
+        from_ms = _now_ms() + 1000 * WARM_UP_S
+        await asyncio.sleep(BASELINE_S if self._baseline is None else LEAD_IN_S)
+        if self._baseline is None:
+            to_ms = _now_ms()
+            results = (await clients.read_results())[scenario.critical.name]
+            self._baseline = ClientStats.from_results(results, from_ms, to_ms)
+            self._report(f"baseline: {_format_stats(self._baseline, scenario.unit)}")
+            rate_per_s = self._resolve_group(scenario.critical).rate_per_s
+            if self._baseline.tps < MIN_TPS_RATIO * rate_per_s:
+                raise FaultInjectionError(
+                    f"this machine is too busy for {rate_per_s:.0f} {scenario.unit} per second without an overload"
+                )
+
+    async def measure_ramp(self, scenario: OverloadScenario) -> RampResult:
+        """Run a trial with closed-loop clients, which keep the new primary at the ramp's limit."""
+        context, epoch = self.context, await self._prepare(scenario, scenario.protected_policy)
         groups = [
-            critical,
-            *(self._resolve_group(replace(group, capacity_multiple=0)) for group in self.scenario.client_groups),
+            self._resolve_group(scenario.critical),
+            *(self._resolve_group(replace(group, capacity_multiple=0)) for group in scenario.client_groups),
         ]
+        names = [group.name for group in groups]
         async with (
             spawn_generator(context.cluster.write_dsn, groups, seed=4) as clients,
-            sample_server_load(context, [group.name for group in groups], ramp_check.FAST_POLL_INTERVAL_S) as samples,
+            sample_server_load(context, names, ramp_check.FAST_POLL_INTERVAL_S) as samples,
         ):
-            context.report_progress("running at full load with no concurrency limit except the ramp")
-            clients.start(ramp_check.PEAK_S + ramp_check.RECOVERY_TIMEOUT_S)
+            context.report_progress("running at full load to test the ramp")
+            clients.start()
             await asyncio.sleep(ramp_check.PEAK_S)
-            context.report_progress(f"{self.scenario.description}, then waiting a minute for throughput to recover")
-            failure_ms = time.time() * 1000
-            await self._inject_faults()
-            results = _validate_report(await clients.read_report())
+            context.report_progress(f"{scenario.description}, then waiting for throughput to recover")
+            failure_ms = _now_ms()
+            await self._perform(scenario.faults)
+            while True:
+                await asyncio.sleep(ramp_check.STEADY_S)
+                results, events = await clients.read_results(), await context.cluster.events()
+                peak_tps, recovery_ms = ramp_check.measure_recovery(chain(*results.values()), failure_ms)
+                has_ended = any(event.kind == "ramp.ended" and event.at_ms > failure_ms for event in events)
+                if (recovery_ms and has_ended) or _now_ms() > failure_ms + 1000 * ramp_check.RECOVERY_TIMEOUT_S:
+                    break
+        await terminate_leftovers(context, names)
         leader = (await context.read_cluster_state()).committed.leader.node
-        peak_tps, recovery_ms = ramp_check.measure_recovery(chain(*results.values()), failure_ms)
-        for group in groups:
-            context.record_evidence(f"{group.name}: {_format_outcomes(results[group.name])}")
+        for name in names:
+            context.record_evidence(f"{name}: {_format_outcomes(results[name])}")
         return RampResult(
-            steps=ramp_check.build_ramp_steps(
-                await context.cluster.events(), [sample for sample in samples if sample.node == leader], failure_ms
-            ),
+            steps=ramp_check.build_ramp_steps(events, [s for s in samples if s.node == leader], failure_ms),
             peak_tps=peak_tps,
             recovery_ms=recovery_ms,
-            critical_refused=sum(result.error in REJECTION_CODES for result in results[critical.name]),
+            critical_refused=sum(result.error in REJECTION_CODES for result in results[scenario.critical.name]),
             failovers=await self._count_failovers(epoch),
             servers=compute_peak_load(samples),
         )
@@ -338,17 +382,6 @@ class OverloadMeasurement:
     async def _count_failovers(self, epoch: int) -> int:
         events = await self.context.cluster.events()
         return len({event.epoch for event in events if event.kind == "epoch.serving" and event.epoch > epoch})
-
-    async def _apply_policy(self, *, protected: bool) -> None:
-        if protected:
-            changes = {**dict.fromkeys(UNPROTECTED_POLICY), **self.scenario.protected_policy}
-        else:
-            changes = {**build_policy_reset(self.scenario.protected_policy), **UNPROTECTED_POLICY}
-        await send_request(self.context.namespace_cluster, "/policy", changes)
-
-    async def _reset_policy(self) -> None:
-        reset = {**build_policy_reset(self.scenario.protected_policy), **dict.fromkeys(UNPROTECTED_POLICY)}
-        await send_request(self.context.namespace_cluster, "/policy", reset)
 
     async def _pin_primary(self) -> int:
         """Give the current primary's PostgreSQL a dedicated CPU and return its PID. Raises `FaultInjectionError`."""
@@ -364,7 +397,7 @@ class OverloadMeasurement:
         return postmaster.pid
 
     @asynccontextmanager
-    async def _keep_primary_pinned(self) -> AsyncIterator[None]:
+    async def keep_primary_pinned(self) -> AsyncIterator[None]:
         """Keep the current primary on a dedicated CPU across failovers."""
 
         async def keep() -> None:
@@ -387,22 +420,34 @@ def add_failed_logins(stats: ClientStats, logins: Sequence[StatementResult]) -> 
     return replace(stats, refused=stats.refused + sum(bool(login.error) for login in logins))
 
 
-def build_policy_reset(protection: Mapping[str, object]) -> dict[str, Any]:
-    """Return the policy changes that undo `protection`."""
-    classes = protection.get("classes")
-    names = classes if isinstance(classes, Mapping) else {}
-    return {**dict.fromkeys(protection), **({"classes": dict.fromkeys(names)} if names else {})}
+async def apply_policy(context: DrillContext, changes: Mapping[str, object]) -> None:
+    """Apply `changes`, and reset everything else that an overload drill sets."""
+    defaults = {**dict.fromkeys([*UNPROTECTED_POLICY, "max_read_lag_ms"]), "classes": {"critical": None}}
+    await send_request(context.namespace_cluster, "/policy", {**defaults, **changes})
 
 
-def _validate_report(report: GeneratorReport) -> Mapping[str, Sequence[StatementResult]]:
-    """Return the results. Raises `FaultInjectionError` if the generator was the bottleneck."""
-    if report.cpu_fraction > MAX_GENERATOR_CPU_FRACTION:
-        raise FaultInjectionError(f"the load generator used {report.cpu_fraction:.0%} of a CPU and was the bottleneck")
-    return report.results
+def _check_delivery(groups: Sequence[ClientGroup], results: Mapping[str, Sequence[StatementResult]]) -> None:
+    for group in groups:
+        if group.login_storm and (opened := len(results[group.name])) < group.clients:
+            raise FaultInjectionError(f"the load generator opened only {opened} of {group.clients} connections in time")
 
 
-def _format_stats(stats: ClientStats) -> str:
-    return f"{stats.tps:.0f} payments/s, median {stats.p50_ms:.1f} ms, 99th percentile {stats.p99_ms:.1f} ms"
+def _now_ms() -> float:
+    return time.time() * 1000
+
+
+def _format_trial(scenario: OverloadScenario, trial: OverloadTrial, *, protected: bool) -> str:
+    (ratio, p99_ratio), overall = trial.ratios, trial.overall_stats
+    target = f" (target {TARGET_P99_RATIO:g})" if protected and scenario.is_unannounced else ""
+    return (
+        f"{scenario.name} protection {'on' if protected else 'off'}: {ratio:.0%} of normal throughput, p99 "
+        f"{p99_ratio:.1f} times normal{target}; {_format_stats(trial.steady_stats, scenario.unit)}, "
+        f"{overall.refused} rejected, {overall.failed} failed, {trial.failovers} failovers"
+    ).lstrip()
+
+
+def _format_stats(stats: ClientStats, unit: str) -> str:
+    return f"{stats.tps:.0f} {unit}/s, median {stats.p50_ms:.1f} ms, 99th percentile {stats.p99_ms:.1f} ms"
 
 
 def _format_outcomes(results: Sequence[StatementResult]) -> str:

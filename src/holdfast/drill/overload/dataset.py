@@ -27,6 +27,17 @@ ANALYTICS_SQL = (
 MEMORY_HOG_SQL = "SELECT length(string_agg(repeat('x', 1000), '')) FROM (SELECT generate_series(1, 1000000)) AS many"
 """Query that allocates 1 GB, PostgreSQL's limit for one value, within seconds."""
 
+SHORT_SQL = "UPDATE {shop}.balances SET balance = balance + 1 WHERE account = %(account)s RETURNING balance"
+"""Update of one row by its primary key."""
+SORT_SQL = "SELECT note FROM {shop}.movements ORDER BY note OFFSET 250000 + %(account)s LIMIT 1"
+"""Sort of the whole table, which does not fit in the default work_mem."""
+LOOKUP_SQL = (
+    "SELECT max(note) FROM {shop}.movements WHERE note = md5(%(account)s::text) || md5((%(account)s + 1)::text)"
+)
+"""Query for one row, which scans the table without the index of `CREATE_INDEX_SQL`."""
+CREATE_INDEX_SQL = "CREATE INDEX IF NOT EXISTS movements_note ON {shop}.movements USING hash (note)"
+DROP_INDEX_SQL = "DROP INDEX {shop}.movements_note"
+
 SALE_SQL = (
     "WITH sold AS (UPDATE {shop}.stock SET left_over = left_over - 1 WHERE item = %(account)s %% 10 RETURNING item) "
     "INSERT INTO {shop}.movements (account, amount, note) SELECT %(account)s, item, 'sold' FROM sold"
@@ -52,6 +63,8 @@ async def create_shop_tables(dsn: str, schema: str) -> None:
         sql.SQL("CREATE INDEX ON {}.movements (account)"),
         sql.SQL("CREATE TABLE {}.stock (item int PRIMARY KEY, left_over int NOT NULL)"),
         sql.SQL("INSERT INTO {}.stock SELECT item, 0 FROM generate_series(0, 9) AS item"),
+        sql.SQL("CREATE TABLE {}.balances (account int PRIMARY KEY, balance int NOT NULL)"),
+        sql.SQL("INSERT INTO {0}.balances SELECT DISTINCT account, 0 FROM {0}.movements"),
         sql.SQL("VACUUM ANALYZE {}.movements"),
     )
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:

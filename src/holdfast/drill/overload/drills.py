@@ -2,63 +2,82 @@
 
 from __future__ import annotations
 
-from typing import Final
+from dataclasses import replace
+from functools import partial
 
 from holdfast.drill.faults.machines import CrashPostgres
 from holdfast.drill.load.client_group import ClientGroup
 from holdfast.drill.overload import dataset
-from holdfast.drill.overload.compare import CompareProtection, OverloadScenario
-from holdfast.drill.overload.faults import ContendForCpu, LimitMemory
+from holdfast.drill.overload.compare import LEAD_IN_S, PAYMENTS, CompareProtection, OverloadScenario
+from holdfast.drill.overload.faults import ChangeSchema, ContendForCpu, LimitMemory
 from holdfast.drill.overload.lag import REPLICA_LAG
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
+from holdfast.model.errors import ConfigurationError
 
 VERIFICATION_LOAD = WorkloadSpec(writers=2, readers=0, primary_readers=1, long_writers=0, idle=10, rate_per_s=10)
 """Light workload that only verifies that no acknowledged write is lost."""
 EXPECT_OVERLOAD = Expectation(failover=None, target_stall_ms=10_000, max_stall_ms=60_000)
 SINGLE_CORE_PARAMETERS = (("max_parallel_workers_per_gather", "0"),)
 
-CRITICAL_CLASS: Final = {"application_names": ["pay"]}
-MAX_CONCURRENCY = 3
-"""Concurrent statements that one CPU handles without long queues."""
-MAX_YIELD_MS = 1000
-"""Time for which other classes yield to critical clients.
-
-On one CPU, any other statement doubles a payment's latency.
-"""
-CRITICAL_FIRST_POLICY: Final = {
-    "max_concurrent_statements": MAX_CONCURRENCY,
-    "classes": {
-        "critical": {**CRITICAL_CLASS, "weight": 100},
-        "normal": {"weight": 5, "max_concurrency_percent": 30, "max_yield_ms": MAX_YIELD_MS},
-    },
-}
-"""Policy that gives critical clients priority and reserves concurrency for them."""
+SHORT_TRANSACTIONS = ClientGroup("shop", dataset.SHORT_SQL, clients=16, rate_per_s=200, in_transaction=True)
 
 
-def make_overload_drill(
-    name: str, title: str, proves: str, scenario_id: str, overload_scenario: OverloadScenario
-) -> Drill:
+def make_overload_drill(name: str, title: str, proves: str, scenario_id: str, *scenarios: OverloadScenario) -> Drill:
     return Drill(
         name,
         title,
         proves,
-        steps=(DrillStep(CompareProtection(overload_scenario)),),
+        steps=(DrillStep(CompareProtection(scenarios)),),
         expect=EXPECT_OVERLOAD,
         load=VERIFICATION_LOAD,
-        parameters=SINGLE_CORE_PARAMETERS,
+        parameters=() if scenarios[0].is_unannounced else SINGLE_CORE_PARAMETERS,
         pooling="transaction",
         observe_s=0.0,
         scenarios=(scenario_id,),
     )
 
 
-def build_serial_policy(*names: str) -> dict[str, object]:
-    """Return a policy that runs these applications in the background class, one statement at a time."""
-    background = {"application_names": [*names], "max_concurrent_statements": 1, "max_yield_ms": MAX_YIELD_MS}
-    return {"classes": {"critical": CRITICAL_CLASS, "background": background}}
+def select_trials(drill: Drill, offender: str | None, *, has_control: bool) -> Drill:
+    """Return part of an overload drill, under a name of its own. Raises `ConfigurationError` if it has none."""
+    action = drill.steps[0].action
+    if not isinstance(action, CompareProtection):
+        raise ConfigurationError(f"{drill.name} has no trials to select: omit --offender and --no-control")
+    scenarios = tuple(scenario for scenario in action.scenarios if offender in (None, scenario.name))
+    if not scenarios:
+        names = ", ".join(scenario.name for scenario in action.scenarios)
+        hint = f"choose from {names}" if names else "omit --offender"
+        raise ConfigurationError(f"{drill.name} has no offender {offender!r}: {hint}")
+    name = ".".join(filter(None, (drill.name, offender, "" if has_control else "no-control")))
+    return replace(drill, name=name, steps=(DrillStep(CompareProtection(scenarios, has_control)),))
 
+
+_make_offender = partial(OverloadScenario, critical=SHORT_TRANSACTIONS, unit="transactions")
 
 OVERLOAD_DRILLS = (
+    make_overload_drill(
+        "unannounced-overload",
+        "Three kinds of expensive statements overload a server that has the default policy",
+        "short transactions of the same user and application keep their throughput, and the offender still progresses",
+        "B2",
+        _make_offender(
+            "80 clients that run an unindexed scan",
+            (ClientGroup("shop", dataset.SEQ_SCAN_SQL, clients=80),),
+            name="scans",
+        ),
+        _make_offender(
+            "80 clients that run a large sort in a transaction",
+            (ClientGroup("shop", dataset.SORT_SQL, clients=80, in_transaction=True),),
+            name="sorts",
+        ),
+        _make_offender(
+            "80 clients whose cheap query loses its index",
+            (ClientGroup("shop", dataset.LOOKUP_SQL, clients=80, rate_per_s=100),),
+            name="dropped-index",
+            prepare=(ChangeSchema(dataset.CREATE_INDEX_SQL),),
+            faults=(ChangeSchema(dataset.DROP_INDEX_SQL),),
+            head_start_s=3.0,
+        ),
+    ),
     make_overload_drill(
         "slow-query",
         "An unindexed query arrives 100 times per second",
@@ -67,7 +86,6 @@ OVERLOAD_DRILLS = (
         OverloadScenario(
             "an unindexed query, 100 times per second",
             (ClientGroup("reports", dataset.SEQ_SCAN_SQL, clients=100, rate_per_s=100),),
-            build_serial_policy("reports"),
         ),
     ),
     make_overload_drill(
@@ -78,7 +96,6 @@ OVERLOAD_DRILLS = (
         OverloadScenario(
             "12 clients that continuously run queries of several seconds",
             (ClientGroup("analysts", dataset.ANALYTICS_SQL, clients=12),),
-            build_serial_policy("analysts"),
         ),
     ),
     make_overload_drill(
@@ -87,25 +104,23 @@ OVERLOAD_DRILLS = (
         "excess traffic queues in the proxy, and critical clients bypass the queue",
         "B8",
         OverloadScenario(
-            "ten times the usual traffic for one minute",
+            "ten times the usual traffic",
             (ClientGroup("visitors", dataset.PAYMENT_SQL, clients=300, capacity_multiple=3.0, timeout_s=120.0),),
-            CRITICAL_FIRST_POLICY,
-            duration_s=60.0,
         ),
     ),
     make_overload_drill(
         "connection-storm",
-        "Five thousand clients connect within five seconds",
+        "Two thousand clients connect within five seconds",
         "clients share a few server connections, and new logins do not affect existing sessions",
         "B6",
         OverloadScenario(
-            "5,000 new connections in 5 seconds",
+            "2,000 new connections in 5 seconds",
             (
-                ClientGroup("newcomers", "", clients=5000, rate_per_s=1000, login_storm=True),
+                ClientGroup("newcomers", "", clients=2000, rate_per_s=400, login_storm=True),
                 ClientGroup("pay", "", clients=10, rate_per_s=1, login_storm=True),
             ),
-            {"classes": {"critical": CRITICAL_CLASS, "normal": {"max_concurrent_statements": 1}}},
             bypass_proxy=True,
+            is_transient=True,
         ),
     ),
     make_overload_drill(
@@ -116,7 +131,6 @@ OVERLOAD_DRILLS = (
         OverloadScenario(
             "60 clients that time out after 0.3 s and retry immediately",
             (ClientGroup("visitors", dataset.BROWSE_SQL, clients=60, timeout_s=0.3),),
-            build_serial_policy("visitors"),
         ),
     ),
     make_overload_drill(
@@ -127,8 +141,7 @@ OVERLOAD_DRILLS = (
         OverloadScenario(
             "24 clients that lock two of ten rows in random order",
             (ClientGroup("stocktaking", dataset.DEADLOCK_SQL, clients=24),),
-            build_serial_policy("stocktaking"),
-            critical_statement=dataset.SALE_SQL,
+            critical=replace(PAYMENTS, statement=dataset.SALE_SQL),
         ),
     ),
     make_overload_drill(
@@ -139,9 +152,9 @@ OVERLOAD_DRILLS = (
         OverloadScenario(
             "SIGKILL of the primary's PostgreSQL, with the new primary slowed for 6 s",
             (ClientGroup("visitors", dataset.PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
-            CRITICAL_FIRST_POLICY,
             faults=(ContendForCpu(6.0), CrashPostgres(FaultTarget.LEADER)),
             max_failovers=1,
+            is_transient=True,
         ),
     ),
     make_overload_drill(
@@ -152,9 +165,10 @@ OVERLOAD_DRILLS = (
         OverloadScenario(
             "SIGKILL of the primary's PostgreSQL at peak load",
             (ClientGroup("visitors", dataset.PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
-            CRITICAL_FIRST_POLICY,
             faults=(CrashPostgres(FaultTarget.LEADER),),
             max_failovers=1,
+            is_transient=True,
+            head_start_s=LEAD_IN_S,
             is_peak=True,
         ),
     ),
@@ -166,9 +180,9 @@ OVERLOAD_DRILLS = (
         OverloadScenario(
             "a statement that exhausts memory and is retried immediately",
             (ClientGroup("batch", dataset.MEMORY_HOG_SQL, clients=1),),
-            {"quarantine": "refused", "classes": {"critical": CRITICAL_CLASS}},
             faults=(LimitMemory(200),),
             max_failovers=1,
+            is_transient=True,
         ),
     ),
     REPLICA_LAG,

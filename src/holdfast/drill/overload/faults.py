@@ -1,4 +1,4 @@
-"""Faults that accompany an overload: memory exhaustion and CPU contention."""
+"""Faults that accompany an overload: memory exhaustion, CPU contention and schema changes."""
 
 from __future__ import annotations
 
@@ -8,14 +8,32 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psycopg
+
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.overload.cpu_affinity import get_available_cpus
-from holdfast.drill.scenario import DrillAction, DrillContext
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 from holdfast.model.errors import HoldfastError
 from holdfast.sandbox.processes import find_descendants
 
 OOM_KILLER_KEY: Final = "oom killer"
 POLL_INTERVAL_S = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeSchema(DrillAction):
+    """Statement that an administrator runs directly on the primary. It may contain the placeholder ``{shop}``."""
+
+    statement: str
+
+    @property
+    def description(self) -> str:
+        return self.statement
+
+    async def perform(self, context: DrillContext) -> None:
+        dsn = await context.cluster.direct_dsn(await context.resolve_node(FaultTarget.LEADER))
+        async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
+            await connection.execute(self.statement.replace("{shop}", context.workload.schema).encode())
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,16 +6,17 @@ import asyncio
 import json
 import os
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.load.client_group import ClientGroup, GeneratorReport
+from holdfast.drill.load.client_group import ClientGroup, GeneratorReport, StatementResult
 from holdfast.drill.overload.generator import READY
 
 MAX_REPORT_BYTES = 1 << 28
 REPORT_TIMEOUT_S = 30.0
-"""Time to wait for the report after the load should have ended."""
+MAX_CPU_FRACTION = 0.8
+"""CPU usage above which the load generator, not the server, was the bottleneck."""
 
 
 class GeneratorProcess:
@@ -23,19 +24,24 @@ class GeneratorProcess:
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
-        self._duration_s = 0.0
 
-    def start(self, duration_s: float) -> None:
-        self._duration_s = duration_s
-        self._write(f"{duration_s}\n".encode())
+    def start(self) -> None:
+        """Start the load, which runs until the generator is killed."""
+        self._write(b"start\n")
 
-    async def read_report(self) -> GeneratorReport:
-        """Wait for the load to end and return its report. Raises `FaultInjectionError` if the generator fails."""
+    async def read_results(self) -> Mapping[str, Sequence[StatementResult]]:
+        """Return the results so far by group. Raises `FaultInjectionError` if the generator fails or is overloaded."""
+        self._write(b"report\n")
         try:
-            async with asyncio.timeout(self._duration_s + REPORT_TIMEOUT_S):
-                return GeneratorReport.from_dict(json.loads(await self._read()))
+            async with asyncio.timeout(REPORT_TIMEOUT_S):
+                report = GeneratorReport.from_dict(json.loads(await self._read()))
         except TimeoutError:
-            raise FaultInjectionError("the load generator did not finish") from None
+            raise FaultInjectionError("the load generator did not report its results") from None
+        if report.cpu_fraction > MAX_CPU_FRACTION:
+            raise FaultInjectionError(
+                f"the load generator used {report.cpu_fraction:.0%} of a CPU and was the bottleneck"
+            )
+        return report.results
 
     def _write(self, line: bytes) -> None:
         assert self._process.stdin is not None

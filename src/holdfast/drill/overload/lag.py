@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.api.proxy_status import read_proxy_status
-from holdfast.api.requests import send_request
+from holdfast.config.policy import Policy
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.faults.replication_lag import PauseStandbyReplay, ResumeStandbyReplay
 from holdfast.drill.load.client_group import ClientStats
@@ -23,9 +23,12 @@ from holdfast.drill.overload import compare
 from holdfast.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget, WorkloadSpec
 from holdfast.model.errors import HoldfastError
 
-MAX_LAG_MS, READMIT_DELAY_MS = 1000, 2000
+MAX_LAG_MS, READMIT_DELAY_MS = Policy().max_read_lag_ms, Policy().standby_readmit_delay_ms
+SAMPLE_AGE_MS = 250
+"""Time by which the proxy's lag may exceed the length of the pause, since it counts from its last sample before it."""
 TOLERANCE_MS = 3000
 """Time allowed for the proxy to notice the lag. It polls four times per second, or less often on a busy machine."""
+CAUGHT_UP_MS = 500
 MAX_BASELINE_P99_MS = 2000
 READMIT_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.1
@@ -36,7 +39,6 @@ THINK_MS = 100.0
 LAG_SCENARIO: Final = compare.OverloadScenario(
     "WAL replay pauses on a standby while clients read their own writes",
     (),
-    {"max_read_lag_ms": MAX_LAG_MS, "standby_readmit_delay_ms": READMIT_DELAY_MS},
     unprotected_policy={"max_read_lag_ms": 600_000},
     unit="correct reads",
 )
@@ -78,7 +80,7 @@ class ReadRoutingHistory:
         if excluded_ms is None:
             return ["the paused standby was never excluded from reads"]
         problems = []
-        if not MAX_LAG_MS <= excluded_ms <= MAX_LAG_MS + TOLERANCE_MS:
+        if not MAX_LAG_MS - SAMPLE_AGE_MS <= excluded_ms <= MAX_LAG_MS + TOLERANCE_MS:
             problems.append(
                 f"the standby was excluded {excluded_ms:.0f} ms after replay paused; the lag limit is {MAX_LAG_MS} ms"
             )
@@ -95,22 +97,14 @@ class ReadRoutingHistory:
 
 @dataclass(frozen=True, slots=True)
 class CompareReads(DrillAction):
-    """Action that measures a baseline, then makes a standby lag with protection off and on."""
+    """Action that measures a baseline, then makes a standby lag with protection on and off."""
 
     @property
     def description(self) -> str:
         return LAG_SCENARIO.description
 
     async def perform(self, context: DrillContext) -> None:
-
-        async def reset() -> None:
-            await send_request(
-                context.namespace_cluster,
-                "/policy",
-                compare.build_policy_reset({**LAG_SCENARIO.protected_policy, **LAG_SCENARIO.unprotected_policy}),
-            )
-
-        context.cleanups.append(reset)
+        context.cleanups.append(lambda: compare.apply_policy(context, {}))
         context.cleanups.append(lambda: ResumeStandbyReplay(FaultTarget.STANDBY).perform(context))
         context.report_progress("measuring the baseline")
         async with _run_read_checks(context, protected=True) as checker:
@@ -126,8 +120,8 @@ class CompareReads(DrillAction):
             raise FaultInjectionError(
                 f"the baseline p99 latency is {baseline.p99_ms:.0f} ms: this machine is too busy for a valid comparison"
             )
-        unprotected = await self._run_trial(context, baseline, protected=False)
         protected = await self._run_trial(context, baseline, protected=True)
+        unprotected = await self._run_trial(context, baseline, protected=False)
         comparison = compare.OverloadComparison(LAG_SCENARIO, None, unprotected, protected)
         context.save(compare.COMPARISON_KEY, comparison)
         for problem in comparison.find_problems():
@@ -137,8 +131,9 @@ class CompareReads(DrillAction):
         self, context: DrillContext, baseline: ClientStats, *, protected: bool
     ) -> compare.OverloadTrial:
         context.report_progress(f"{LAG_SCENARIO.description}, with protection {'on' if protected else 'off'}")
-        policy = dict(LAG_SCENARIO.protected_policy if protected else LAG_SCENARIO.unprotected_policy)
-        await send_request(context.namespace_cluster, "/policy", policy)
+        policy = LAG_SCENARIO.protected_policy if protected else LAG_SCENARIO.unprotected_policy
+        await compare.apply_policy(context, policy)
+        from_s, to_s = LAG_SCENARIO.get_window_s(protected=protected)
         node, epoch = await context.resolve_node(FaultTarget.STANDBY), (await context.read_cluster_state()).epoch
         await _wait_until_serving_reads(context, node)
         history = ReadRoutingHistory()
@@ -148,9 +143,8 @@ class CompareReads(DrillAction):
             fault = PauseStandbyReplay(FaultTarget.STANDBY)
             await fault.perform(context)
             context.record_evidence(await fault.verify(context))
-            await asyncio.sleep(compare.SETTLE_S + compare.MEASURE_S - (time.time() * 1000 - started_ms) / 1000)
-            measure_from_ms = started_ms + 1000 * compare.SETTLE_S
-            ends_ms = measure_from_ms + 1000 * compare.MEASURE_S
+            await asyncio.sleep(to_s - (time.time() * 1000 - started_ms) / 1000)
+            measure_from_ms, ends_ms = started_ms + 1000 * from_s, started_ms + 1000 * to_s
             history.resumed_ms = time.time() * 1000
             await ResumeStandbyReplay(FaultTarget.STANDBY).perform(context)
             if protected:
@@ -205,7 +199,7 @@ async def _wait_until_serving_reads(context: DrillContext, node: str) -> None:
         async with asyncio.timeout(READMIT_TIMEOUT_S):
             while True:
                 state = await _poll_standby(context, node)
-                if state is not None and state[0].serves_reads and state[1] is not None and state[1] < MAX_LAG_MS / 2:
+                if state is not None and state[0].serves_reads and state[1] is not None and state[1] < CAUGHT_UP_MS:
                     return
                 await asyncio.sleep(POLL_INTERVAL_S)
     raise FaultInjectionError(f"{node} does not serve reads before the fault, so its exclusion cannot be tested")

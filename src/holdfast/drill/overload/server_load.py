@@ -12,7 +12,7 @@ import psycopg
 
 from holdfast.admission.limiter import LONG_RUNNING_MS
 from holdfast.drill.results.result import PeakServerLoad
-from holdfast.drill.scenario import DrillContext
+from holdfast.drill.scenario import DrillContext, FaultTarget
 from holdfast.model.errors import HoldfastError
 from holdfast.proxy.pool.server_connection import ROLE_CHECK_SQL
 
@@ -24,6 +24,10 @@ SELECT count(*) FILTER (WHERE runs),
        count(*), current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
   FROM pg_stat_activity, LATERAL (SELECT state = 'active' AND application_name = ANY(%s) AND query <> %s AS runs) AS r
  WHERE backend_type = 'client backend'
+"""
+_TERMINATE_QUERY = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+ WHERE backend_type = 'client backend' AND state <> 'idle' AND application_name = ANY(%s)
 """
 
 
@@ -47,6 +51,15 @@ def compute_peak_load(samples: Sequence[ServerLoadSample]) -> PeakServerLoad:
         connections=max((sample.connections for sample in samples), default=0),
         max_connections=min((sample.max_connections for sample in samples), default=0),
     )
+
+
+async def terminate_leftovers(context: DrillContext, application_names: Sequence[str]) -> None:
+    """Terminate the backends on the primary that still work for clients that have disconnected."""
+    with suppress(psycopg.OperationalError, HoldfastError):  # a crashed primary has no backends
+        dsn = await context.cluster.direct_dsn(await context.resolve_node(FaultTarget.LEADER))
+        async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
+            while (await connection.execute(_TERMINATE_QUERY, [list(application_names)])).rowcount:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_INTERVAL_S)
 
 
 @asynccontextmanager

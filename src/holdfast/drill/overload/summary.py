@@ -28,7 +28,7 @@ def to_result_fields(comparison: OverloadComparison) -> dict[str, Any]:
 def _build_trial_result(
     comparison: OverloadComparison, trial: OverloadTrial, policy: dict[str, Any]
 ) -> OverloadTrialResult:
-    tps_ratio, p99_ratio = comparison.ratios(trial)
+    tps_ratio, p99_ratio = trial.ratios
     stats = trial.steady_stats
     critical = CriticalClientStats(
         tps_ratio=round(tps_ratio, 3),
@@ -40,7 +40,13 @@ def _build_trial_result(
         p50_ms=round(stats.p50_ms, 1),
         p99_ms=round(stats.p99_ms, 1),
     )
-    return OverloadTrialResult(critical=critical, policy=policy, servers=trial.servers, others_tps=trial.others_tps)
+    return OverloadTrialResult(
+        critical=critical,
+        policy=policy,
+        scenario=comparison.scenario.name,
+        servers=trial.servers,
+        others_tps=trial.others_tps,
+    )
 
 
 def build_time_series(trial: OverloadTrial, from_s: float, to_s: float) -> dict[str, list[Any]]:
@@ -54,7 +60,7 @@ def build_time_series(trial: OverloadTrial, from_s: float, to_s: float) -> dict[
     duration_ms = [sorted(result.duration_ms for result in bucket if not result.error) for bucket in buckets]
     return {
         "at_s": [round(from_s + (i + 0.5) * BUCKET_MS / 1000, 2) for i in range(count)],
-        "tps": [len(latencies) * 1000 / BUCKET_MS for latencies in duration_ms],
+        "tps": [len(done) * 1000 / BUCKET_MS for done in duration_ms],
         "p99_ms": [percentile(latencies, 0.99) if latencies else None for latencies in duration_ms],
         "refused": [sum(bool(result.error) for result in bucket) for bucket in buckets],
     }

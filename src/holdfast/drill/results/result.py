@@ -146,7 +146,7 @@ class RampStepResult(_ResultModel):
 
 
 class RampResult(_ResultModel):
-    """Failover at full load with no concurrency limit in the policy, so that only the ramp protects the new primary."""
+    """Failover with closed-loop clients, which keep the new primary at the limit of the ramp."""
 
     steps: tuple[RampStepResult, ...]
     peak_tps: NonNegativeFloat
@@ -164,6 +164,8 @@ class OverloadTrialResult(_ResultModel):
     critical: CriticalClientStats
     policy: dict[str, JsonValue]
     """Policy of the trial, in the format of `holdfast policy set`."""
+    scenario: str = ""
+    """In a drill with several scenarios, the name of the one with the worst result, which these figures describe."""
     servers: PeakServerLoad | None = None
     others_tps: NonNegativeFloat | None = None
     """Throughput of the non-critical clients, which bear the cost of the protection."""

@@ -81,6 +81,10 @@ def _format_comparison_summary(result: DrillResult, on: CriticalClientStats, off
         f"The p99 latency was {format_duration(off.p99_ms)} ({off.p99_ratio:.1f} times normal) with protection off "
         f"and {format_duration(on.p99_ms)} ({on.p99_ratio:.1f} times normal) with it on.",
     ]
+    if result.protected is not None and result.protected.scenario:
+        sentences.insert(
+            2, f"The figures are those of the offender with the worst result, {result.protected.scenario}."
+        )
     if off.stale or on.stale:
         stale = f"There were {format_count(off.stale)} stale reads with protection off"
         sentences.append(f"{stale} and {format_count(on.stale)} with it on.")
