@@ -16,7 +16,10 @@ ValueGetter = str | Callable[[Any], Any]
 def _metric_factory(
     labels: tuple[str, ...], parts: Callable[[ProxyStatus], Samples]
 ) -> Callable[[str, ValueGetter, str], Metric[ProxyStatus]]:
-    """Return a constructor of metrics over ``parts``, which yields label values followed by a part of the status."""
+    """Return a function that defines a metric with the given ``labels``.
+
+    ``parts`` yields one tuple for each sample: its label values, then the part of the status that holds its value.
+    """
 
     def row(name: str, getter: ValueGetter, description: str) -> Metric[ProxyStatus]:
         def read(status: ProxyStatus) -> Samples:
