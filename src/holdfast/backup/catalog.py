@@ -11,25 +11,41 @@ from pathlib import Path
 
 from holdfast.backup.archived_wal import read_archive
 from holdfast.backup.logical import list_dump_labels, remove_dumps
-from holdfast.backup.planning import Archive, find_recoverable_windows
+from holdfast.backup.planning import Archive, find_recoverable_windows, format_time
 from holdfast.backup.repository import Repository, list_clusters, open_repository
 from holdfast.backup.summary import BackupListing, ExpiryPlan, ListedBackup, WindowBounds
+from holdfast.backup.types import ClusterIdentity
 from holdfast.config.settings import BackupSettings
 from holdfast.model.errors import BackupError, ConfigurationError
 
 
+async def choose_cluster(settings: BackupSettings, name: str | None, cluster_id: str | None) -> ClusterIdentity:
+    """Return the cluster with ``cluster_id``, or else the only one with ``name``, or else the only one.
+
+    Raises `BackupError` if the repository is unreachable or empty, and `ConfigurationError` unless one cluster matches.
+    """
+    records = await list_clusters(settings)
+    if not records:
+        raise BackupError(
+            f"{settings.repository} contains no backups. Check the location and that it is mounted, or take a backup"
+        )
+    clusters = [record.cluster for record in records]
+    matches = [c for c in clusters if (name in (None, c.name) if cluster_id is None else c.cluster_id == cluster_id)]
+    if len(matches) != 1:
+        choices = "; ".join(
+            f"{r.cluster.cluster_id} ({r.cluster.name}, first backup {format_time(r.created_ms)})" for r in records
+        )
+        problem = "several clusters" if matches else f"no cluster {cluster_id or name}"
+        raise ConfigurationError(f"{settings.repository} contains {problem}. Choose one with --cluster-id: {choices}")
+    return matches[0]
+
+
 @asynccontextmanager
 async def open_cluster(settings: BackupSettings, name: str, cluster_id: str | None) -> AsyncIterator[Repository]:
-    """Yield the backups of the only cluster with ``name``, or of the one with ``cluster_id``. See `open_repository`."""
-    clusters = [record.cluster for record in await list_clusters(settings)]
-    matches = [c for c in clusters if (c.name == name if cluster_id is None else c.cluster_id == cluster_id)]
-    if len(matches) != 1:
-        choices = ", ".join(f"{cluster.cluster_id} ({cluster.name})" for cluster in clusters)
-        hint = f"choose with --cluster-id from {choices}" if clusters else "check backup.repository, or take a backup"
-        count = "several clusters" if matches else "no backups of cluster"
-        raise ConfigurationError(f"{settings.repository} has {count} {cluster_id or name}: {hint}")
+    """Yield the backups of the cluster that `choose_cluster` returns. See `open_repository` for further errors."""
+    cluster = await choose_cluster(settings, name, cluster_id)
     with tempfile.TemporaryDirectory(prefix="holdfast-backup-") as work_dir:
-        yield await open_repository(settings, matches[0].name, matches[0].cluster_id, Path(work_dir))
+        yield await open_repository(settings, cluster.name, cluster.cluster_id, Path(work_dir))
 
 
 async def read_backups(repository: Repository) -> list[ListedBackup]:

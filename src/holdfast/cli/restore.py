@@ -19,7 +19,7 @@ import click
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import ProgressBars, echo, expand_commands, format_timestamp, json_option, print_json
-from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.model.formatting import format_bytes, format_duration
 from holdfast.model.lsn import Lsn
 
@@ -263,22 +263,12 @@ def _read_backup_settings(options: _Options) -> BackupSettings:
 
 
 async def _open_source(options: _Options, work_dir: Path) -> Repository:
-    from holdfast.backup.repository import list_clusters, open_repository
+    from holdfast.backup.catalog import choose_cluster
+    from holdfast.backup.repository import open_repository
 
-    settings, wanted = _read_backup_settings(options), options.cluster_id
-    records = await list_clusters(settings)
-    if not records:
-        raise BackupError(
-            f"{settings.repository} contains no backups. Check --from, and that the repository is mounted"
-        )
-    matching = [record.cluster for record in records if wanted in (None, record.cluster.cluster_id)]
-    if len(matching) != 1:
-        choices = "; ".join(
-            f"{r.cluster.cluster_id} ({r.cluster.name}, first backup {format_timestamp(r.created_ms)})" for r in records
-        )
-        problem = "several clusters" if matching else f"no cluster {wanted}"
-        raise ConfigurationError(f"{settings.repository} contains {problem}. Choose one with --cluster-id: {choices}")
-    return await open_repository(settings, matching[0].name, matching[0].cluster_id, work_dir / "engine")
+    settings = _read_backup_settings(options)
+    cluster = await choose_cluster(settings, None, options.cluster_id)
+    return await open_repository(settings, cluster.name, cluster.cluster_id, work_dir / "engine")
 
 
 async def _serve_capture(options: _Options, directory: Path) -> None:
