@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.drill.backup.load import fetch
+from holdfast.drill.hosts.probes import fetch
 from holdfast.model.lsn import Lsn
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json

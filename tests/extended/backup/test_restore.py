@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from holdfast.drill.adoption.hosts import wait_for
-from holdfast.drill.backup.load import fetch
+from holdfast.drill.hosts.probes import fetch
 from holdfast.model.cluster_state import NO_QUORUM
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.process import find_server_processes

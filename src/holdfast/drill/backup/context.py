@@ -19,9 +19,10 @@ from typing import Any, Final, Literal
 from holdfast.api.requests import send_request
 from holdfast.backup.recovery import open_isolated_server
 from holdfast.drill.adoption.hosts import wait_for
-from holdfast.drill.backup.load import Commit, CommitLoad, fetch, read_commits
+from holdfast.drill.backup.load import Commit, CommitLoad, read_commits
 from holdfast.drill.campaign import archive_logs
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.probes import fetch
 from holdfast.model.archive import ArchiveState
 from holdfast.postgres.installation import find_installation
 from holdfast.sandbox import prerequisites

@@ -7,7 +7,7 @@ from typing import Final
 
 from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.backup.context import BackupDrill, BackupDrillContext
-from holdfast.drill.backup.load import fetch
+from holdfast.drill.hosts.probes import fetch
 
 _DELAY_S: Final = 30
 _CREATE_SQL: Final = """

@@ -8,11 +8,12 @@ import itertools
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 
 import psycopg
 
 from holdfast.drill.adoption.hosts import wait_for
+from holdfast.drill.hosts.probes import fetch
 from holdfast.system.tasks import cancel_and_wait
 
 _WRITERS: Final = 3
@@ -38,13 +39,6 @@ class Commit:
     xid: int
     lsn: str
     at: datetime
-
-
-async def fetch(dsn: str, query: str) -> list[tuple[Any, ...]]:
-    """Run statements on a new connection, and return the rows of the first. Raises `psycopg.Error`."""
-    async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, connect_timeout=10) as connection:
-        cursor = await connection.execute(query.encode())
-        return await cursor.fetchall() if cursor.description else []
 
 
 async def read_commits(dsn: str) -> list[Commit]:

@@ -19,9 +19,9 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.cdc.checks import Change
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.probes import fetch
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.programs import build_environment, build_user_arguments, run_program
-from holdfast.postgres.session import connect
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory
@@ -29,13 +29,6 @@ from holdfast.system.files import make_directory
 RECEIVER_SLOT: Final = "receiver"
 SUBSCRIBER_SLOT: Final = "subscriber"
 _INSERT: Final = re.compile(r"^table public\.changes: INSERT: writer\[integer\]:(\d+) number\[integer\]:(\d+)$", re.M)
-
-
-async def fetch(dsn: str, query: str | sql.Composed, **settings: str) -> list[Any]:
-    """Run a statement on a new connection, and return its rows. Raises `psycopg.Error`."""
-    async with await connect(dsn, {"search_path": "public", **settings}, close_on_cancel=True) as connection:
-        cursor = await connection.execute(query.encode() if isinstance(query, str) else query)
-        return await cursor.fetchall() if cursor.description else []
 
 
 class Consumers:

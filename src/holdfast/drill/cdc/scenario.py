@@ -18,8 +18,9 @@ from holdfast.api.requests import send_request
 from holdfast.cdc.operations import read_slots
 from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.cdc.checks import Change, check_stream
-from holdfast.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, fetch, open_consumers
+from holdfast.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, open_consumers
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.probes import fetch
 from holdfast.model.errors import HoldfastError
 from holdfast.ops.switchover import dry_run_switchover, switch_over
 from holdfast.sandbox.cluster import LocalCluster

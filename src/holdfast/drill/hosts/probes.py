@@ -6,10 +6,13 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import psycopg
+from psycopg import sql
 
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.postgres.session import connect
 from holdfast.sandbox.processes import ProcessHandle
 
 PROBE_TIMEOUT_S = 0.7
@@ -77,6 +80,13 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float,
         if time.monotonic() >= deadline:
             return False
         await asyncio.sleep(interval_s)
+
+
+async def fetch(dsn: str, query: str | sql.Composed) -> list[tuple[Any, ...]]:
+    """Run statements on a new connection, and return the rows of the first. Raises `psycopg.Error`."""
+    async with await connect(dsn, {"search_path": "public"}, close_on_cancel=True, connect_timeout=10) as connection:
+        cursor = await connection.execute(query.encode() if isinstance(query, str) else query)
+        return await cursor.fetchall() if cursor.description else []
 
 
 async def query_value(dsn: str, query: str, timeout_s: float = 5.0) -> object:
