@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from holdfast.backup.archived_wal import ArchivedWal, StageCallback, open_archived_wal, read_archive
-from holdfast.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint, choose_backup, parse_segment_number
+from holdfast.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint, choose_backup
 from holdfast.backup.recovery import REPLAY_SETTINGS, Recovery, change_owner, open_isolated_server
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.forensics.capture.repository import FILES_DIR, decrypt_capture, verify_capture
@@ -22,7 +22,7 @@ from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import read_system_identifier
 from holdfast.postgres.volumes import list_entries
 from holdfast.postgres.wal.control_file import ControlFile, read_control
-from holdfast.postgres.wal.timelines import format_history_name
+from holdfast.postgres.wal.timelines import format_history_name, parse_segment_number
 from holdfast.system.account import OsUser
 from holdfast.system.threads import run_in_thread
 

@@ -15,7 +15,7 @@ from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.model.archive import ArchiveState
 from holdfast.model.errors import BackupError, PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
-from holdfast.postgres.wal.timelines import format_history_name, format_segment_name
+from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, parse_segment_number
 
 _COPY_HINT = "Put it back from a copy of the repository"
 
@@ -148,10 +148,6 @@ class RestorePlan:
 
 def format_time(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(" ", "milliseconds")
-
-
-def parse_segment_number(name: str, segment_bytes: int) -> int:
-    return ((int(name[8:16], 16) << 32) // segment_bytes) + int(name[16:24], 16)
 
 
 def check_history(archive: Archive) -> None:

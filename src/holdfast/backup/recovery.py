@@ -27,7 +27,7 @@ from pathlib import Path
 import psycopg
 
 from holdfast.backup.archived_wal import ArchivedWal, StageCallback, WalRecord, open_archived_wal, read_archive
-from holdfast.backup.planning import RestorePlan, RestoreTarget, parse_segment_number
+from holdfast.backup.planning import RestorePlan, RestoreTarget
 from holdfast.backup.repository import Repository
 from holdfast.backup.targets import plan_restore
 from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
@@ -38,7 +38,13 @@ from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, get_free_bytes
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.volumes import is_empty, merge_missing, read_tablespace_links
-from holdfast.postgres.wal.timelines import find_timeline_at, format_history_name, list_timelines, read_history
+from holdfast.postgres.wal.timelines import (
+    find_timeline_at,
+    format_history_name,
+    list_timelines,
+    parse_segment_number,
+    read_history,
+)
 from holdfast.system.account import OsUser
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.tasks import cancel_and_wait

@@ -18,7 +18,7 @@ from holdfast.api.service import ServiceRoute, build_file_route
 from holdfast.config.settings import NodeSettings
 from holdfast.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
-from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name
+from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name, parse_segment_number
 from holdfast.security.http_client import create_session
 from holdfast.security.tokens import Tokens
 from holdfast.system.disk import run_on_disk_thread
@@ -45,7 +45,7 @@ class LocalWal:
 
     def is_complete(self, name: str) -> bool:
         """Return whether a segment is on this history and was written to its end. The file may have been removed."""
-        start_lsn = (int(name[8:16], 16) << 32) + int(name[16:], 16) * self.segment_bytes
+        start_lsn = parse_segment_number(name, self.segment_bytes) * self.segment_bytes
         return start_lsn + self.segment_bytes <= self.end.lsn and self.name_segment(start_lsn) == name
 
 

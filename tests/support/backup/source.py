@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from holdfast.backup.engines.interface import BackupSource
-from holdfast.backup.planning import RestoreTarget, parse_segment_number
+from holdfast.backup.planning import RestoreTarget
 from holdfast.backup.recovery import Recovery, open_recovery
 from holdfast.backup.repository import Repository, create_repository
 from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
@@ -22,7 +22,7 @@ from holdfast.model.archive import ArchiveState
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.server import Server
-from holdfast.postgres.wal.timelines import format_segment_name, read_history
+from holdfast.postgres.wal.timelines import format_segment_name, parse_segment_number, read_history
 from tests.support.postgres.lab import PASSWORD, Lab
 
 

@@ -23,7 +23,13 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.session import connect
 from holdfast.postgres.wal.control_file import build_waldump_arguments, read_control
-from holdfast.postgres.wal.timelines import DivergencePoint, find_divergence_point, format_segment_name, read_history
+from holdfast.postgres.wal.timelines import (
+    DivergencePoint,
+    find_divergence_point,
+    format_segment_name,
+    parse_segment_number,
+    read_history,
+)
 from holdfast.postgres.wal.waldump import DivergentWalParser
 from holdfast.postgres.wal.waldump_runner import run_waldump
 from holdfast.system.files import write_durably
@@ -143,8 +149,7 @@ async def _scan_divergent_wal(
     segments = _list_segments(instance, divergence.timeline, Lsn(0), end, segment_bytes)
     if not segments:
         raise PostgresError(f"no WAL segments of timeline {divergence.timeline} remain")
-    name = segments[0].name
-    oldest = Lsn(int(name[8:16], 16) * 2**32 + int(name[16:], 16) * segment_bytes)
+    oldest = Lsn(parse_segment_number(segments[0].name, segment_bytes) * segment_bytes)
     start = max(oldest, Lsn(max(0, divergence.lsn - LOOK_BACK_BYTES)))
     wal = DivergentWalParser(divergence.lsn)
     arguments = build_waldump_arguments(instance.layout.wal_dir, divergence.timeline, start, end, segment_bytes)

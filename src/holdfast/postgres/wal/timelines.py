@@ -121,6 +121,11 @@ def format_segment_name(timeline: int, lsn: int, segment_bytes: int) -> str:
     return f"{timeline:08X}{number // per_id:08X}{number % per_id:08X}"
 
 
+def parse_segment_number(name: str, segment_bytes: int) -> int:
+    """Return the first LSN of the segment file ``name``, divided by the segment size (``XLogFromFileName``)."""
+    return (int(name[8:16], 16) << 32) // segment_bytes + int(name[16:24], 16)
+
+
 def find_segment_timelines(names: Iterable[str], lsn: int, segment_bytes: int) -> list[int]:
     """Return the timelines that have a segment containing `lsn`, newest first."""
     suffix = format_segment_name(0, lsn, segment_bytes)[8:]
