@@ -105,7 +105,13 @@ def _cpu_s(pid: int) -> float:
 
 
 def copy_sources(name: str, scratch: Path) -> Path | None:
-    """Copy Holdfast's sources, and compile them if ``name`` is `COMPILED`. On failure, print why and return None."""
+    """Copy Holdfast's sources, and compile them if ``name`` is `COMPILED`. On failure, print why and return None.
+
+    No copy is needed if the launcher's import hook has a current build of the sources.
+    """
+    hook = sys.modules.get("_holdfast_build_cache")
+    if name == COMPILED and hook and Path(hook.SOURCES) == SOURCES and Path(hook.find_build_dir(sys.prefix)).is_dir():
+        return SOURCES
     copy = scratch / f"src-{name}"
     shutil.copytree(SOURCES, copy, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     if name == COMPILED:
