@@ -103,9 +103,9 @@ class Proxy:
         self.users = users
         self.routing = Routing(settings.cluster.name)
         self._apply_settings(settings)
-        keys, name = DcsKeys(settings.cluster.name), f"{settings.proxy.host}:{settings.proxy.write_port}"
+        keys = DcsKeys(settings.cluster.name)
         self._health_record = LeasedRecord(dcs, settings.timeouts)
-        self._address_record, self._address_key = _create_address_record(settings, dcs)
+        self._address_record, self._address_key, name = _create_address_record(settings, dcs)
         health_reporter = HealthReporter(
             name, keys, self._health_record, lambda: self.endpoints[EndpointKind.WRITE].held_count
         )
@@ -613,8 +613,8 @@ class Proxy:
         return metrics + render_metrics(TLS_METRICS, read_expiry(self.settings.tls))
 
 
-def _create_address_record(settings: ProxySettings, dcs: Dcs) -> tuple[LeasedRecord, str]:
-    """Return the record through which commands find this proxy, and its key."""
+def _create_address_record(settings: ProxySettings, dcs: Dcs) -> tuple[LeasedRecord, str, str]:
+    """Return the record through which commands find this proxy, its key, and a name that is unique among hosts."""
     proxy = settings.proxy
     address = ProxyRecord.build(
         socket.gethostname(),
@@ -627,7 +627,7 @@ def _create_address_record(settings: ProxySettings, dcs: Dcs) -> tuple[LeasedRec
     key = DcsKeys(settings.cluster.name).proxy_address(address.name)
     record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
     record.publish(key, address.to_json())
-    return record, key
+    return record, key, address.name
 
 
 async def _cancel_task(task: asyncio.Task[None] | None) -> bool:

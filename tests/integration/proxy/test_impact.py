@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 import psycopg
 import pytest
@@ -43,7 +44,7 @@ async def test_event_records_held_statements_and_longest_wait(pair: Pair) -> Non
     assert isinstance(longest_ms, int)
     assert 200 <= longest_ms <= waited_ms + 1
     assert event.epoch == pair.proxy.routing.epoch
-    assert event.source == f"proxy 127.0.0.1:{pair.cluster.write_port}"
+    assert event.source == f"proxy {socket.gethostname()}:{pair.cluster.write_port}", "every host has 127.0.0.1"
     for connection in connections:
         await connection.close()
 
