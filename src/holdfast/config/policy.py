@@ -118,8 +118,9 @@ class Policy(validation.DynamicSettings):
     """Time that a capture may delay a failed node's rejoin. 0 disables captures."""
     seed_from_backup: bool = False
     """Create a new or reinitialized node from the newest backup and the archived WAL, instead of from the primary."""
-    commit_tracking: bool = False
-    """Add a token to each writing transaction, so that the proxy can report the outcome of an interrupted commit."""
+    commit_tracking: bool = True
+    """Add a token to each writing transaction, so that the proxy can report the outcome of an interrupted commit. It
+    needs `proxy.agent_token_file`."""
     transaction_replay: tuple[str, ...] = Field((), max_length=1000)
     """Sessions whose interrupted transactions the proxy replays on a new primary: a list of `ROLE`, `ROLE@DATABASE`,
     `@DATABASE` or `*`. Their transactions must have no effects outside the database."""

@@ -288,7 +288,8 @@ def _recommend_for_clients(refused: int, unknown: int) -> Iterator[Recommendatio
         )
     if unknown:
         yield Recommendation(
-            "Some commits had an unknown outcome: enable commit tracking so that the proxies can resolve them",
+            "Some commits had an unknown outcome: check that commit tracking is on and that the proxies have "
+            "`proxy.agent_token_file`. It does not cover every kind of statement",
             "holdfast policy set commit_tracking=true",
         )
 

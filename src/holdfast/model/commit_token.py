@@ -72,7 +72,7 @@ class TokenQuery:
     """Request for the outcome of a tracked commit.
 
     The transaction was sent to backend ``pid`` of the primary of ``epoch`` when its WAL ended at ``after_lsn``. Zero
-    means unknown for both.
+    means unknown for both. A token ends with ``-PID``, so that the agent can detect a wrong ``pid``.
     """
 
     token: str

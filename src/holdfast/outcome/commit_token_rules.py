@@ -26,7 +26,7 @@ TOKEN_RULES: Final[Mapping[str, tuple[TransactionOutcome, str]]] = {
     "token.unconfirmed": (TransactionOutcome.IN_PROGRESS, "the standbys did not confirm the primary's WAL in time"),
     "token.early": (TransactionOutcome.IN_PROGRESS, "the primary of its epoch does not accept writes yet"),
     "token.wal-unavailable": (TransactionOutcome.UNKNOWN, "the required WAL was removed or exceeds the scan limit"),
-    "token.pid-unknown": (TransactionOutcome.UNKNOWN, "its backend may still be running: specify the process ID"),
+    "token.pid-unknown": (TransactionOutcome.UNKNOWN, "its backend may still be running: give the PID in the token"),
 }
 """Outcome and description of each rule."""
 
@@ -95,7 +95,7 @@ def decide_token(query: TokenQuery, evidence: TokenEvidence, epoch_starts: Mappi
     if query.epoch > evidence.current_epoch:
         return _build_answer(query, "token.early")
     is_current_epoch = query.epoch == evidence.current_epoch
-    if is_current_epoch and query.pid <= 0:
+    if is_current_epoch and (query.pid <= 0 or not query.token.endswith(f"-{query.pid}")):
         # Even a commit in the scan proves nothing: it may have been written after the quorum confirmed the WAL.
         return _build_answer(query, "token.pid-unknown")
     if is_current_epoch and query.pid in evidence.running_pids:

@@ -373,7 +373,7 @@ class Proxy:
             endpoint.admission.apply_policy(self.routing.policy)
             endpoint.stale_cache.apply_policy(self.routing.policy)
         self.quarantine.apply_policy(self.routing.policy)
-        self.endpoints[EndpointKind.WRITE].commit_tracker.is_enabled = self.routing.policy.commit_tracking
+        self.endpoints[EndpointKind.WRITE].commit_tracker.apply_policy()
         cluster_state = self.routing.cluster_state
         self.breakers.apply_policy(self.routing.policy)
         self.breakers.on_dcs_change(cluster_state.committed.epoch if cluster_state is not None else 0)
@@ -529,6 +529,7 @@ class Proxy:
         """
         settings, needs_restart = merge_reloadable(self.settings, settings, is_reloadable)
         transport_changed = self._apply_settings(settings)
+        self.endpoints[EndpointKind.WRITE].commit_tracker.apply_policy()
         for endpoint in self.endpoints.values():
             endpoint.configure(settings)
         if transport_changed:

@@ -7,6 +7,7 @@ policies are not detected. If one of them writes, the standby raises an error an
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
@@ -105,6 +106,16 @@ _UNICODE_NAME: Final = b'u&"'
 _ALIAS_KEYWORDS: Final = tuple(SqlToken(TokenKind.WORD, word) for word in ("as", "with", "recursive"))
 """After these words, a name before a parenthesis is an alias."""
 _BY: Final = SqlToken(TokenKind.WORD, "by")
+_REVERSED_CALL: Final = re.compile(rb'\(\s*+([\w"\x80-\xff]+)')
+"""A name before a parenthesis, in reversed text: a pattern that begins with a literal is much faster."""
+_REVERSED_HARMLESS_NAMES: Final = frozenset(
+    name[::-1].encode() for name in (*READ_ONLY_FUNCTIONS, *KEYWORDS, *TYPES, *_CONTEXTUAL_KEYWORDS)
+)
+
+
+def may_call_writing_function(sql: bytes) -> bool:
+    """Return whether an unknown name precedes a parenthesis. This estimate is much cheaper than `is_read_only`."""
+    return b"(" in sql and not _REVERSED_HARMLESS_NAMES.issuperset(_REVERSED_CALL.findall(sql.lower()[::-1]))
 
 
 def is_read_only(sql: bytes) -> bool:

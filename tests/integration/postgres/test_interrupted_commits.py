@@ -91,8 +91,13 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
         assert request.headers["Authorization"] == "Bearer reader"
         return web.Response(text=(await primary.commit_waits.sample()).model_dump_json())
 
+    async def resolve(request: web.Request) -> web.Response:
+        unknown = {"outcome": "unknown", "rule": "token.wal-unavailable", "reason": ""}
+        return web.json_response([{"token": query["token"], **unknown} for query in await request.json()])
+
     app, port, cluster = web.Application(), free_port(), Cluster(tmp_path)
     app.router.add_get("/v1/replication", report)
+    app.router.add_post("/v1/outcomes", resolve)
     agent = web.AppRunner(app)
     await agent.setup()
     await web.TCPSite(agent, "127.0.0.1", port).start()

@@ -1,4 +1,4 @@
-"""Commit tracking on a real server, with sessions that deallocate the proxy's prepared statement."""
+"""Commit tracking on a real server, which must be invisible and must not make a commit fail."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ import asyncpg
 import psycopg
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from tests.integration.proxy.test_admission import set_policy
-from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
+from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import PASSWORD, USER, Server
 
@@ -28,7 +26,6 @@ async def tracking_cluster(
 ) -> AsyncIterator[Cluster]:
     """Start a proxy with commit tracking in front of the shared primary."""
     await cluster.serve(shared_primary, 1)
-    await cluster.dcs.put(KEYS.policy, DEFAULT_POLICY.with_changes({"commit_tracking": True}).to_json())
     proxy = await cluster.start(pool_mode=request.param, default_pool_size=1)
     await until(lambda: proxy.endpoints[EndpointKind.WRITE].commit_tracker.is_enabled)
     shared_primary.query(
@@ -96,21 +93,113 @@ async def test_deallocate_all_in_trigger_does_not_fail_commit(
         assert await fetch(connection, "select count(*) from tracked") == 3
 
 
+def count_tokens(cluster: Cluster) -> int:
+    assert cluster.proxy is not None
+    return cluster.proxy.endpoints[EndpointKind.WRITE].commit_tracker.commits
+
+
+async def test_only_transactions_that_write_get_a_token(tracking_cluster: Cluster, shared_primary: Server) -> None:
+    shared_primary.query(
+        "create or replace function adds() returns void as 'insert into tracked values (1)' language sql", "app"
+    )
+    async with await tracking_cluster.connect() as connection:
+        for binary in (False, True):  # a binary result needs the extended protocol
+            for statements, tokens in (
+                (("begin", "select count(*) from tracked", "commit"), 0),
+                (("begin read only", "select pg_backend_pid()", "commit"), 0),
+                (("begin", "update tracked set n = 1 where false", "commit"), 0),
+                (("delete from tracked where false",), 0),
+                (("begin", "select adds()", "commit"), 1),
+                (("begin", "savepoint s", "insert into tracked values (1)", "commit"), 1),
+                (("begin", "insert into tracked values (1)", "set transaction read only", "commit"), 1),
+                (("with i as (insert into tracked values (1) returning n) table i",), 1),
+            ):
+                before = count_tokens(tracking_cluster)
+                for statement in statements:
+                    await connection.execute(statement.encode(), binary=binary)
+                assert count_tokens(tracking_cluster) - before == tokens, statements
+        assert not await fetch(connection, "select count(*) from pg_prepared_statements where name ~ 'plain|token'")
+    shared_primary.query("drop function adds", "app")
+
+
+async def test_errors_are_the_same_as_without_tracking(tracking_cluster: Cluster, shared_primary: Server) -> None:
+    shared_primary.query("alter table tracked add unique (n) deferrable initially deferred", "app")
+    duplicate = "insert into tracked values (1), (1)"
+
+    async def collect_errors() -> list[object]:
+        errors: list[object] = []
+        async with await tracking_cluster.connect() as connection:
+            for binary in (False, True):
+                for *earlier, failing in (
+                    (duplicate,),
+                    (duplicate + " returning n",),
+                    ("begin", duplicate, "commit"),
+                    ("insert into tracked valu (1)",),
+                    ("/* x */ update tracked set n = missing",),
+                    ("insert into tracked values ($1)",),
+                    ("insert into tracked select 1 from pg_cancel_backend(pg_backend_pid()), pg_sleep(60)",),
+                ):
+                    for statement in earlier:
+                        await connection.execute(statement.encode(), binary=binary)
+                    with pytest.raises(psycopg.Error) as caught:
+                        await connection.execute(failing.encode(), binary=binary)
+                    diag, status = caught.value.diag, connection.info.transaction_status
+                    errors.append((diag.sqlstate, diag.statement_position, status))
+        return errors
+
+    tracked = await collect_errors()
+    await tracking_cluster.disable_commit_tracking()
+    assert tracked == await collect_errors()
+
+
+@pytest.mark.parametrize("method", ["query", "block", "block that forgets"])
+async def test_revoked_privilege_turns_tracking_off(
+    tracking_cluster: Cluster, shared_primary: Server, method: str
+) -> None:
+    """A connection that was opened before the REVOKE learns of it from one failed commit."""
+    assert tracking_cluster.proxy is not None
+    signature = shared_primary.query("select 3577::regprocedure", "app")[0][0]
+    try:
+        async with await tracking_cluster.connect() as connection:
+            connection.prepare_threshold = None
+            await write(connection, method, 0)
+            shared_primary.query(f"revoke execute on function {signature} from public", "app")
+            with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                await write(connection, method, 1)
+            assert connection.info.transaction_status is psycopg.pq.TransactionStatus.IDLE
+            await write(connection, method, 2)
+        tracking_cluster.proxy.admin_console.commands.reconnect(None)
+        async with await tracking_cluster.connect() as connection:
+            await write(connection, method, 3)
+            assert await fetch(connection, "select array_agg(n order by n) from tracked") == [0, 2, 3]
+        assert count_tokens(tracking_cluster) == 1
+    finally:
+        shared_primary.query(f"grant execute on function {signature} to public", "app")
+
+
+async def test_proxy_without_agent_token_writes_no_tokens(tracking_cluster: Cluster) -> None:
+    assert tracking_cluster.proxy is not None
+    tracking_cluster.proxy.configure(tracking_cluster.settings(agent_token_file=None))
+    async with await tracking_cluster.connect() as connection:
+        await write(connection, "block", 1)
+    assert count_tokens(tracking_cluster) == 0
+
+
 async def test_batch_with_two_commits_is_not_tracked(tracking_cluster: Cluster) -> None:
     """A missing token would tell the client to retry both transactions."""
     async with await tracking_cluster.connect() as session:
         for first, is_tracked in ((b"savepoint s", True), (b"commit and chain", False)):
             await session.execute("begin; deallocate all; insert into tracked values (1)")
+            before = count_tokens(tracking_cluster)
             async with session.pipeline():
                 await session.execute(first)
+                await session.execute("insert into tracked values (2)")
                 await session.execute("commit")
-            made = "select exists (select from pg_prepared_statements where name = 'holdfast_commit_token')"
-            assert await fetch(session, made) is is_tracked
+            assert count_tokens(tracking_cluster) - before == is_tracked
 
 
 async def test_partly_fetched_write_is_not_reported_as_rolled_back(pair: Pair) -> None:
     """Its Execute ends with PortalSuspended. Without an agent, the outcome stays unknown."""
-    await set_policy(pair.cluster, commit_tracking=True)
     port, endpoint = pair.cluster.write_port, pair.proxy.endpoints[EndpointKind.WRITE]
     session = await asyncpg.connect(host="127.0.0.1", port=port, user=USER, password=PASSWORD, database="app")
     try:

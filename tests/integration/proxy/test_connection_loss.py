@@ -199,6 +199,7 @@ async def count_rows(server: Server, table: str) -> Any:
 @with_oldest_and_newest
 async def test_canceled_synchronous_replication_wait_reports_unknown_outcome(pair: Pair) -> None:
     """PostgreSQL returns INSERT 0 1 with a warning, although the row exists only on the primary."""
+    await pair.cluster.disable_commit_tracking()
     async with await pair.cluster.connect() as connection, await pair.cluster.connect() as extended:
         await connection.execute("create table t (n int)")
         await asyncio.to_thread(pair.n1.set_standby_names, "absent")
@@ -232,6 +233,7 @@ async def test_waiting_commit_is_not_cancelled(pair: Pair) -> None:
 
 
 async def test_failover_under_load_loses_no_acknowledged_write(pair: Pair) -> None:
+    await pair.cluster.disable_commit_tracking()
     await asyncio.to_thread(pair.n1.set_standby_names, "n2")
     await asyncio.to_thread(pair.n1.wait_for, "select sync_state = 'sync' from pg_stat_replication")
     outcome: dict[int, str] = {}

@@ -57,7 +57,7 @@ async def test_stalled_backend_times_out_client_but_keeps_slot(pair: Pair, pooli
 
 @both_pool_modes
 async def test_timeout_during_replication_wait_does_not_acknowledge_or_expose_write(pair: Pair, pooling: str) -> None:
-    """COMMIT keeps waiting. For other statements, the proxy cannot tell why they wait."""
+    """COMMIT keeps waiting. For untracked statements, the proxy cannot tell why they wait."""
     connect = pair.cluster.connect
     async with await connect(application_name="reports") as one, await connect(application_name="reports") as other:
         await one.execute("begin; insert into ledger values (2, 2)")
@@ -65,6 +65,7 @@ async def test_timeout_during_replication_wait_does_not_acknowledge_or_expose_wr
         commit = asyncio.create_task(one.execute("commit"))
         await asyncio.to_thread(pair.n1.wait_for, WAITS_FOR_STANDBYS)
         await limit(pair, statement_timeout_ms=100)
+        await pair.cluster.disable_commit_tracking()
         for session in (other, await connect(application_name="reports")):
             with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
                 await session.execute("insert into ledger values (3, 3)")

@@ -48,6 +48,7 @@ async def wait_for_attribution(cluster: Cluster, count: int) -> dict[str, Interr
 
 @pytest.mark.live
 async def test_primary_crash_records_user_application_and_address(pair: Pair) -> None:
+    await pair.cluster.disable_commit_tracking()
     await asyncio.to_thread(pair.n1.query, "alter system set synchronous_standby_names = 'absent'")
     await asyncio.to_thread(pair.n1.query, "select pg_reload_conf()")
     await asyncio.to_thread(pair.n1.wait_for, "select current_setting('synchronous_standby_names') = 'absent'")

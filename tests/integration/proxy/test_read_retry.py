@@ -107,6 +107,7 @@ async def test_write_hidden_in_view_is_not_repeated(pooled_pair: Pair) -> None:
 
 @pytest.mark.parametrize("query", ["update ledger set balance = 1", "select count(*), pg_backend_pid() from ledger"])
 async def test_possible_write_is_not_retried(pooled_pair: Pair, query: str) -> None:
+    await pooled_pair.cluster.disable_commit_tracking()
     async with await pooled_pair.cluster.connect() as connection:
         running = await lose_primary_during(pooled_pair, query, lambda: connection.execute(query))
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 import psycopg
 
+from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.config.settings import DcsSettings, ListenerSettings, ProxySettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.memory import MemoryDcs
@@ -92,6 +93,13 @@ class Cluster:
         self.proxy = Proxy(settings, self.dcs, known)
         await self.proxy.start()
         return self.proxy
+
+    async def disable_commit_tracking(self) -> None:
+        """Report lost commits as unknown at once, instead of waiting for an agent that does not exist."""
+        entry = await self.dcs.get(KEYS.policy)
+        policy = DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
+        await self.dcs.put(KEYS.policy, policy.with_changes({"commit_tracking": False}).to_json())
+        await until(lambda: self.proxy is None or not self.proxy.routing.policy.commit_tracking)
 
     async def close(self) -> None:
         if self.proxy is not None:

@@ -56,7 +56,8 @@ def _complete(tag: bytes) -> bytes:
 
 _ROW = m.message(m.DATA_ROW, b"\0\1\0\0\0\1x")
 _ROW_LIKE_AN_END = m.message(m.DATA_ROW, b"\0\1\0\0\0\6" + m.ready_for_query(m.IDLE))
-_COMMIT_TOKEN_ROW = m.message(m.DATA_ROW, b"\0\1\0\0\0\x040/10")
+_TOKEN_LSN = b"\0\0\0\x08" + (16).to_bytes(8, "big")
+_COMMIT_TOKEN_ROW = m.message(m.DATA_ROW, b"\0\1" + _TOKEN_LSN)
 _DESCRIPTION = m.message(m.ROW_DESCRIPTION, b"\0\0")
 _ERROR = m.error("22012", "division by zero").encode()
 
@@ -101,7 +102,8 @@ class Backend:
             self._is_skipping = False
             self._queue_response(self._ready())
         elif kind == m.FUNCTION_CALL:
-            self._queue_response(m.message(m.FUNCTION_RESULT, b"\xff\xff\xff\xff") + self._ready())
+            result = _TOKEN_LSN if b"holdfast" in body else b"\xff\xff\xff\xff"
+            self._queue_response(m.message(m.FUNCTION_RESULT, result) + self._ready())
         elif not self._is_skipping:
             self._extended(kind, body)
 

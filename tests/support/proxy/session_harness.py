@@ -158,6 +158,7 @@ class SessionHarness:
     def _new_server(self) -> Backend:
         backend = Backend(self._target, Sink(self._sock), {"x": "y"})
         backend.connection.backend_state.application_name = "test"
+        backend.connection.backend_state.token_argument_count = 3
         self.backends.append(backend)
         return backend
 
@@ -378,6 +379,7 @@ class SessionHarness:
         return {
             "queue": (queue.status, queue.in_batch, queue.is_skipping, queue.has_executed, queue.batch_failed),
             "copying": (queue.is_copying_in, queue.has_ignored_syncs),
+            "writes": queue.writes if self.endpoint.commit_tracker.is_enabled else None,
             "pending": [_described(response) for response in queue.pending()],
             "loss": classify_connection_loss(queue),
             "reported_parameters": replies.reported_parameters,

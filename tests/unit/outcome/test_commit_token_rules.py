@@ -32,8 +32,8 @@ from holdfast.outcome.commit_token_rules import (
 
 HISTORY = (TimelineSwitch(3, Lsn(5000)),)
 """Timeline 5 branches off timeline 3; timeline 4 was abandoned."""
-QUERY = TokenQuery("a", 3, Lsn(1000), 77)
-SCAN = TokenScan(Lsn(1000), {"a": 700, "b": 701}, frozenset({700}))
+QUERY = TokenQuery("a-77", 3, Lsn(1000), 77)
+SCAN = TokenScan(Lsn(1000), {"a-77": 700, "b-77": 701}, frozenset({700}))
 EVIDENCE = TokenEvidence(5, HISTORY, True, frozenset(), {3: SCAN})
 
 
@@ -46,8 +46,8 @@ def rule(query: TokenQuery = QUERY, evidence: TokenEvidence = EVIDENCE, starts: 
 
 def test_wal_of_current_history_decides_outcome() -> None:
     assert rule() == "token.committed"
-    assert rule(replace(QUERY, token="b")) == "token.rolled-back"
-    assert rule(replace(QUERY, token="c")) == "token.absent"
+    assert rule(replace(QUERY, token="b-77")) == "token.rolled-back"
+    assert rule(replace(QUERY, token="c-77")) == "token.absent"
     assert decide_token(QUERY, EVIDENCE, {}).xid == 700
 
 
@@ -55,25 +55,25 @@ def test_token_of_abandoned_timeline_is_not_committed() -> None:
     assert rule(replace(QUERY, epoch=4)) == "token.abandoned-timeline"
 
 
-@pytest.mark.parametrize("token", ["a", "b", "c"])
+@pytest.mark.parametrize("token", ["a-77", "b-77", "c-77"])
 def test_outcome_is_withheld_until_confirmed(token: str) -> None:
     assert rule(replace(QUERY, token=token), replace(EVIDENCE, is_confirmed=False)) == "token.unconfirmed"
 
 
 def test_outcome_in_current_epoch_requires_backend_exit() -> None:
     running = TokenEvidence(3, (), True, frozenset({77}), {3: SCAN})
-    for token in "abc":
+    for token in ("a-77", "b-77", "c-77"):
         assert rule(replace(QUERY, token=token), running) == "token.running"
-        assert rule(replace(QUERY, token=token, pid=78), running) != "token.running"
+        assert rule(replace(QUERY, token=token), replace(running, running_pids=frozenset({78}))) != "token.running"
     # the PID is from another server
     assert rule(QUERY, replace(EVIDENCE, running_pids=frozenset({77}))) == "token.committed"
     assert rule(replace(QUERY, epoch=6)) == "token.early"
 
 
-@pytest.mark.parametrize("pid", [0, -1])
-def test_outcome_without_pid_is_unknown_only_in_current_epoch(pid: int) -> None:
+@pytest.mark.parametrize("pid", [0, -1, 7, 78])
+def test_outcome_with_missing_or_wrong_pid_is_unknown_only_in_current_epoch(pid: int) -> None:
     current = TokenEvidence(3, (), True, frozenset(), {3: SCAN})
-    for token, final_rule in (("a", "token.committed"), ("b", "token.rolled-back"), ("c", "token.absent")):
+    for token, final_rule in (("a-77", "token.committed"), ("b-77", "token.rolled-back"), ("c-77", "token.absent")):
         query = replace(QUERY, token=token, pid=pid)
         assert decide_token(query, current, {}).outcome is TransactionOutcome.UNKNOWN
         assert rule(query) == final_rule
@@ -82,8 +82,8 @@ def test_outcome_without_pid_is_unknown_only_in_current_epoch(pid: int) -> None:
 def test_partial_scan_does_not_prove_absence() -> None:
     late = replace(EVIDENCE, scans={3: replace(SCAN, start=Lsn(1001))})
     assert rule(QUERY, late) == "token.committed"
-    assert rule(replace(QUERY, token="c"), late) == "token.wal-unavailable"
-    assert rule(replace(QUERY, token="c", after_lsn=Lsn(0)), late, {3: Lsn(1001)}) == "token.absent"
+    assert rule(replace(QUERY, token="c-77"), late) == "token.wal-unavailable"
+    assert rule(replace(QUERY, token="c-77", after_lsn=Lsn(0)), late, {3: Lsn(1001)}) == "token.absent"
     assert rule(QUERY, replace(EVIDENCE, scans={})) == "token.wal-unavailable"
 
 

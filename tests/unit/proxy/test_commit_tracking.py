@@ -233,7 +233,7 @@ async def test_lost_autocommit_statement_reports_its_tag_if_the_server_sent_it(s
 
 
 async def test_settings_of_a_lost_transaction_are_kept_only_if_it_committed() -> None:
-    session = [m.query("begin"), m.query("set x = 1"), m.query("commit")]
+    session = [*BLOCK[:-1], m.query("set x = 1"), m.query("commit")]
     _, harness = await lose(session, 0, TransactionOutcome.COMMITTED)
     assert list(harness.session.state.settings) == ["x"]
     _, harness = await lose(session, 0, TransactionOutcome.ABORTED)

@@ -360,6 +360,26 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
     assert min(seen["waits"], seen["admission_waits"]) > 20 or pooling == "session"
 
 
+def _simple_and_extended(sql: bytes) -> tuple[list[bytes], ...]:
+    """Return the requests that run ``sql`` in each protocol; the last one executes it."""
+    prepare = m.message(m.PARSE, b"s1\0" + sql + b"\0\0\0") + m.SYNC_MESSAGE
+    return [m.query(sql)], [_parse_and_execute(b"", sql, b"", bytes(4))], [prepare, _prepared(b"s1", b"", bytes(4))]
+
+
+@pytest.mark.parametrize("pooling", ["session", "transaction"])
+@pytest.mark.parametrize("in_block", [b"", b"select 1", b"select f()", b"insert into t values (1)"])
+async def test_tracked_commit_stays_on_fast_path_and_can_leave_it_anywhere(pooling: str, in_block: bytes) -> None:
+    block = [m.query("begin"), m.query(in_block)] if in_block else []
+    for *earlier, commit in _simple_and_extended(b"commit" if in_block else b"insert into t values (1)"):
+        before = [event for data in (*earlier, *block) for event in _round(data)]
+        seen = await _compare(pooling, [*before, *_round(commit)], tracking=True)
+        assert (seen["fast_batches"], seen["fallbacks"]) == (len(block) + 1, 0)
+        for percent in range(0, 100, 13):
+            for event in ("rest", "fall_back", "lose"):
+                interrupted = [("send", (commit, 0)), ("answer", (percent,)), (event, ()), ("answer", (100,))]
+                await _compare(pooling, [*before, *interrupted], tracking=True)
+
+
 def test_both_paths_discard_leftovers_of_a_failed_batch() -> None:
     failed, parse = _parse_and_execute(b"s1", b"select 1", b"", bytes(4)), m.message(m.PARSE, b"s1\0select 1\0\0\0")
     begin, told = _round(m.query("begin")), _round(_parse_and_execute(b"", b"select 1", b"", bytes(4)))

@@ -39,6 +39,8 @@ log = structlog.get_logger(__name__)
 _TRACKED_EPOCHS_MAX: Final = 16
 """Number of recent epochs whose latest token LSN is kept."""
 
+_LSN_LENGTH: Final = (8).to_bytes(4, "big")
+
 _PendingLookups = dict[str, tuple[TokenQuery, asyncio.Future[TransactionOutcome]]]
 
 
@@ -59,13 +61,24 @@ class CommitTracker(OptionalFeature):
         self._lookup_task: asyncio.Task[None] | None = None
         self._http_session: aiohttp.ClientSession | None = None
 
+    def apply_policy(self) -> None:
+        """Enable tracking if the policy asks for it and the proxy has the credential with which to resolve tokens."""
+        self.is_enabled = self.routing.policy.commit_tracking and bool(self.routing.agent_token.headers)
+
     def create_token(self, server: ServerConnection) -> CommitToken:
         epoch = server.target.epoch
         after_lsn = max(self._lsn_by_epoch.get(epoch, Lsn(0)), server.checked_lsn)
-        return CommitToken(f"{self._token_prefix}-{next(self._token_counter)}", epoch, after_lsn, server.process_id)
+        text = f"{self._token_prefix}-{next(self._token_counter)}-{server.process_id}"  # see `TokenQuery`
+        return CommitToken(text, epoch, after_lsn, server.process_id)
 
-    def record_token_lsn(self, epoch: int, lsn: Lsn) -> None:
-        """Record the LSN of a written token, which is a lower bound for later tokens of the epoch."""
+    def record_token_row(self, epoch: int, row: bytes) -> None:
+        """Record the LSN of a written token, which is a lower bound for later tokens of the epoch.
+
+        ``row`` is the body of a DataRow or FunctionCallResponse, with the LSN in binary format or with NULL.
+        """
+        if row[-12:-8] != _LSN_LENGTH:
+            return
+        lsn = Lsn(int.from_bytes(row[-8:], "big"))
         self.commits += 1
         if lsn > self._lsn_by_epoch.get(epoch, Lsn(0)):
             self._lsn_by_epoch[epoch] = lsn

@@ -29,6 +29,7 @@ from holdfast.proxy.net.streams import SocketTransport, connect, connect_unix
 from holdfast.proxy.net.tls import get_channel_binding_data, negotiate_server_tls
 from holdfast.proxy.pool.server_connection_base import ServerConnectionBase
 from holdfast.proxy.pool.users import KeysMissingError, UserRegistry
+from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL, count_token_arguments
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.statement_descriptions import PLACEHOLDER, compute_shape
@@ -38,9 +39,10 @@ from holdfast.sql.commit_settings import FLAGS_SQL, scan_settings
 ROLE_CHECK_SQL: Final = (
     "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
     "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
-    "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, " + FLAGS_SQL
+    "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, "
+    f"{FLAGS_SQL}, {TOKEN_SUPPORT_SQL}"
 )
-"""Query for the server's role, WAL file name (which begins with the timeline), LSN and commit settings."""
+"""Query for the role, WAL file name (which begins with the timeline), LSN, commit settings and token support."""
 
 DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
 
@@ -327,9 +329,9 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             await self._check_walsender()
             return
         rows, report = await self._execute(m.query(ROLE_CHECK_SQL))
-        if report is not None or len(rows) != 1 or len(rows[0]) != 4:
+        if report is not None or len(rows) != 1 or len(rows[0]) != 5:
             raise ServerNotReadyError(report.text if report is not None else "unexpected result of role check")
-        in_recovery, wal_file, position, settings = rows[0]
+        in_recovery, wal_file, position, settings, token_support = rows[0]
         self.commit_flags = scan_settings(settings or b"")
         if in_recovery == b"t":
             if self.target.is_primary:
@@ -340,6 +342,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
         elif position is not None:
             self.checked_lsn = Lsn.parse(position.decode())
+            self.backend_state.token_argument_count = count_token_arguments(token_support)
 
     async def _check_walsender(self) -> None:
         """Verify that the server is the primary of the target's epoch. A physical walsender runs no SQL."""

@@ -1,25 +1,36 @@
 """Messages that write a commit token to the WAL, so that an in-doubt commit can be resolved later.
 
-The proxy inserts a hidden statement before a COMMIT, or between a writing statement and the Sync that commits it,
-without an extra round trip. The statement emits a transactional logical message if the transaction has written data.
+The token is a transactional logical message, which is sent together with the commit. A transaction that is known to
+have written gets it from a FunctionCall, which needs no parsing or planning. Otherwise a hidden statement emits it on
+the condition that the transaction has an XID, so that a read-only commit does not wait for the standbys.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from functools import lru_cache
 from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
 from holdfast.sql.lexer import Statement, TokenKind, TransactionControl, classify_control, split_statements
+from holdfast.sql.readonly import may_call_writing_function
 
 EMIT_TOKEN_SQL: Final = (
     b"SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL "
     b"THEN pg_catalog.pg_logical_emit_message(true, 'holdfast', $1) END"
 )
 """Query that returns the LSN of the token, or NULL if the transaction has written nothing."""
+_EMIT_MESSAGE_OID: Final = 3577
+_XID_IF_ASSIGNED_OID: Final = 5060
+TOKEN_SUPPORT_SQL: Final = (
+    f"case when pg_catalog.has_function_privilege('public', {_EMIT_MESSAGE_OID}, 'execute') "
+    f"and pg_catalog.has_function_privilege('public', {_XID_IF_ASSIGNED_OID}, 'execute') "
+    "then pg_catalog.current_setting('server_version_num') end"
+)
+"""Expression for the server's version, or NULL unless every role that a session may assume can write a token."""
 TEXT_BYTES_MAX: Final = 16 * 1024
 """Longer statements are not analyzed."""
 
@@ -29,7 +40,11 @@ _CONVERTED_STATEMENT: Final = b"holdfast_plain"
 _READ_ONLY_STATEMENT: Final = b"holdfast_read_only"
 _TEXT_OID: Final = b"\0\0\0\x19"
 _COMMIT_BYTES_MAX: Final = 256
-_TRACKED_PREFIXES: Final = (b"commit", b"end", b"insert", b"update", b"delete", b"merge", b"with", b"--", b"/*")
+_FIRST_WORD: Final = re.compile(rb"(?:\s|--[^\n\r]*+|/\*(?:(?!/\*|\*/).)*+\*/)*+(\w*)", re.DOTALL)
+_WRITE_WORD: Final = re.compile(rb"\b(?:insert|update|delete|merge)\b")
+_PARAMETER: Final = re.compile(rb"\$\d")
+_WRITE_TAGS: Final = (b"INSERT", b"UPDATE", b"DELETE", b"MERGE")
+_NEUTRAL_TAGS: Final = (b"SET\0", b"SHOW", b"SAVEPOINT", b"RELEASE")
 _WRITES: Final = ("insert", "update", "delete", "merge")
 _READS: Final = ("select", "with", "values", "table")
 _COMMITS: Final = frozenset(
@@ -53,9 +68,15 @@ class StatementKind(Enum):
     OTHER = auto()
 
 
-def may_need_commit_token(text: bytes) -> bool:
-    """Return False for most statements that need no token, without tokenizing them."""
-    return text[:_COMMIT_BYTES_MAX].lstrip()[:6].lower().startswith(_TRACKED_PREFIXES)
+class Writes(IntEnum):
+    """The evidence that a transaction block has written data. That of a block is the maximum over its statements."""
+
+    UNKNOWN = 0
+    NONE = 1
+    """BEGIN, followed by statements that show no sign of a write. The commit gets no token."""
+    POSSIBLE = 2
+    CERTAIN = 3
+    """A command tag has reported changed rows."""
 
 
 def classify_statement(text: bytes) -> StatementKind:
@@ -66,6 +87,13 @@ def classify_statement(text: bytes) -> StatementKind:
 
 @lru_cache(maxsize=512)
 def _classify_cached(text: bytes) -> StatementKind:
+    first = _find_first_word(text)
+    if first and first not in ("commit", "end") and not _has_inner_semicolon(text):
+        # Statements with literals are never in the cache, and tokenizing them would cost more than the token.
+        if first in _WRITES or (first == "with" and _WRITE_WORD.search(text.lower())):
+            return StatementKind.WRITE
+        if first not in _READS or b"into" not in text.lower():
+            return StatementKind.READ if first in _READS else StatementKind.OTHER
     statements = split_statements(text)
     if len(statements) != 1:
         return StatementKind.OTHER
@@ -80,9 +108,41 @@ def _classify_cached(text: bytes) -> StatementKind:
     return StatementKind.READ if first in _READS and not statement.has_word("into") else StatementKind.OTHER
 
 
+def _find_first_word(text: bytes) -> str:
+    """Return the first word in lower case, or an empty string if it takes the lexer to find it."""
+    match = _FIRST_WORD.match(text)
+    return "" if match is None else match[1].decode().lower()
+
+
+def _has_inner_semicolon(text: bytes) -> bool:
+    return b";" in text.rstrip(b"; \t\r\n")
+
+
+def classify_writes(text: bytes | None, tag: bytes) -> Writes:
+    """Return the evidence of a write that a statement and its command tag, with the final zero byte, provide."""
+    if tag.startswith(_WRITE_TAGS) and not tag.endswith(b" 0\0") and text and not _has_inner_semicolon(text):
+        return Writes.CERTAIN
+    if text is None or len(text) > TEXT_BYTES_MAX:
+        return Writes.POSSIBLE
+    return _classify_writes_cached(text, b"SELECT" if tag.startswith(b"SELECT") else tag)
+
+
+@lru_cache(maxsize=512)
+def _classify_writes_cached(text: bytes, tag: bytes) -> Writes:
+    if _has_inner_semicolon(text):
+        return Writes.POSSIBLE
+    if tag.startswith((b"BEGIN", b"START")):
+        return Writes.NONE
+    is_read = tag == b"SELECT" and classify_statement(text) is StatementKind.READ
+    is_neutral = not may_call_writing_function(text) if is_read else tag.startswith(_NEUTRAL_TAGS)
+    return Writes.UNKNOWN if is_neutral else Writes.POSSIBLE
+
+
 def has_parameters(text: bytes) -> bool:
     """Return whether a simple query contains `$n`, which would fail differently in the extended protocol."""
-    return b"$" in text and any(_has_parameter(statement) for statement in split_statements(text))
+    return _PARAMETER.search(text) is not None and any(
+        _has_parameter(statement) for statement in split_statements(text)
+    )
 
 
 def _has_parameter(statement: Statement) -> bool:
@@ -93,15 +153,35 @@ OutgoingMessages = list[tuple[bytes, PendingResponse | None]]
 """Messages to send, each with its expected response."""
 
 
-def build_token_messages(token_text: str) -> OutgoingMessages:
-    """Build the messages that write the commit token.
+def count_token_arguments(server_version: bytes | None) -> int:
+    """Return the number of arguments of pg_logical_emit_message, or 0, for the result of `TOKEN_SUPPORT_SQL`."""
+    if server_version is None:
+        return 0
+    return 4 if int(server_version) >= 170000 else 3
+
+
+def build_token_call(content: bytes, argument_count: int) -> OutgoingMessages:
+    """Build the FunctionCall that writes the commit token. It would assign an XID to a transaction that has none."""
+    start, end = _build_call_parts(argument_count)
+    call = m.message(m.FUNCTION_CALL, start + len(content).to_bytes(4, "big") + content + end)
+    return [(call, _hidden(ResponseState.CALL, is_token_statement=True))]
+
+
+@lru_cache(maxsize=2)
+def _build_call_parts(argument_count: int) -> tuple[bytes, bytes]:
+    """Return what precedes and what follows the content in a binary call with (true, 'holdfast', content[, false])."""
+    header = _EMIT_MESSAGE_OID.to_bytes(4, "big") + b"\0\1\0\1" + argument_count.to_bytes(2, "big")
+    return header + b"\0\0\0\1\1" + b"\0\0\0\x08holdfast", b"\0\0\0\1\0" * (argument_count - 3) + b"\0\1"
+
+
+def build_token_messages(content: bytes) -> OutgoingMessages:
+    """Build the messages that write the commit token if the transaction has an XID.
 
     The statement is prepared each time, because an application function may have run DEALLOCATE ALL, and a missing
     statement would abort the transaction.
     """
-    content = token_text.encode()
     value = len(content).to_bytes(4, "big") + content
-    bind = m.message(m.BIND, _TOKEN_STATEMENT + b"\0" + _TOKEN_STATEMENT + b"\0" + b"\0\0" + b"\0\1" + value + b"\0\0")
+    bind = m.message(m.BIND, (_TOKEN_STATEMENT + b"\0") * 2 + b"\0\0" + b"\0\1" + value + b"\0\1\0\1")
     return [
         *_build_prepare(_TOKEN_STATEMENT, EMIT_TOKEN_SQL, b"\0\1" + _TEXT_OID, is_token_statement=True),
         (bind, _hidden(ResponseState.BIND, is_token_statement=True)),
@@ -109,6 +189,7 @@ def build_token_messages(token_text: str) -> OutgoingMessages:
             m.message(m.EXECUTE, _TOKEN_STATEMENT + b"\0\0\0\0\0"),
             _hidden(ResponseState.EXECUTE, is_token_statement=True),
         ),
+        (m.close_statement(_TOKEN_STATEMENT), _hidden(ResponseState.CLOSE)),  # keep it out of pg_prepared_statements
     ]
 
 
@@ -122,6 +203,7 @@ def build_extended_query(text: bytes) -> OutgoingMessages:
         (m.message(m.BIND, b"\0" + _CONVERTED_STATEMENT + b"\0" + bytes(6)), _hidden(ResponseState.BIND)),
         (m.message(m.DESCRIBE, b"P\0"), PendingResponse(ResponseState.DESCRIBE, is_converted_query=True)),
         (m.message(m.EXECUTE, b"\0" + bytes(4)), execute),
+        (m.close_statement(_CONVERTED_STATEMENT), _hidden(ResponseState.CLOSE)),
     ]
 
 

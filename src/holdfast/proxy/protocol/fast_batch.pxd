@@ -21,6 +21,14 @@ cdef int _NEXT
 cdef int _COMPLETE
 cdef int _COMPLETE_NEXT
 cdef int _READY
+cdef int _DROP
+cdef int _SUSPENDED
+cdef int _FUNCTION_RESULT
+cdef int _READY_FOR_QUERY
+cdef int _WITHHELD_STATE
+cdef int _SPACE
+cdef bytes _NO_COMMIT_INITIALS
+cdef bytes _NO_WRITE_INITIALS
 cdef bytes _RANKS
 cdef tuple _REQUEST_STATES
 cdef int _SYNC_RANK
@@ -49,6 +57,10 @@ cdef class FastBatch:
     cdef public bint is_parse_recorded
     cdef public bytes shared_name
     cdef public bytes sql
+    cdef public bytes tag
+    cdef public object token
+    cdef public bytes token_row
+    cdef bytes _withheld
     cdef bytes _request_states
     cdef bytes _parsed_name
     cdef bytes _parsed_sql
@@ -67,20 +79,25 @@ cdef class FastBatch:
     @cython.locals(body=Py_ssize_t, name_end=Py_ssize_t, sql_end=Py_ssize_t, portal_end=Py_ssize_t, name=bytes, sql=bytes)
     cdef bint _accept_message(self, int kind, bytes data, Py_ssize_t start, Py_ssize_t end, dict texts) except -1
 
+    @cython.locals(text=bytes, position=Py_ssize_t, excluded=bytes)
+    cpdef bint may_commit(self, bint is_idle) except -1
+
     cpdef reset(self)
 
     @cython.locals(
-        size=Py_ssize_t, index=Py_ssize_t, position=Py_ssize_t, end=Py_ssize_t, non_row_count=Py_ssize_t, body=Py_ssize_t,
-        kind=int, length="long long", step=int, states=bytes, state=Py_ssize_t,
+        size=Py_ssize_t, index=Py_ssize_t, position=Py_ssize_t, end=Py_ssize_t, non_row_count=Py_ssize_t, begin=Py_ssize_t,
+        out=bytes, kind=int, length="long long", step=int, states=bytes, state=Py_ssize_t,
     )
     cpdef bytes process_response(self, bytes data)
+
+    cdef bint _take_dropped(self, Py_ssize_t state, int kind, bytes data, Py_ssize_t start, Py_ssize_t end) except -1
 
     cdef bint _is_plain_completion(self, bytes data, Py_ssize_t body, Py_ssize_t end) except -1
 
     cdef bint _only_ends_transaction(self, bytes tag) except -1
 
     @cython.locals(status=int)
-    cdef bytes _handle_ready(self, bytes data, Py_ssize_t position, Py_ssize_t size)
+    cdef bint _handle_ready(self, bytes data, Py_ssize_t position, Py_ssize_t size) except -1
 
     @cython.locals(start=Py_ssize_t, end=Py_ssize_t, kind=int, length="long long")
     cdef _save_progress(self, bytes data, Py_ssize_t position, Py_ssize_t non_row_count)

@@ -15,7 +15,9 @@ from typing import Final
 from holdfast.pgwire import headers
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
+from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
+from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse
 from holdfast.sql.session_effects import PLAIN_TAGS, mentions_execute, mentions_temp
 
 BATCH_BYTES_MAX: Final = 16 * 1024
@@ -46,6 +48,16 @@ _NEXT = 1
 _COMPLETE = 2
 _COMPLETE_NEXT = 3
 _READY = 4
+_DROP = 8
+"""Flag of a step whose message is not forwarded now."""
+_SUSPENDED = m.PORTAL_SUSPENDED
+_FUNCTION_RESULT = m.FUNCTION_RESULT
+_READY_FOR_QUERY = m.READY_FOR_QUERY
+
+_HIDDEN: Final = 256
+"""Added to the type of a request that the proxy has injected."""
+_CONVERTED_DESCRIBE: Final = 512
+_WITHHELD_EXECUTE: Final = 513
 
 _TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
     m.QUERY: {
@@ -65,6 +77,18 @@ _TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
         m.COMMAND_COMPLETE: _COMPLETE_NEXT,
     },
     m.SYNC: {m.READY_FOR_QUERY: _READY},
+    _HIDDEN + m.CLOSE: {m.CLOSE_COMPLETE: _DROP | _NEXT},
+    _HIDDEN + m.PARSE: {m.PARSE_COMPLETE: _DROP | _NEXT},
+    _HIDDEN + m.BIND: {m.BIND_COMPLETE: _DROP | _NEXT},
+    _HIDDEN + m.EXECUTE: {m.DATA_ROW: _DROP, m.COMMAND_COMPLETE: _DROP | _NEXT},
+    _HIDDEN + m.SYNC: {m.READY_FOR_QUERY: _DROP | _NEXT},
+    _HIDDEN + m.FUNCTION_CALL: {m.FUNCTION_RESULT: _DROP, m.READY_FOR_QUERY: _DROP | _NEXT},
+    _CONVERTED_DESCRIBE: {m.ROW_DESCRIPTION: _NEXT, m.NO_DATA: _DROP | _NEXT},
+    _WITHHELD_EXECUTE: {
+        m.DATA_ROW: _STAY,
+        m.PORTAL_SUSPENDED: _DROP | _NEXT,
+        m.COMMAND_COMPLETE: _DROP | _COMPLETE_NEXT,
+    },
 }
 """Action by request type and response type: the successful subset of `response_queue.TRANSITIONS`."""
 
@@ -92,6 +116,11 @@ _PORTAL = ord("P")
 _SIMPLE = bytes((_STATES[m.QUERY] >> 8,))
 _SELECT = b"SELECT"
 """The most frequent of `PLAIN_TAGS`."""
+_WITHHELD_STATE = _STATES[_WITHHELD_EXECUTE]
+_SPACE = ord(" ")
+_NO_COMMIT_INITIALS = bytes(chr(byte).lower() in "abdfghijklmnopqrstuvwxyz" for byte in range(256))
+_NO_WRITE_INITIALS = bytes(chr(byte).lower() in "abcefghjklnopqrstvxyz" for byte in range(256))
+"""Letters with which no COMMIT or END, and no INSERT, UPDATE, DELETE, MERGE or WITH begins."""
 
 
 def is_plain(text: bytes) -> bool:
@@ -123,6 +152,7 @@ class FastBatch:
         "_plain_sql",
         "_request_index",
         "_request_states",
+        "_withheld",
         "bind_end",
         "bind_start",
         "data",
@@ -137,6 +167,9 @@ class FastBatch:
         "shared_name",
         "sql",
         "status",
+        "tag",
+        "token",
+        "token_row",
     )
 
     def __init__(self) -> None:
@@ -168,7 +201,12 @@ class FastBatch:
         self._request_states = b""
         self._request_index = 0
         self._forwarded: list[bytes] = []
-        self._partial_message = b""
+        self._partial_message = self._withheld = b""
+        self.tag = b""
+        """The last command tag; only `SELECT` for one that begins so, or for a suspended portal."""
+        self.token: CommitToken | None = None
+        self.token_row = b""
+        """As in `ResponseTracker`."""
 
     def try_begin(self, data: bytes, texts: dict[bytes, bytes]) -> bool:
         """Start tracking `data` if it is exactly one supported batch. `texts` maps statement names to SQL."""
@@ -187,6 +225,7 @@ class FastBatch:
         self.data = data
         self.is_done = False
         self._request_index = 0
+        self.tag = b""
         return True
 
     def _try_begin_extended(self, data: bytes, size: int, texts: dict[bytes, bytes]) -> bool:
@@ -256,8 +295,38 @@ class FastBatch:
     def is_response_unsent(self) -> bool:
         return self._request_index == 0 and not self._forwarded
 
+    @property
+    def has_execute(self) -> bool:
+        return self.is_simple or self._request_states[-2] << 8 == _STATES[m.EXECUTE]
+
+    def may_commit(self, is_idle: bool) -> bool:
+        """Return False for most statements that need no commit token, judging by their first letter."""
+        text, position = (self.data, _HEADER_BYTES) if self.is_simple else (self.sql, 0)
+        while position < len(text) and text[position] <= _SPACE:
+            position += 1
+        excluded = _NO_WRITE_INITIALS if is_idle else _NO_COMMIT_INITIALS
+        return position < len(text) and not excluded[text[position]]
+
+    def inject(self, data: bytes, index: int, messages: OutgoingMessages) -> bytes:
+        """Insert ``messages`` before message ``index`` of ``data``, the batch as the server receives it."""
+        position = list(iter_messages(data))[index][1] if index else 0
+        states = bytes([_get_state(message[0], response) >> 8 for message, response in messages if response])
+        self._request_states = self._request_states[:index] + states + self._request_states[index:]
+        return data[:position] + b"".join([message for message, _ in messages]) + data[position:]
+
+    def withhold_completion(self) -> None:
+        """Delay the completion message of the batch's Execute until ReadyForQuery."""
+        self._request_states = self._request_states[:-2] + bytes((_WITHHELD_STATE >> 8, _STATES[m.SYNC] >> 8))
+
+    def replace_with_sync(self) -> bytes:
+        """Expect only the response to a Sync, and return that message."""
+        self._request_states = bytes((_STATES[m.SYNC] >> 8,))
+        return m.SYNC_MESSAGE
+
     def reset(self) -> None:
         self.data = b""
+        if self.token is not None:
+            self.token, self.token_row, self._withheld = None, b"", b""
         if self._forwarded:
             self._forwarded = []
         self._partial_message = b""
@@ -272,7 +341,8 @@ class FastBatch:
         size = len(data)
         states, index = self._request_states, self._request_index
         state = states[index] << 8
-        position = non_row_count = 0
+        position = non_row_count = begin = 0
+        out = b""  # output that precedes the last dropped message, which ends at `begin`
         while size - position >= _HEADER_BYTES:
             kind, length = headers.read_header(data, position)
             end = position + 1 + length
@@ -283,24 +353,42 @@ class FastBatch:
             step = _TRANSITION_TABLE[state + kind]
             if step == _UNSUPPORTED or length < 4:
                 return None
+            if step & _DROP:
+                if not self._take_dropped(state, kind, data, position, end):
+                    return None
+                out, begin, step = out + data[begin:position], end, step - _DROP
             if kind != _DATA_ROW:
                 non_row_count += 1
-                if step >= _COMPLETE:
-                    if step == _READY:
-                        return self._handle_ready(data, position, size)
-                    body = position + _HEADER_BYTES
-                    if not (headers.has_prefix_at(data, _SELECT, body) or self._is_plain_completion(data, body, end)):
+                if step == _READY:
+                    if not self._handle_ready(data, position, size):
                         return None
+                    return data if self.token is None else out + data[begin:position] + self._withheld + data[position:]
+                if step >= _COMPLETE:
+                    if headers.has_prefix_at(data, _SELECT, position + _HEADER_BYTES):
+                        self.tag = _SELECT
+                    elif not self._is_plain_completion(data, position + _HEADER_BYTES, end):
+                        return None
+                elif kind == _SUSPENDED:
+                    self.tag = _SELECT
                 if step & _NEXT:
                     index += 1
                     state = states[index] << 8
             position = end
         self._save_progress(data, position, non_row_count)
         self._request_index = index
-        return data[:position]
+        return out + data[begin:position]
+
+    def _take_dropped(self, state: int, kind: int, data: bytes, start: int, end: int) -> bool:
+        """Keep what is needed of a message that is not forwarded now; return False if it is unexpected."""
+        if state == _WITHHELD_STATE:
+            self._withheld = data[start:end]
+        elif kind in (_DATA_ROW, _FUNCTION_RESULT):
+            self.token_row = data[start + _HEADER_BYTES : end]
+        return kind != _READY_FOR_QUERY or data[end - 1] == _IN_TRANSACTION
 
     def _is_plain_completion(self, data: bytes, body: int, end: int) -> bool:
-        return data.startswith(PLAIN_TAGS, body) or self._only_ends_transaction(data[body:end])
+        self.tag = data[body:end]
+        return self.tag.startswith(PLAIN_TAGS) or self._only_ends_transaction(self.tag)
 
     def _only_ends_transaction(self, tag: bytes) -> bool:
         """Return whether the tag completes a lone COMMIT or ROLLBACK that does not affect session state."""
@@ -310,15 +398,15 @@ class FastBatch:
             return False  # the status would not show that a transaction has ended
         return is_end and not self.has_uncommitted_effects and text.find(b";", 0, -1) < 0
 
-    def _handle_ready(self, data: bytes, position: int, size: int) -> bytes | None:
+    def _handle_ready(self, data: bytes, position: int, size: int) -> bool:
         if size != position + _HEADER_BYTES + 1:
-            return None
+            return False
         status = data[position + _HEADER_BYTES]
         if status not in (_IDLE, _IN_TRANSACTION):
-            return None
+            return False
         self.status = status
         self.is_done = True
-        return data
+        return True
 
     def _save_progress(self, data: bytes, position: int, non_row_count: int) -> None:
         """Save what was forwarded, and any incomplete message, for `export_progress`."""
@@ -344,6 +432,13 @@ class FastBatch:
         The bodies of `_HEADER_ONLY` messages are omitted.
         """
         return iter_messages(self.data), b"".join(self._forwarded), self._partial_message
+
+
+def _get_state(kind: int, response: PendingResponse) -> int:
+    """Return the `_STATES` value for an injected request."""
+    if response.is_hidden:
+        return _STATES[_HIDDEN + kind]
+    return _STATES[_WITHHELD_EXECUTE if response.is_withheld else _CONVERTED_DESCRIBE]
 
 
 def iter_messages(data: bytes) -> Iterator[tuple[int, int, int]]:

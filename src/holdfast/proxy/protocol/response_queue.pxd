@@ -9,6 +9,7 @@ cdef class ResponseQueue:
     cdef public bint _copying
     cdef public Py_ssize_t _ignored_syncs
     cdef public int status
+    cdef public int writes
     cdef public bint is_skipping
     cdef public bint in_batch
     cdef public bint has_executed

@@ -248,7 +248,7 @@ class ResponseQueue:
 
     __slots__ = (
         *("_copying", "_queue", "_ignored_syncs", "batch_failed", "has_executed", "in_batch", "is_status_outdated"),
-        *("is_skipping", "status"),
+        *("is_skipping", "status", "writes"),
     )
 
     def __init__(self, status: int = m.IDLE) -> None:
@@ -268,6 +268,8 @@ class ResponseQueue:
         """True if a statement was executed since the last ReadyForQuery."""
         self.batch_failed = False
         """True if an ErrorResponse arrived since the last ReadyForQuery."""
+        self.writes = 0
+        """The `commit_tracking.Writes` of the open transaction."""
 
     @property
     def is_between_statements(self) -> bool:
@@ -387,6 +389,8 @@ class ResponseQueue:
         if not self._queue:
             self._queue = _EMPTY_QUEUE
         self.status = status
+        if status == m.IDLE:
+            self.writes = 0
         self.has_executed = self.batch_failed = self.is_status_outdated = False
 
     def _drop_stray_copy_ends(self) -> None:

@@ -8,6 +8,7 @@ from holdfast.model.errors import ProtocolViolationError
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import CONTINUED, HEADER_BYTES, FrameDecoder
 from holdfast.pgwire.parameters import ServerParameters, intern_parameters
+from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState, ResponseStep
 from holdfast.proxy.protocol.session_state import DroppedStatements, SessionState
@@ -23,7 +24,10 @@ from holdfast.proxy.protocol.statement_descriptions import (
 
 STREAMABLE: Final = frozenset((m.DATA_ROW, m.COPY_DATA, m.FUNCTION_RESULT))
 _INSPECTED: Final = frozenset((m.ERROR, m.NOTICE, m.PARAMETER_STATUS))
+_RESULTS: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.FUNCTION_RESULT))
+_COMMIT_RESPONSES: Final = (m.message(m.COMMAND_COMPLETE, b"COMMIT\0"), m.ready_for_query(m.IDLE))
 _SENDER_PID_END: Final = HEADER_BYTES + 4
+_INSUFFICIENT_PRIVILEGE: Final = "42501"
 _SYNC_REP_WAIT_ROUTINE: Final = "SyncRepWaitForLSN"
 """Routine that warns of an interrupted synchronous replication wait. The server then reports success anyway."""
 
@@ -61,7 +65,7 @@ class ResponseTracker:
         self._backend = BackendState()
         self._withheld_parts: list[bytes] = []
         self.token_row: bytes | None = None
-        """The last row returned by the commit token statement."""
+        """The body of the message in which the server returned the LSN of the last commit token."""
         self.process_id = 0
         """The process ID that the proxy gave the client in BackendKeyData."""
 
@@ -100,6 +104,8 @@ class ResponseTracker:
             return False
         self._parameters, self._backend = parameters, backend
         self.abandon_reason, self.is_commit_unconfirmed = None, False
+        if self._withheld_parts:  # from a lost connection
+            self._withheld_parts.clear()
         return True
 
     def buffer_partial(self, data: bytes) -> None:
@@ -108,10 +114,17 @@ class ResponseTracker:
             self._decoder.append(data)
 
     def reports_success(self, data: bytes) -> bool:
-        """Return whether `feed` would complete a statement or a batch without an error."""
+        """Return whether `feed` would complete a statement or a batch without an error.
+
+        What precedes a tracked commit does not count, because the proxy has made the server send it early.
+        """
         buffer, frames = self._decoder.peek(data)
         has_failed = self.queue.batch_failed
+        is_early = not has_failed and any(response.token is not None for response in self.queue.pending())
         for kind, start, end in frames:
+            is_early = is_early and kind != m.ERROR and buffer[start:end] not in _COMMIT_RESPONSES
+            if is_early and kind != m.NOTICE:
+                continue
             if kind == m.COMMAND_COMPLETE or (kind == m.READY_FOR_QUERY and not has_failed):
                 return True
             if kind == m.NOTICE and m.read_error_report(buffer[start + 5 : end]).routine == _SYNC_REP_WAIT_ROUTINE:
@@ -142,11 +155,13 @@ class ResponseTracker:
             step = queue.on_received(kind)
             if head is not None and head.shape_targets is not None:
                 self._record_shape(head, kind, buffer[start + 5 : end])
+            if kind in _RESULTS and head is not None and not head.is_hidden:
+                self._record_writes(kind, head, buffer[start + 5 : end])
             if step is ResponseStep.CONTINUE:
                 if head is not None and head.is_hidden:
                     out += buffer[begin:start]
                     begin = end
-                    if kind == m.DATA_ROW:
+                    if head.is_token_statement:
                         self.token_row = buffer[start + 5 : end]
                 continue
             if self._withheld_parts and head is not None and not (head.is_hidden or step is ResponseStep.ASYNC):
@@ -180,6 +195,11 @@ class ResponseTracker:
                         begin = end
         return out + buffer[begin:end] if out else buffer[begin:end]
 
+    def _record_writes(self, kind: int, head: PendingResponse, body: bytes) -> None:
+        if self.queue.writes != Writes.CERTAIN:
+            tag = body if kind == m.COMMAND_COMPLETE else b"SELECT"
+            self.queue.writes = max(self.queue.writes, classify_writes(head.sql, tag))
+
     def _record_shape(self, head: PendingResponse, kind: int, body: bytes) -> None:
         name, shared_name = head.shape_targets or (None, None)
         if kind == m.PARAMETER_DESCRIPTION:
@@ -195,7 +215,7 @@ class ResponseTracker:
 
     def _on_error(self, head: PendingResponse, error: bytes) -> None:
         if head.is_token_statement:
-            self._on_token_error()
+            self._on_token_error(error)
         if head.sql is not None:
             self._state.on_error(head.sql)
             if head.state is ResponseState.PARSE and head.name is not None and not head.is_hidden:
@@ -207,6 +227,8 @@ class ResponseTracker:
 
     def _translate_error(self, head: PendingResponse, message: bytes) -> bytes:
         following = self.queue.head
+        if head.is_suppressed:
+            return b""  # the client has received the error of the commit token
         if head.is_hidden and not head.is_token_statement and following is not None and following.is_hidden:
             return b""  # the client's own message follows and will fail too
         if (head.is_hidden or self._state.stale) and CHANGED_MARKER in message:
@@ -248,11 +270,17 @@ class ResponseTracker:
         self._withheld_parts.clear()
         return withheld
 
-    def _on_token_error(self) -> None:
+    def _on_token_error(self, error: bytes) -> None:
         """Suppress the completion of the COMMIT, which now rolls back. The client receives the error instead."""
         self._withheld_parts.clear()
         for response in self.queue.pending():
-            response.is_suppressed = response.token is not None
+            if response.state is ResponseState.SYNC and not response.is_hidden:
+                break
+            response.is_suppressed = not response.is_hidden
+            if response.is_simple:
+                break
+        if m.read_error_report(error).sqlstate == _INSUFFICIENT_PRIVILEGE:  # revoked since the role check
+            self._backend.token_argument_count = 0
 
     def _filter_completion(self, kind: int, head: PendingResponse, buffer: bytes, start: int, end: int) -> bool:
         """Return whether a completion message is dropped or withheld."""

@@ -7,6 +7,7 @@ cimport cython
 cdef class BackendState:
     cdef public object application_name
     cdef public object process_id
+    cdef public int token_argument_count
     cdef public dict settings
     cdef public dict prepared
     cdef public double unchecked_s

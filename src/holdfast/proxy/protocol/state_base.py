@@ -18,6 +18,8 @@ class BackendState:
         self.application_name = application_name
         """None if unknown."""
         self.process_id = 0
+        self.token_argument_count = 0
+        """The number of arguments of pg_logical_emit_message; 0 if the connection cannot write commit tokens."""
         self.settings: dict[str, str] = {}
         self.prepared: dict[bytes, bytes] = {}
         """Shape (see `shapes`) by shared name, for the statements known to exist. In LRU order once there are many."""

@@ -5,12 +5,10 @@ See docs/client/outcomes.md.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from holdfast.model.commit_token import TokenMessage
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.errors import build_loss_response
@@ -18,13 +16,15 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
     OutgoingMessages,
     StatementKind,
+    Writes,
     build_extended_query,
+    build_token_call,
     build_token_messages,
     classify_statement,
     has_parameters,
 )
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
+from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import InjectedMessages, register_injected
 from holdfast.sql.lexer import TransactionControl
@@ -35,156 +35,172 @@ from holdfast.sql.script import classify_controls
 class _ExecutedBatch:
     """Statements executed with the extended query protocol since the last Sync."""
 
-    executed: list[PendingResponse] = field(default_factory=list)
-    kinds: list[StatementKind] = field(default_factory=list)
+    last: PendingResponse | None = None
+    has_write: bool = False
+    has_other: bool = False
+    """True if a statement was neither a WRITE nor a READ."""
+    has_transaction_end: bool = False
+    """True if a transaction has ended, so that a later token would not cover the whole batch."""
+    token: CommitToken | None = None
+    """A token that was written before the batch. It is valid only for the batch's first statement."""
     commit: PendingResponse | None = None
     """The COMMIT that has a token, if any."""
 
-    def has_earlier_transaction_end(self) -> bool:
-        """Return whether a transaction ended before the last statement; a token would not cover it."""
-        controls = (control for response in self.executed[:-1] for control in classify_controls(response.sql or b""))
-        return StatementKind.OTHER in self.kinds and not {
-            TransactionControl.COMMIT,
-            TransactionControl.ROLLBACK,
-        }.isdisjoint(controls)
-
-    def clear(self) -> None:
-        self.executed.clear()
-        self.kinds.clear()
-        self.commit = None
-
 
 class CommitTracking:
-    """Injection of commit tokens into a session's transactions. It is created once commit tracking is enabled."""
+    """Injection of commit tokens into a session's transactions. It is created when the session first needs it."""
 
-    __slots__ = ("_executed_batch", "_session")
+    __slots__ = ("_batch", "_client_text", "_sent_token", "_session")
 
     def __init__(self, session: FastPath) -> None:
         self._session = session
-        self._executed_batch = _ExecutedBatch()
+        self._batch = _ExecutedBatch()
+        self._client_text = b""  # what follows the token in its WAL message
+        self._sent_token: CommitToken | None = None
 
     def on_server_lost(self) -> None:
-        self._executed_batch.clear()
+        self._batch = _ExecutedBatch()
 
-    def track(self, kind: int, response: PendingResponse | None) -> InjectedMessages | None:
-        """Return the messages to inject if the client's message commits a transaction."""
-        server, response_queue, batch = self._session.server, self._session.response_queue, self._executed_batch
-        if kind == m.QUERY:
-            batch.clear()
-            if server is None or response is None or response.sql is None or not response_queue.is_between_statements:
-                return None
-            return self._track_query(server, response, response.sql)
-        if kind == m.EXECUTE and response is not None:
-            return self._track_execute(server, response)
+    def track_fast(self, server: ServerConnection, data: bytes) -> bytes:
+        """Return ``data``, which is the fast batch for the server, with the messages that `track` would inject."""
+        batch, queue = self._session.fast_batch, self._session.response_queue
+        text, is_idle = batch.text, queue.status == m.IDLE
+        argument_count = server.backend_state.token_argument_count
+        if not argument_count or classify_statement(text) is not (
+            StatementKind.WRITE if is_idle else StatementKind.COMMIT
+        ):
+            return data
+        is_call = not is_idle and queue.writes == Writes.CERTAIN
+        if not (is_call or batch.has_execute) or (is_idle and batch.is_simple and has_parameters(text)):
+            return data
+        self._sent_token = None
+        batch.token, content = self._create_token(server)
+        if is_call:
+            return batch.inject(data, 0, build_token_call(content, argument_count))
+        messages = build_token_messages(content)
+        if is_idle and batch.is_simple:
+            return batch.inject(batch.replace_with_sync(), 0, [*build_extended_query(text), _FLUSH, *messages])
+        if is_idle:
+            batch.withhold_completion()
+            return batch.inject(data, -1, [_FLUSH, *messages])
+        if batch.is_simple:
+            return batch.inject(data, 0, [*messages, _build_hidden_sync()])
+        return batch.inject(data, -2, messages)
+
+    def track(
+        self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: CommitToken | None = None
+    ) -> InjectedMessages | None:
+        """Return the messages to inject if the client's message at ``start`` commits a transaction.
+
+        ``token`` is the one that `track_fast` has already sent, if the batch comes from the fast path.
+        """
+        session, batch = self._session, self._batch
+        if kind in (m.QUERY, m.SYNC):
+            self._batch = _ExecutedBatch()
+        server = session.server
+        if server is None or not server.backend_state.token_argument_count or session.state.pins:
+            batch.has_other = batch.has_transaction_end = True
+            return None
+        self._sent_token = token
         if kind == m.SYNC:
-            injected = self._track_sync(server)
-            batch.clear()
-            return injected
+            return self._track_sync(server, batch)
+        if response is not None and kind == m.EXECUTE:
+            return self._track_execute(server, response)
+        if response is not None and kind in (m.QUERY, m.PARSE, m.BIND) and session.response_queue.is_between_statements:
+            sql = session.requests.get_sql(kind, buffer, start, len(buffer)) if kind == m.BIND else response.sql
+            return self._track_start(server, kind, response, sql or b"")
         return None
 
-    def _track_query(self, server: ServerConnection, response: PendingResponse, sql: bytes) -> InjectedMessages | None:
-        session = self._session
-        status, statement_kind = session.response_queue.status, classify_statement(sql)
-        if statement_kind is StatementKind.COMMIT and status == m.IN_TRANSACTION:
-            messages = [
-                *self._build_token_messages(server, response),
-                (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
-            ]
-            return InjectedMessages(register_injected(session.response_queue, messages), response)
+    def _track_start(
+        self, server: ServerConnection, kind: int, response: PendingResponse, sql: bytes
+    ) -> InjectedMessages | None:
+        """Handle the first message of a batch."""
+        queue, statement_kind = self._session.response_queue, classify_statement(sql)
+        is_commit = statement_kind is StatementKind.COMMIT and queue.status == m.IN_TRANSACTION
+        if is_commit and queue.writes == Writes.CERTAIN and not response.name:  # a named Parse may only prepare
+            # The call ends with a flush, so later in the batch it would split the client's response.
+            token, content = self._create_token(server)
+            if kind == m.QUERY:
+                response.token = token
+            else:
+                self._batch.token = token
+            return self._inject(build_token_call(content, server.backend_state.token_argument_count), response)
+        if kind != m.QUERY:
+            return None
+        if is_commit and queue.writes != Writes.NONE:
+            return self._inject([*self._attach_token(server, response), _build_hidden_sync()], response)
         if (
             statement_kind is StatementKind.WRITE
-            and status == m.IDLE
-            and not session.response_queue.has_ignored_syncs
+            and queue.status == m.IDLE
+            and not queue.has_ignored_syncs
             and not has_parameters(sql)
         ):
-            sync_response = PendingResponse(ResponseState.SYNC, is_converted_query=True)
-            messages = [
-                *build_extended_query(sql),
-                (_FLUSH, None),
-                *self._build_token_messages(server, sync_response),
-                (m.SYNC_MESSAGE, sync_response),
-            ]
-            session.state.remove_prepared(b"")  # a simple Query destroys the unnamed statement
-            return InjectedMessages(register_injected(session.response_queue, messages), None, replaces_message=True)
+            sync = PendingResponse(ResponseState.SYNC, is_converted_query=True)
+            messages = [*build_extended_query(sql), _FLUSH, *self._attach_token(server, sync), (m.SYNC_MESSAGE, sync)]
+            self._session.state.remove_prepared(b"")  # a simple Query destroys the unnamed statement
+            return InjectedMessages(register_injected(queue, messages), None, replaces_message=True)
         return None
 
-    def _track_execute(self, server: ServerConnection | None, response: PendingResponse) -> InjectedMessages | None:
-        batch, response_queue = self._executed_batch, self._session.response_queue
-        statement_kind = classify_statement(response.sql) if response.sql is not None else StatementKind.OTHER
-        batch.executed.append(response)
-        batch.kinds.append(statement_kind)
+    def _track_execute(self, server: ServerConnection, response: PendingResponse) -> InjectedMessages | None:
+        batch, queue = self._batch, self._session.response_queue
+        statement_kind = classify_statement(response.sql or b"")
+        is_first, batch.last = batch.last is None, response
+        batch.has_write |= statement_kind is StatementKind.WRITE
         if batch.commit is not None:  # two transactions in one batch: one token cannot resolve both
             batch.commit.token = None
-        elif (
-            statement_kind is StatementKind.COMMIT
-            and response_queue.status == m.IN_TRANSACTION
-            and server is not None
-            and self._is_first_batch()
-            and not batch.has_earlier_transaction_end()
-        ):
-            batch.commit = response
-            return InjectedMessages(
-                register_injected(self._session.response_queue, self._build_token_messages(server, response)), response
-            )
-        return None
-
-    def _track_sync(self, server: ServerConnection | None) -> InjectedMessages | None:
-        batch = self._executed_batch
-        is_transaction = StatementKind.WRITE in batch.kinds and set(batch.kinds) <= {
-            StatementKind.WRITE,
-            StatementKind.READ,
-        }
-        if (
-            not is_transaction
-            or server is None
-            or self._session.response_queue.status != m.IDLE
-            or not self._is_first_batch()
-        ):
+        if statement_kind in (StatementKind.WRITE, StatementKind.READ):
             return None
-        for executed in batch.executed:
-            executed.is_withheld = True
-        sync_response = PendingResponse(ResponseState.SYNC)
-        return InjectedMessages(
-            register_injected(
-                self._session.response_queue, [(_FLUSH, None), *self._build_token_messages(server, sync_response)]
-            ),
-            sync_response,
-        )
+        batch.has_other = True
+        if queue.status != m.IN_TRANSACTION or batch.has_transaction_end:
+            return None
+        batch.has_transaction_end = not _TRANSACTION_ENDS.isdisjoint(classify_controls(response.sql or b""))
+        if statement_kind is not StatementKind.COMMIT or not self._is_first_batch():
+            return None
+        batch.commit = response
+        if is_first and (batch.token is not None or queue.writes == Writes.NONE):
+            response.token = batch.token
+            return None
+        return self._inject(self._attach_token(server, response), response)
+
+    def _track_sync(self, server: ServerConnection, batch: _ExecutedBatch) -> InjectedMessages | None:
+        is_transaction = batch.has_write and not batch.has_other and self._session.response_queue.status == m.IDLE
+        if batch.last is None or not is_transaction or not self._is_first_batch():
+            return None
+        batch.last.is_withheld = True
+        sync = PendingResponse(ResponseState.SYNC)
+        return self._inject([_FLUSH, *self._attach_token(server, sync)], sync)
 
     def _is_first_batch(self) -> bool:
         """Return whether no earlier batch is pending and nothing in the current batch has failed."""
-        response_queue = self._session.response_queue
-        if (
-            response_queue.is_skipping
-            or response_queue.batch_failed
-            or response_queue.is_copying_in
-            or response_queue.has_ignored_syncs
-        ):
+        queue = self._session.response_queue
+        if queue.is_skipping or queue.batch_failed or queue.is_copying_in or queue.has_ignored_syncs:
             return False
         return not any(
             response.is_simple or response.state in (ResponseState.SYNC, ResponseState.CALL)
-            for response in response_queue.pending()
+            for response in queue.pending()
+            if not response.is_token_statement
         )
 
-    def _build_token_messages(self, server: ServerConnection, response: PendingResponse) -> OutgoingMessages:
-        """Attach a new token to ``response``, and return the messages that write it to the WAL."""
+    def _inject(self, messages: OutgoingMessages, response: PendingResponse) -> InjectedMessages:
+        return InjectedMessages(register_injected(self._session.response_queue, messages), response)
+
+    def _attach_token(self, server: ServerConnection, response: PendingResponse) -> OutgoingMessages:
+        """Attach a token to ``response``, and return the messages that write it if the transaction has an XID."""
+        response.token, content = self._create_token(server)
+        return build_token_messages(content)
+
+    def _create_token(self, server: ServerConnection) -> tuple[CommitToken, bytes]:
+        """Return a token and the content of its WAL message."""
         session = self._session
-        response.token = session.endpoint.commit_tracker.create_token(server)
-        message = TokenMessage(response.token.text, session.client.build_identity(session.login))
-        return build_token_messages(message.to_text())
+        token = self._sent_token or session.endpoint.commit_tracker.create_token(server)
+        if not self._client_text:
+            text = TokenMessage("", session.client.build_identity(session.login)).to_text()
+            self._client_text = text.removeprefix('["').encode()
+        return token, b'["' + token.text.encode() + self._client_text
 
 
-def record_token_row(session: FastPath, row: bytes) -> None:
-    """Record the LSN that the token statement has returned. Raises `ProtocolViolationError` if it is malformed."""
-    session.replies.token_row = None
-    columns = m.read_data_row(row)
-    if session.server is None or not columns or columns[0] is None:
-        return
-    try:
-        lsn = Lsn.parse(columns[0].decode(errors="replace"))
-    except ValueError as error:
-        raise ProtocolViolationError(f"invalid LSN in response to commit token statement: {error}") from error
-    session.endpoint.commit_tracker.record_token_lsn(session.server.target.epoch, lsn)
+def _build_hidden_sync() -> tuple[bytes, PendingResponse]:
+    return m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)
 
 
 def is_committing(session: FastPath) -> bool:
@@ -227,7 +243,8 @@ def _is_commit(sql: bytes | None) -> bool:
     return sql is not None and classify_controls(sql) == [TransactionControl.COMMIT]
 
 
-_FLUSH: Final = m.message(m.FLUSH)
+_FLUSH: Final = (m.message(m.FLUSH), None)
+_TRANSACTION_ENDS: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
 _EXECUTING_REPLIES: Final = frozenset(
     (
         ResponseState.EXECUTE,

@@ -21,6 +21,8 @@ from holdfast.proxy.protocol.requests cimport RequestTracker
 
 cdef int _IDLE
 cdef int _HIDES_WARNINGS
+cdef int _NO_WRITES
+cdef int _CERTAIN_WRITES
 cdef double _SLOW_COMMIT_S
 
 
@@ -96,6 +98,9 @@ cdef class FastPath(QueuedSession):
 
     @cython.locals(pool_handle=PoolHandle, state=SessionStateBase, is_new=bint, response_queue=ResponseQueue, previous_status=int)
     cdef _complete_batch(self, FastBatch batch, double now_s)
+
+    @cython.locals(response_queue=ResponseQueue)
+    cdef _record_writes(self, FastBatch batch)
 
     @cython.locals(server=ServerConnectionBase)
     cdef _release_server_fast(self, PoolHandle pool_handle, double now_s)

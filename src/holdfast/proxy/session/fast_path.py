@@ -15,7 +15,7 @@ from typing import Protocol
 from holdfast.admission.limiter import Permit
 from holdfast.pgwire import headers
 from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.pgwire.frames import FrameDecoder
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint
@@ -26,16 +26,17 @@ from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import PoolWaiter, QueuedSession
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.activity import UnverifiedStatements
-from holdfast.proxy.protocol.commit_tracking import may_need_commit_token
+from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.message_actions import STREAMED_CLIENT_MESSAGES
 from holdfast.proxy.protocol.requests import RequestTracker
-from holdfast.proxy.protocol.response_queue import ResponseQueue
+from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import SessionState
 from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.proxy.session.injected_messages import InjectedMessages
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.admission_base import AdmissionBase
 from holdfast.sql.commit_settings import HIDES_WARNINGS
@@ -43,6 +44,8 @@ from holdfast.sql.commit_settings import HIDES_WARNINGS
 _IDLE = m.IDLE  # module-level copies become C variables when compiled
 _HIDES_WARNINGS = HIDES_WARNINGS
 _SLOW_COMMIT_S = SLOW_COMMIT_S
+_NO_WRITES = int(Writes.NONE)
+_CERTAIN_WRITES = int(Writes.CERTAIN)
 SINGLE_USE_VERSION = -1
 """A permit version that matches no policy, so that the next statement renews its permit."""
 
@@ -68,6 +71,16 @@ class BatchRouter(Protocol):
     def try_handle(self, data: bytes) -> bool: ...
 
     def on_primary_response(self) -> None: ...
+
+
+class TokenInjector(Protocol):
+    """Source of the messages that write a session's commit tokens."""
+
+    def track_fast(self, server: ServerConnection, data: bytes) -> bytes: ...
+
+    def track(
+        self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: CommitToken | None = None
+    ) -> InjectedMessages | None: ...
 
 
 class FastPath(QueuedSession):
@@ -161,6 +174,9 @@ class FastPath(QueuedSession):
         raise NotImplementedError
 
     def _try_serve_stale(self, data: bytes) -> bool:
+        raise NotImplementedError
+
+    def _get_commit_tracking(self) -> TokenInjector:
         raise NotImplementedError
 
     def _create_permit(self, requested_class: str = "") -> Permit:
@@ -327,7 +343,7 @@ class FastPath(QueuedSession):
             batch.reset()
             return False
         now_s = syscalls.monotonic()
-        if (self._quarantine.is_enabled or self._commit_tracker.is_enabled) and self._needs_general_path():
+        if self._quarantine.is_enabled and self._needs_general_path():
             batch.reset()
             return False
         is_idle = self.replies.queue.status == _IDLE
@@ -427,15 +443,8 @@ class FastPath(QueuedSession):
         return self._route_cache.is_known_available(now_s) or self.endpoint.is_known_available()
 
     def _needs_general_path(self) -> bool:
-        """Return whether the fast batch is quarantined or may need a commit token."""
-        if not (self._quarantine.is_enabled or self._commit_tracker.is_enabled):
-            return False
-        batch, endpoint = self.fast_batch, self.endpoint
-        if endpoint.quarantine.is_enabled and endpoint.quarantine.is_quarantined(batch.text):
-            return True
-        return endpoint.commit_tracker.is_enabled and may_need_commit_token(
-            batch.data[HEADER_BYTES:] if batch.is_simple else batch.sql
-        )
+        """Return whether the fast batch is quarantined."""
+        return self._quarantine.is_enabled and self.endpoint.quarantine.is_quarantined(self.fast_batch.text)
 
     def _send(self, server: ServerConnection, is_idle: bool, now_s: float) -> bool:
         """Send the fast batch; return False if it cannot be translated or is not admitted."""
@@ -454,6 +463,8 @@ class FastPath(QueuedSession):
             self.statement_started_ms = now_s * 1000
             permit.mark_active(self.statement_started_ms)
         self.sent_s = now_s
+        if self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES and batch.may_commit(is_idle):
+            data = self._get_commit_tracking().track_fast(server, data)
         batch.has_uncommitted_effects = not is_idle and self.state.has_uncommitted
         self._is_unused = False
         self._result_recorder = self._start_recording_result() if is_idle and self._stale_cache.is_enabled else None
@@ -546,6 +557,7 @@ class FastPath(QueuedSession):
             state.add_prepared(batch.name, batch.parse)
         if batch.parse_end and not batch.is_parse_recorded:
             state.last_parse = batch.parse
+        self._record_writes(batch)
         batch.reset()
         if pool_handle is not None and (
             pool_handle.names.has_unconfirmed_changes or pool_handle.names.may_have_stale_names
@@ -566,6 +578,15 @@ class FastPath(QueuedSession):
         self._admission.release_at(self.permit, now_s)
         if pool_handle is not None:
             self._release_server_fast(pool_handle, now_s)
+
+    def _record_writes(self, batch: FastBatch) -> None:
+        response_queue = self.replies.queue
+        if batch.token is not None:
+            self.endpoint.commit_tracker.record_token_row(batch.token.epoch, batch.token_row)
+        if batch.status == _IDLE:
+            response_queue.writes = 0
+        elif self._commit_tracker.is_enabled and batch.tag and response_queue.writes != _CERTAIN_WRITES:
+            response_queue.writes = max(response_queue.writes, classify_writes(batch.text, batch.tag))
 
     def _release_server_fast(self, pool_handle: PoolHandle, now_s: float) -> None:
         """Do the work of `release_pooled_server` for a session that is known to be idle."""
@@ -618,14 +639,20 @@ class FastPath(QueuedSession):
         if not batch.is_done:
             self.activity.add(batch.text)
         messages, received, rest = batch.export_progress()
+        token, token_row = batch.token, batch.token_row
         batch.reset()
         for kind, start, end in messages:
             response = self.requests.track(kind, data, start, end)
+            injected = None if token is None else self._get_commit_tracking().track(kind, response, data, start, token)
             if self.pool_handle is not None and server is not None:
                 self.pool_handle.names.translate(
                     kind, response, data[start:end], server.backend_state, response_queue, self.state.settings_key
                 )
-            response_queue.on_sent(kind, response)
+            if injected is None or not injected.replaces_message:
+                response_queue.on_sent(kind, response if injected is None else injected.response)
         if received:
             self.replies.feed(received)
+        if token is not None and self.replies.token_row is not None:  # `received` lacks the content of rows
+            self.replies.token_row = None
+            self.endpoint.commit_tracker.record_token_row(token.epoch, token_row)
         self.replies.buffer_partial(rest)

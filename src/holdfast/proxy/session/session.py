@@ -51,7 +51,7 @@ from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
-from holdfast.proxy.session.commit_tracking import CommitTracking, is_committing, record_token_row, send_outcome
+from holdfast.proxy.session.commit_tracking import CommitTracking, is_committing, send_outcome
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
@@ -440,8 +440,7 @@ class Session(FastPath):
             if database is not None:
                 self.endpoint.pools.close_idle_in_database(database)
         if injected is None and self.endpoint.commit_tracker.is_enabled:
-            self._commit_tracking = self._commit_tracking or CommitTracking(self)
-            injected = self._commit_tracking.track(kind, response)
+            injected = self._get_commit_tracking().track(kind, response, buffer, start)
         if self.pool_handle is not None and self.server is not None:
             names, backend_state = self.pool_handle.names, self.server.backend_state
             self._replacement_bytes = names.translate(
@@ -483,6 +482,10 @@ class Session(FastPath):
             self.client.write(m.ready_for_query(self.response_queue.status))
             return MessageAction.DROP
         return MessageAction.WAIT
+
+    def _get_commit_tracking(self) -> CommitTracking:
+        self._commit_tracking = self._commit_tracking or CommitTracking(self)
+        return self._commit_tracking
 
     def _get_stale_results(self) -> StaleResults:
         self._stale_results = self._stale_results or StaleResults(self)
@@ -920,8 +923,9 @@ class Session(FastPath):
             self.client.write(out)
         if self.requests.commit_flags:
             self.report_opt_out()
-        if replies.token_row is not None:
-            record_token_row(self, replies.token_row)
+        if replies.token_row is not None and self.server is not None:
+            self.endpoint.commit_tracker.record_token_row(self.server.target.epoch, replies.token_row)
+        replies.token_row = None
         if replies.abandon_reason is not None:
             if not self._forward_fatal_error(replies.fatal):
                 self._handle_server_loss(replies.abandon_reason, commit_unconfirmed=replies.is_commit_unconfirmed)

@@ -9,15 +9,17 @@ from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.commit_tracking import (
     TEXT_BYTES_MAX,
     StatementKind,
+    Writes,
     build_committed_response,
     build_extended_query,
     build_token_messages,
     classify_statement,
+    classify_writes,
     find_commit_token,
     has_parameters,
-    may_need_commit_token,
 )
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
+from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue, ResponseState
 
 TOKEN = CommitToken("t-1", 3, Lsn(5), 7)
@@ -57,18 +59,50 @@ COMMIT, READY = m.message(m.COMMAND_COMPLETE, b"COMMIT\0"), m.ready_for_query(m.
             (text, StatementKind.READ)
             for text in ("select 1", "with x as (select 1) select * from x", "values (1)", "table t")
         ),
+        ("/* /* */ insert */ call p()", StatementKind.OTHER),
+        ("insert into t values (';')", StatementKind.WRITE),
         ("insert into t values ('" + "x" * TEXT_BYTES_MAX + "')", StatementKind.OTHER),
     ],
 )
 def test_classifies_statement_for_commit_tracking(text: str, kind: StatementKind) -> None:
     assert classify_statement(text.encode()) is kind
     if kind in (StatementKind.COMMIT, StatementKind.WRITE):
-        assert may_need_commit_token(text.encode())
+        assert begin_batch(text.encode()).may_commit(kind is StatementKind.WRITE)
 
 
 def test_prefilter_excludes_common_statements() -> None:
-    for text in (b"select 1", b"begin", b"rollback", b"SELECT abalance FROM accounts", b"set x = 1", b""):
-        assert not may_need_commit_token(text)
+    for text in (b"select 1", b"begin", b"rollback", b"\n  SELECT abalance FROM accounts", b"set x = 1", b""):
+        assert not begin_batch(text).may_commit(True)
+        assert not begin_batch(text).may_commit(False)
+
+
+def begin_batch(text: bytes) -> FastBatch:
+    batch = FastBatch()
+    assert batch.try_begin(m.query(text), {})
+    return batch
+
+
+@pytest.mark.parametrize(
+    ("text", "tag", "writes"),
+    [
+        (b"begin read only;", b"BEGIN", Writes.NONE),
+        (b"start transaction", b"START TRANSACTION", Writes.NONE),
+        (b"set local x = 1", b"SET", Writes.UNKNOWN),
+        (b"select updated_at, COUNT (*) from t where a in (1, 2) for update", b"SELECT 2", Writes.UNKNOWN),
+        (b"select transfer(1)", b"SELECT 1", Writes.POSSIBLE),
+        (b'select "Transfer" (1)', b"SELECT 1", Writes.POSSIBLE),
+        (b"select 1 into t", b"SELECT 1", Writes.POSSIBLE),
+        (b"create table t as select 1", b"SELECT 1", Writes.POSSIBLE),
+        (b"with d as (delete from t) select 1", b"SELECT 1", Writes.POSSIBLE),
+        (b"delete from t; begin", b"BEGIN", Writes.POSSIBLE),
+        (b"call p()", b"CALL", Writes.POSSIBLE),
+        (b"update t set a = 1", b"UPDATE 0", Writes.POSSIBLE),
+        (b"update t set a = 1", b"UPDATE 10", Writes.CERTAIN),
+        (b"insert into t values (1)", b"INSERT 0 1", Writes.CERTAIN),
+    ],
+)
+def test_statement_and_tag_give_evidence_of_writes(text: bytes, tag: bytes, writes: Writes) -> None:
+    assert classify_writes(text, tag + b"\0") is writes
 
 
 def test_has_parameters_ignores_string_literals() -> None:
@@ -133,8 +167,8 @@ def test_no_response_is_built_if_rows_or_counts_are_missing() -> None:
 
 
 def test_token_messages_are_hidden_from_client() -> None:
-    messages = build_token_messages('["t-1"]')
-    assert [message[:1] for message, _ in messages] == [b"C", b"P", b"B", b"E"]
+    messages = build_token_messages(b'["t-1"]')
+    assert [message[:1] for message, _ in messages] == [b"C", b"P", b"B", b"E", b"C"]
     assert all(response is not None and response.is_hidden for _, response in messages)
     hidden = [response for _, response in messages if response is not None]
     assert build_committed_response([*hidden, PendingResponse(ResponseState.QUERY, b"commit")], b"") == COMMIT + READY
@@ -142,7 +176,7 @@ def test_token_messages_are_hidden_from_client() -> None:
 
 def test_converted_simple_query_shows_only_rows_and_tag() -> None:
     messages = build_extended_query(b"insert into t values (1)")
-    assert [message[:1] for message, _ in messages] == [b"C", b"C", b"P", b"B", b"D", b"E"]
+    assert [message[:1] for message, _ in messages] == [b"C", b"C", b"P", b"B", b"D", b"E", b"C"]
     visible = [response for _, response in messages if response is not None and not response.is_hidden]
     assert [response.state for response in visible] == [ResponseState.DESCRIBE, ResponseState.EXECUTE]
     assert visible[1].is_withheld
