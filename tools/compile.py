@@ -29,6 +29,7 @@ MODULES = (
     "holdfast/proxy/protocol/activity",
     "holdfast/proxy/protocol/fast_batch",
     "holdfast/proxy/protocol/state_base",
+    "holdfast/proxy/protocol/transaction_record",
     "holdfast/proxy/protocol/response_queue",
     "holdfast/pgwire/parameters",
     "holdfast/proxy/protocol/responses",

@@ -370,6 +370,8 @@ class ProxyTimeouts(BaseModel):
     """Time to restore a session's parameters and prepared statements on a new server connection."""
     max_retryable_read_ms: int = Field(5000, ge=0, le=600_000)
     """Longest-running read that is retried after its server is lost; a longer one may have caused the crash."""
+    max_replay_execution_ms: int = Field(5000, ge=0, le=600_000)
+    """Longest execution time of a transaction that is replayed, and of its replay."""
     dead_peer_timeout_ms: int = Field(5000, ge=500, le=600_000)
     """Time without a TCP acknowledgement after which a server's host is considered dead."""
     catalog_check_interval_ms: int = Field(500, ge=1, le=60_000)

@@ -104,6 +104,11 @@ class FrameDecoder:
         self._needed_bytes = 0
         self._remaining_bytes = 0
 
+    def take(self) -> bytes:
+        """Remove and return the buffered data."""
+        data, self._buffer = bytes(self._buffer), bytearray()
+        return data
+
     def append(self, data: bytes) -> None:
         """Buffer data without decoding it. A later `feed(b"")` decodes it."""
         self._buffer += data

@@ -70,6 +70,7 @@ from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
+from holdfast.proxy.session.transaction_replay import apply_replay_policy
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.primary_load import poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
@@ -132,6 +133,7 @@ class Proxy:
         self._dcs = dcs
         self.clients: set[ProxyClient] = set()
         self._sessions: dict[int, Session] = {}
+        self._replay_policy: tuple[str, ...] = ()
         self.login_throttle = LoginThrottle()
         self._parameter_cache: dict[Hashable, dict[str, str]] = {}
         self._cancel_tasks: set[asyncio.Task[None]] = set()
@@ -374,6 +376,10 @@ class Proxy:
             endpoint.stale_cache.apply_policy(self.routing.policy)
         self.quarantine.apply_policy(self.routing.policy)
         self.endpoints[EndpointKind.WRITE].commit_tracker.apply_policy()
+        if self._replay_policy != self.routing.policy.transaction_replay:
+            self._replay_policy = self.routing.policy.transaction_replay
+            for session in self._sessions.values():
+                apply_replay_policy(session)
         cluster_state = self.routing.cluster_state
         self.breakers.apply_policy(self.routing.policy)
         self.breakers.on_dcs_change(cluster_state.committed.epoch if cluster_state is not None else 0)

@@ -1,8 +1,22 @@
-"""Conditions under which an interrupted transaction is replayed (docs/client/replay.md)."""
+"""Analysis of a recorded transaction: whether it may be replayed, and in which steps (docs/client/replay.md)."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from enum import StrEnum
+from itertools import chain
+from typing import Final
+
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.proxy.protocol.commit_tracking import StatementKind, classify_statement
+from holdfast.proxy.protocol.fast_batch import iter_messages
+from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
+from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, EXTENDED_MESSAGES
+from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, TransactionControl, split_statements
+from holdfast.sql.script import classify_controls, extract_code, split_statement_texts
 
 
 class IneligibleReason(StrEnum):
@@ -16,14 +30,162 @@ class IneligibleReason(StrEnum):
     """Commits did not wait for a synchronous standby."""
     CANCELED = "canceled"
     SESSION_STATE = "session_state"
-    """The session has state that cannot be restored."""
+    """The session has state that cannot be restored, or the start of the transaction was not recorded."""
     STATEMENT = "statement"
     """It contains a statement that is never replayed, such as COPY or DDL."""
     LOCK = "lock"
     """It took a lock that may protect work outside the database."""
     PARTIAL_RESULT = "partial_result"
     """The client has received only some rows of a result."""
+    ALREADY_REPLAYED = "already_replayed"
     SIZE = "size"
     DURATION = "duration"
     MEMORY = "memory"
     """The records of all sessions together had reached their limit."""
+
+
+_ALLOWED_COMMAND: Final = re.compile(
+    r"[ (]*(?:select|with|values|table|insert|update|delete|merge|notify|declare|fetch|move|close"
+    r"|begin|start|commit|end|rollback|abort|savepoint|release|set|reset|show|deallocate)\b"
+)
+_FORBIDDEN_CODE: Final = re.compile(
+    r"""
+    ^(?:commit|rollback)\ prepared\b | ^set\b.*\bsnapshot\b | ^declare\b.*\bwith\ hold\b
+  | (?<!\binsert\ )(?<!\bmerge\ )\binto\b  # SELECT INTO creates a table
+  | \b(?:dblink\w*|setval|lo_import|lo_export|pg_export_snapshot|pg_(?:terminate|cancel)_backend|pg_reload_conf
+      |pg_(?:logical|replication|create|copy|drop|file|backup|stat_reset)\w*)"?\ ?\(  # effects that a rollback keeps
+    """,
+    re.VERBOSE,
+)
+_EXPLICIT_LOCK: Final = re.compile(r"^lock\b|\bpg_(?:try_)?advisory_|\bskip locked\b")
+
+_ENDS_BATCH: Final = frozenset((m.QUERY, m.SYNC))
+_ALLOWED_MESSAGES: Final = _ENDS_BATCH | EXTENDED_MESSAGES | {m.FLUSH}
+_ENDS_TRANSACTION: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
+_FLUSH: Final = m.message(m.FLUSH)
+_IDLE_READY: Final = m.ready_for_query(m.IDLE)
+_COMMITTED: Final = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """Messages that commit nothing, and the responses that the client has received, as given by `normalize`."""
+
+    request: bytes
+    responses: Sequence[bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayPlan:
+    """The steps of a replay. Each exchange must match before the next request is sent."""
+
+    exchanges: Sequence[Exchange]
+    unanswered: bytes
+    """The requests that follow, up to and including the first message that can end the transaction."""
+    remainder: bytes
+
+
+def normalize(response: bytes) -> bytes:
+    """Reduce a server message to what must match. The source line of an error differs between minor versions."""
+    if response[0] != m.ERROR:
+        return response
+    report = m.read_error_report(response[HEADER_BYTES:])
+    return m.error(report.sqlstate, report.text, detail=report.detail).encode()
+
+
+def check_sql(sql: bytes) -> IneligibleReason | None:
+    """Return the reason why a transaction with this text must not be replayed, or None."""
+    for text in split_statement_texts(sql):
+        if len(text) > LONG_SQL_BYTES:
+            words = extract_code(text).decode("latin-1").split()
+        else:
+            tokens = chain.from_iterable(statement.tokens for statement in split_statements(text))
+            words = [token.text for token in tokens if token.kind is not TokenKind.STRING]
+        code = " ".join(words)
+        if _EXPLICIT_LOCK.search(code):
+            return IneligibleReason.LOCK
+        if not _ALLOWED_COMMAND.match(code) or _FORBIDDEN_CODE.search(code) or b'u&"' in text.lower():
+            return IneligibleReason.STATEMENT
+    return None
+
+
+def plan_replay(
+    requests: bytes, responses: bytes, prepared: Mapping[bytes, bytes], *, is_committing: bool
+) -> ReplayPlan | IneligibleReason:
+    """Plan the replay of the last transaction in a record. The caller must establish that it has not committed.
+
+    ``prepared`` is `SessionState.prepared` at its start. ``is_committing`` tells whether a tracked commit is pending.
+    """
+    batches = _split_batches(requests, _ENDS_BATCH)
+    answers = _split_batches(responses, frozenset((m.READY_FOR_QUERY,)))
+    answers = [[normalize(message) for message in answer if message[0] not in ASYNC_MESSAGES] for answer in answers]
+    if len(answers) > len(batches) or not all(map(_is_aligned, batches, answers + [[]] * len(batches))):
+        return IneligibleReason.STATEMENT
+    first = max((index + 1 for index, answer in enumerate(answers) if _IDLE_READY in answer), default=0)
+    batches, answers = batches[first:], answers[first:]  # a pipeline may begin with complete transactions
+    messages = list(chain.from_iterable(batches))
+    end = _find_transaction_end(messages, prepared)
+    if isinstance(end, IneligibleReason):
+        return end
+    *complete, partial = answers
+    position = sum(map(len, batches[: len(complete)]))
+    if end < position or any(_COMMITTED in answer for answer in answers):
+        return IneligibleReason.OUTCOME_UNKNOWN  # for example COMMIT AND CHAIN
+    exchanges = [Exchange(b"".join(batch), answer) for batch, answer in zip(batches, complete, strict=False)]
+    if partial:
+        stop = min(end, position + len(batches[len(complete)]))
+        if stop == position and is_committing:
+            return _plan_simple_write(messages[position], partial)
+        if stop == position or (partial[-1][0] == m.DATA_ROW and not is_committing):
+            return IneligibleReason.PARTIAL_RESULT
+        flush = b"" if messages[stop - 1][0] in _ENDS_BATCH else _FLUSH
+        exchanges.append(Exchange(b"".join(messages[position:stop]) + flush, partial))
+        position = stop
+    return ReplayPlan(exchanges, b"".join(messages[position : end + 1]), b"".join(messages[end + 1 :]))
+
+
+def _split_batches(data: bytes, ends: frozenset[int]) -> list[list[bytes]]:
+    """Group messages into batches. The last batch is incomplete, and may be empty."""
+    batches: list[list[bytes]] = [[]]
+    for kind, start, end in iter_messages(data):
+        batches[-1].append(data[start:end])
+        if kind in ends:
+            batches.append([])
+    return batches
+
+
+def _is_aligned(batch: Sequence[bytes], answer: Sequence[bytes]) -> bool:
+    """Return whether a batch has exactly one ReadyForQuery. After an error, the server skips a Query before Sync."""
+    kinds, answer_kinds = {message[0] for message in batch}, {message[0] for message in answer}
+    may_be_skipped = m.QUERY in kinds and not EXTENDED_MESSAGES.isdisjoint(kinds) and m.ERROR in answer_kinds
+    return kinds <= _ALLOWED_MESSAGES and m.COPY_IN not in answer_kinds and not may_be_skipped
+
+
+def _find_transaction_end(messages: Sequence[bytes], prepared: Mapping[bytes, bytes]) -> int | IneligibleReason:
+    """Check each statement. Return the index of the first message that can end the transaction, or their number."""
+    tracker, is_block, end = RequestTracker(), False, len(messages)
+    tracker.texts = get_statement_texts(prepared)
+    for index, message in enumerate(messages):
+        kind, controls = message[0], []
+        response = tracker.track(kind, message, 0, len(message))
+        if response is not None and kind in (m.QUERY, m.EXECUTE):
+            if response.sql is None:
+                return IneligibleReason.STATEMENT
+            if (reason := check_sql(response.sql)) is not None:
+                return reason
+            controls = classify_controls(response.sql)
+        is_block |= TransactionControl.BEGIN in controls
+        if not _ENDS_TRANSACTION.isdisjoint(controls) or (kind in _ENDS_BATCH and not is_block):
+            end = min(end, index)
+    return end
+
+
+def _plan_simple_write(query: bytes, partial: Sequence[bytes]) -> ReplayPlan | IneligibleReason:
+    """Plan a Query that returned rows before its commit. Only the extended protocol can delay that commit."""
+    sql = query[HEADER_BYTES:-1]
+    if query[0] != m.QUERY or classify_statement(sql) is not StatementKind.WRITE or partial[0][0] != m.ROW_DESCRIPTION:
+        return IneligibleReason.PARTIAL_RESULT
+    request = m.parse(b"", sql + bytes(3)) + m.message(m.BIND, bytes(8)) + m.message(m.DESCRIBE, b"P\0")
+    request += m.message(m.EXECUTE, bytes(5)) + _FLUSH
+    responses = (m.message(m.PARSE_COMPLETE), m.message(m.BIND_COMPLETE), *partial)
+    return ReplayPlan([Exchange(request, responses)], m.SYNC_MESSAGE, b"")

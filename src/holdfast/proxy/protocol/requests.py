@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from holdfast.pgwire import messages as m
@@ -115,6 +116,11 @@ class RequestTracker:
 
     def clear_portals(self) -> None:
         self.portals.clear()
+
+
+def get_statement_texts(prepared: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return `RequestTracker.texts` for the statements in `SessionState.prepared`."""
+    return {name: _get_parse_sql(message) for name, message in prepared.items() if message[:1] == _PARSE}
 
 
 def _get_parse_sql(parse: bytes) -> bytes:

@@ -174,6 +174,8 @@ class SessionState(SessionStateBase):
         self._script = None
         if status == m.IDLE:
             self._transaction_key = b""
+            if self.previous_prepared:
+                self.previous_prepared.clear()
         if not self._uncommitted or status != m.IDLE:
             return
         if failed:

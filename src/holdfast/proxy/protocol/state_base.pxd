@@ -18,6 +18,7 @@ cdef class SessionStateBase:
     cdef public dict prepared
     cdef public dict shapes
     cdef public frozenset stale
+    cdef public dict previous_prepared
     cdef public bytes last_parse
     cdef public frozenset pins
     cdef public frozenset prepared_by_sql
@@ -29,5 +30,7 @@ cdef class SessionStateBase:
     cdef bytes get_settings_key(self)
 
     cdef bint has_same_settings(self, BackendState backend) except -1
+
+    cdef _save_previous(self, bytes name)
 
     cdef _remove_shape(self, bytes name)

@@ -32,7 +32,7 @@ class SessionStateBase:
 
     __slots__ = (
         "_settings_key_cache", "_transaction_key", "_uncommitted", "has_reset_application_name", "last_parse", "pins",
-        "prepared", "prepared_by_sql", "settings", "shapes", "stale",
+        "prepared", "prepared_by_sql", "previous_prepared", "settings", "shapes", "stale",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -45,6 +45,8 @@ class SessionStateBase:
         """The shape of each statement when the client prepared it (see `shapes`), by name."""
         self.stale: frozenset[bytes] = EMPTY_SET
         """Statements that could not be replayed with their shape; the server has a placeholder for each."""
+        self.previous_prepared: dict[bytes, tuple[bytes | None, bytes | None]] | None = None
+        """Message and shape at the start of the transaction, by name, where changed since; None without replay."""
         self.last_parse: bytes | None = None
         """The last Parse recorded by the fast path, or None if any statement has changed since."""
         self.has_reset_application_name = False
@@ -80,6 +82,7 @@ class SessionStateBase:
 
     def add_prepared(self, name: bytes, parse: bytes) -> None:
         self.last_parse = None
+        self._save_previous(name)
         self.prepared[name] = parse
         if self.shapes or self.stale:
             self._remove_shape(name)
@@ -87,9 +90,25 @@ class SessionStateBase:
     def remove_prepared(self, name: bytes) -> None:
         self.last_parse = None
         if self.prepared:
+            self._save_previous(name)
             self.prepared.pop(name, None)
             self.prepared_by_sql -= {name}
             self._remove_shape(name)
+
+    def _save_previous(self, name: bytes) -> None:
+        if self.previous_prepared is not None and name not in self.previous_prepared:
+            self.previous_prepared[name] = self.prepared.get(name), self.shapes.get(name)
+
+    def get_previous_prepared(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
+        """Return `prepared` and `shapes` as at the start of the transaction, whose rollback does not restore them."""
+        prepared, shapes = dict(self.prepared), dict(self.shapes)
+        for name, previous in (self.previous_prepared or {}).items():
+            for values, value in zip((prepared, shapes), previous, strict=True):
+                if value is None:
+                    values.pop(name, None)
+                else:
+                    values[name] = value
+        return prepared, shapes
 
     def _remove_shape(self, name: bytes) -> None:
         self.shapes.pop(name, None)

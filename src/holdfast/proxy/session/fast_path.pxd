@@ -17,6 +17,7 @@ from holdfast.proxy.protocol.state_base cimport SessionStateBase
 from holdfast.proxy.protocol.response_queue cimport ResponseQueue
 from holdfast.proxy.protocol.responses cimport ResponseTracker
 from holdfast.proxy.protocol.requests cimport RequestTracker
+from holdfast.proxy.protocol.transaction_record cimport TransactionRecord
 
 
 cdef int _IDLE
@@ -59,6 +60,7 @@ cdef class FastPath(QueuedSession):
     cdef public object _result_recorder
     cdef public FastBatch fast_batch
     cdef public bytes retryable_batch
+    cdef public TransactionRecord record
     cdef public PoolWaiter _waiter
     cdef public PoolWaiter _reusable_waiter
     cdef public object _admission_future
@@ -82,6 +84,8 @@ cdef class FastPath(QueuedSession):
 
     @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double)
     cpdef bint resume_after_admission(self) except -1
+
+    cpdef record_for_replay(self, bytes data)
 
     cdef bint _needs_general_path(self) except -1
 

@@ -29,10 +29,12 @@ from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.message_actions import STREAMED_CLIENT_MESSAGES
-from holdfast.proxy.protocol.requests import RequestTracker
+from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import SessionState
+from holdfast.proxy.protocol.state_base import EMPTY_SET
+from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.session.client_connection import ClientConnection
@@ -95,7 +97,7 @@ class FastPath(QueuedSession):
         *("activity", "catalog", "client", "client_parser", "endpoint", "fast_batch", "is_client_backlogged"),
         *("is_fast_path_allowed", "login", "permit", "permit_version", "phase", "pool_handle", "read_router"),
         *("rejection", "replies", "requests", "retryable_batch", "sent_s", "server", "socket", "state"),
-        "statement_started_ms",
+        *("record", "statement_started_ms"),
     )
 
     def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
@@ -129,6 +131,8 @@ class FastPath(QueuedSession):
         """The error with which to answer the next statement, whose wait has failed."""
         self.retryable_batch = b""
         """General path: a batch that was sent on its own, until the client receives any of its response."""
+        self.record: TransactionRecord | None = None
+        """The open transaction, if the policy enables replay for the session."""
         self.is_client_backlogged = False
         self.is_fast_path_allowed = True
         self.statement_started_ms = 0.0  # monotonic start of the last statement inside a transaction
@@ -273,6 +277,8 @@ class FastPath(QueuedSession):
                         self.client.write(response)
                     if self._result_recorder is not None and not self._result_recorder.add(response):
                         self._result_recorder = None
+                    if self.record is not None:
+                        self.record.add_response(response, self.sent_s, now_s)
                 if batch.is_done:
                     self._complete_batch(batch, now_s)
                     if self.read_router is not None:
@@ -465,6 +471,8 @@ class FastPath(QueuedSession):
         self.sent_s = now_s
         if self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES and batch.may_commit(is_idle):
             data = self._get_commit_tracking().track_fast(server, data)
+        if self.record is not None:
+            self.record_for_replay(batch.data)
         batch.has_uncommitted_effects = not is_idle and self.state.has_uncommitted
         self._is_unused = False
         self._result_recorder = self._start_recording_result() if is_idle and self._stale_cache.is_enabled else None
@@ -473,6 +481,12 @@ class FastPath(QueuedSession):
         else:
             server.output.write(data)
         return True
+
+    def record_for_replay(self, data: bytes) -> None:
+        """Add client messages that are being forwarded to the record, if there is one."""
+        is_first = self.record is not None and self.record.add_request(data, self.replies.queue.status == _IDLE)
+        if is_first and self.state.previous_prepared:
+            self.state.previous_prepared.clear()
 
     def _acquire_server_fast(self, pool_handle: PoolHandle, now_s: float) -> ServerConnection | None:
         """Acquire an idle connection that needs no state replay and no ParameterStatus for the client."""
@@ -572,6 +586,8 @@ class FastPath(QueuedSession):
             return
         if self.requests.portals:
             self.requests.clear_portals()
+        if self.record is not None:
+            self.record.clear()
         if previous_status != _IDLE:
             self.activity.skipped = b""
             state.on_ready(_IDLE, failed=False)
@@ -615,6 +631,16 @@ class FastPath(QueuedSession):
             self.state.remove_prepared(b"")
         if self.pool_handle is not None:
             self.pool_handle.names.record_external_batch(batch)
+
+    def replace_prepared(self, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None:
+        """Replace the prepared statements (see `SessionState`). The session must have no server."""
+        state = self.state
+        state.prepared, state.shapes, state.last_parse = prepared, shapes, None
+        self.requests.texts = get_statement_texts(prepared)
+        state.prepared_by_sql = frozenset(prepared.keys() - self.requests.texts.keys()) or EMPTY_SET
+        if self.pool_handle is not None:
+            self.pool_handle.names.has_unconfirmed_changes = True
+            self.pool_handle.names.reconcile(prepared)
 
     def fall_back(self) -> None:
         """Hand the batch in progress, if any, over to the general path."""

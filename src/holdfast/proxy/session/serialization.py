@@ -8,7 +8,6 @@ from __future__ import annotations
 import socket
 from dataclasses import dataclass, field
 
-from holdfast.pgwire import messages as m
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.net.streams import SocketTransport
 from holdfast.proxy.session.session import Session
@@ -64,15 +63,7 @@ class SessionSnapshot:
         state.settings.update(self.settings)
         session.requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
         state.proxy_settings.update(self.proxy_settings)
-        state.prepared.update({name.encode("latin-1"): text.encode("latin-1") for name, text in self.prepared.items()})
-        state.shapes.update({name.encode("latin-1"): shape.encode("latin-1") for name, shape in self.shapes.items()})
-        state.prepared_by_sql = frozenset(name.encode("latin-1") for name in self.prepared_by_sql)
-        for name, message in state.prepared.items():
-            if message[0] == m.PARSE:
-                (_, session.requests.texts[name]), _ = m.read_strings(message, 2, 5)
-        if session.pool_handle is not None:
-            session.pool_handle.names.has_unconfirmed_changes = True
-            session.pool_handle.names.reconcile(state.prepared)
+        session.replace_prepared(_encode_latin1(self.prepared), _encode_latin1(self.shapes))
 
 
 def detach_session(
@@ -90,3 +81,7 @@ def detach_session(
 
 def _decode_latin1(raw: bytes) -> str:
     return raw.decode("latin-1")
+
+
+def _encode_latin1(texts: dict[str, str]) -> dict[bytes, bytes]:
+    return {name.encode("latin-1"): text.encode("latin-1") for name, text in texts.items()}

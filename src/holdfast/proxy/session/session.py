@@ -45,6 +45,7 @@ from holdfast.proxy.protocol.message_actions import (
     MessageAction,
 )
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
+from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.state_base import EMPTY_SET
@@ -60,6 +61,7 @@ from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.sequences import discard_sequences, must_discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
+from holdfast.proxy.session.transaction_replay import TransactionReplay, apply_replay_policy, prepare_replay
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.sql.exclusive_database_access import find_exclusive_database
@@ -83,7 +85,7 @@ class Session(FastPath):
         *("_admission_control", "_commit_tracking", "_placement", "_preflight", "_retry", "_stale_results"),
         *("_state_check", "_fatal_error", "_is_discarding", "_is_forwarding", "_lost_transaction_reason"),
         *("_replacement_bytes", "_verifying_server", "_wait_started_s", "_wait_task", "_withheld_data"),
-        *("cancel_key", "process_id"),
+        *("cancel_key", "process_id", "replay"),
     )
 
     read_router: ReadRouter | None
@@ -101,6 +103,7 @@ class Session(FastPath):
         self._commit_tracking: CommitTracking | None = None
         self._stale_results: StaleResults | None = None
         self._retry: ReadRetry | None = None
+        self.replay: TransactionReplay | None = None
         self._wait_task: asyncio.Task[None] | None = None
         self._wait_started_s = 0.0
         self._is_discarding = False  # after an error, client messages are ignored up to Sync
@@ -117,7 +120,7 @@ class Session(FastPath):
             and self.rejection is None
             and self._state_check.inspection is None
             and self._lost_transaction_reason is None
-            and not (self._is_discarding or self._withheld_data)
+            and not (self._is_discarding or self._withheld_data or self.replay)
         )
 
     @property
@@ -216,6 +219,7 @@ class Session(FastPath):
         startup = ";".join(map("=".join, self.login.parameters.items())).replace("-", "_")
         self.requests.commit_flags |= scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT
         self.report_opt_out()
+        apply_replay_policy(self)
         self._reset_placement()
         if server is not None:
             self._attach_server(server)
@@ -237,6 +241,10 @@ class Session(FastPath):
             return
         self.fall_back()
         self.phase = SessionPhase.CLOSED
+        if self.replay is not None:
+            self.replay.interrupt()
+        if self.record is not None:
+            self.record.clear()
         self._state_check.end()
         if self._wait_task is not None:
             self._cancel_wait(self._wait_task)
@@ -280,7 +288,7 @@ class Session(FastPath):
             self.release_pooled_server()
 
     def _process_client_data(self, data: bytes) -> None:
-        if self.phase is SessionPhase.CLOSED:
+        if self.phase is SessionPhase.CLOSED or (self.replay is not None and self.replay.intercept(data)):
             return
         self._is_unused = False
         if self.response_queue.head is None:
@@ -428,6 +436,7 @@ class Session(FastPath):
 
     def _forward(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
         self._preflight.is_proxy_batch = False
+        self.record_for_replay(buffer[start:end])
         injected = None
         if self._retry is not None:
             injected = self._retry.force_read_only(kind, buffer, start)
@@ -503,13 +512,17 @@ class Session(FastPath):
         Inside a transaction or batch the session is terminated, because the remainder could otherwise be committed
         without the statement.
         """
-        if self.response_queue.is_between_statements and self.response_queue.status != m.IN_TRANSACTION:
+        if self.replay or (
+            self.response_queue.is_between_statements and self.response_queue.status != m.IN_TRANSACTION
+        ):
             return self._fail_statement(kind, report, batch)
         self._fatal_error = m.fatal(report.sqlstate, report.text, detail=report.detail, hint=report.hint)
         return MessageAction.END
 
     def _fail_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
         """Answer a statement with ``report``, or with a stale result for ``batch``. The session continues."""
+        if self.replay is not None and self.replay.interrupt(is_rejection=True):
+            return MessageAction.QUEUE
         self._lost_transaction_reason = None  # any error tells the client that its transaction has failed
         may_be_cached = batch and self.endpoint.stale_cache.is_enabled
         stale_result = self._get_stale_results().find_fallback(report, batch) if may_be_cached else None
@@ -674,6 +687,22 @@ class Session(FastPath):
         self.client.pause_reading(False)
         self._process_client_data(b"")
 
+    def resume_input(self, server: ServerConnection | None = None) -> asyncio.Task[None] | None:
+        """Attach ``server`` and process the buffered input; return the task for which a statement then waits."""
+        if server is not None:
+            self._attach_server(server)
+        self._resume()
+        return self._wait_task
+
+    def abandon_exchange(self) -> None:
+        """End any wait, and forget the exchange in progress. The server connection must have been dropped."""
+        if self._wait_task is not None:
+            self._cancel_wait(self._wait_task)
+            self._end_wait()
+        self._admission_control.release_quarantine_permit()
+        self._preflight, self._commit_tracking, self._state_check.inspection = Preflight(self), None, None
+        self._withheld_data = self._state_check.deferred_response = b""
+
     def _attach_server(self, server: ServerConnection) -> None:
         changed = self.replies.attach(server.status, server.parameters, server.backend_state)
         if changed:
@@ -791,6 +820,12 @@ class Session(FastPath):
             return self.read_router.cancel()
         self.fall_back()
         self.retryable_batch = b""
+        if self.replay is not None and self.replay.cancel():
+            return self.server
+        if self.replay is not None:  # the client has no statement to cancel, or its outcome is being resolved
+            return None
+        if self.record is not None and self.response_queue.head is not None:
+            self.record.discard(IneligibleReason.CANCELED)
         if self.phase is SessionPhase.RESOLVING_OUTCOME or is_committing(self):
             return None
         if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
@@ -907,8 +942,12 @@ class Session(FastPath):
             router.on_primary_response()
 
     def _track_response(self, data: bytes) -> None:
-        replies = self.replies
+        replies, is_pending = self.replies, self.response_queue.head is not None
         out = replies.feed(data)
+        if self.record is not None and replies.became_idle:
+            self.record.clear()
+        elif self.record is not None and out and is_pending:
+            self.record.add_response(out, self.sent_s, time.monotonic())
         if out:
             if self.retryable_batch:
                 record_response(self, out)
@@ -995,6 +1034,8 @@ class Session(FastPath):
             self._admission_control.release_quarantine_permit()
             self.endpoint.admission.release_lost(self.permit)
         self.endpoint.counters.servers_lost += 1
+        if self.replay is not None and self.replay.interrupt():
+            return
         if self.replies.inside_frame:
             log.warning("client.aborted", reason="the server was lost in the middle of a partly forwarded message")
             self.client.abort()
@@ -1006,10 +1047,11 @@ class Session(FastPath):
         if self._commit_tracking is not None:
             self._commit_tracking.on_server_lost()
         self._is_forwarding = False
+        replay = prepare_replay(self, self, server, loss)
         if may_retry:
             self._retry_read(server, reason)
             return
-        self._retry = None
+        self._retry, self.replay = None, None if self._is_discarding else replay
         if loss.token is not None and self._wait_task is None and not self.state.pins:
             success_response = build_committed_response(tuple(response_queue.pending()), self.replies.withheld)
             self.replies.queue = ResponseQueue(loss.status)
@@ -1017,6 +1059,13 @@ class Session(FastPath):
             self._start_wait_task(resolution, SessionPhase.RESOLVING_OUTCOME)
             return
         self.replies.queue = ResponseQueue(loss.status)
+        announce = partial(self._announce_loss, server, reason, loss, idle_in_transaction)
+        if self.replay is None or not self.replay.try_start(announce):
+            announce()
+
+    def _announce_loss(
+        self, server: ServerConnection, reason: str, loss: ConnectionLoss, idle_in_transaction: bool
+    ) -> None:
         self.state.on_connection_lost()
         self.endpoint.record_server_loss(
             self.client.build_identity(self.login),
@@ -1054,5 +1103,11 @@ class Session(FastPath):
         assert loss.token is not None
         timeout_ms = self.endpoint.settings.timeouts.hold_timeout_ms
         outcome = await self.endpoint.commit_tracker.resolve_outcome(loss.token, timeout_ms)
-        self._is_discarding = send_outcome(self, server, reason, loss, outcome, success_response)
-        self._resume_after_wait(None)
+
+        def announce() -> None:
+            self._is_discarding = send_outcome(self, server, reason, loss, outcome, success_response)
+
+        self._end_wait()
+        if self.replay is None or not self.replay.try_start(announce, outcome):
+            announce()
+            self._resume()

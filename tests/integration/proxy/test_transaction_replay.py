@@ -1,0 +1,185 @@
+"""Transaction replay with real servers. One failover interrupts many sessions, each in a different state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.model.cluster_state import Quorum
+from holdfast.model.outcome import TransactionOutcome
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from tests.integration.proxy.test_admission import set_policy
+from tests.support.proxy.cluster import Pair, fetch, member, until
+
+pytestmark = pytest.mark.live
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+Pause = Callable[[], Awaitable[object]]
+"""A wait that lasts until the former primary is gone."""
+INSERT = "insert into orders values (%s)"
+SCHEMA = """
+create table orders (id int primary key); create table blocked (id int); create table counter as select 0 as n;
+grant all on orders, blocked, counter to app
+"""
+
+
+async def idle_in_transaction(connection: Connection, pause: Pause) -> None:
+    await connection.execute("set timezone = 'Asia/Tokyo'")
+    await connection.execute("begin isolation level repeatable read")
+    await connection.execute("set local timezone = 'UTC'")
+    await connection.execute(INSERT, (1,), binary=True)
+    await pause()
+    assert await fetch(connection, "show transaction_isolation") == "repeatable read"
+    assert connection.info.parameter_status("TimeZone") == "UTC"
+    await connection.execute("commit")
+    assert await fetch(connection, "show timezone") == "Asia/Tokyo"
+
+
+async def prepared_statements(connection: Connection, pause: Pause) -> None:
+    """Use a statement that was prepared before the transaction, and evict it with another."""
+    connection.prepare_threshold, connection.prepared_max = 0, 1
+    await fetch(connection, "select %s::int", 1)
+    async with connection.transaction():
+        await fetch(connection, "select %s::int", 1)
+        await connection.execute(INSERT, (2,))
+        await pause()
+        await connection.execute(INSERT, (3,))
+
+
+async def pipeline(connection: Connection, pause: Pause) -> None:
+    await connection.set_autocommit(False)
+    async with connection.pipeline():
+        await connection.execute(INSERT, (4,))
+        assert await fetch(connection, "select id from orders where id = %s", 4) == 4
+        await pause()
+        await connection.commit()
+
+
+async def failed_savepoint(connection: Connection, pause: Pause) -> None:
+    await connection.execute("begin; insert into orders values (5); savepoint a")
+    with pytest.raises(psycopg.errors.UniqueViolation):
+        await connection.execute(INSERT, (5,))
+    await pause()
+    await connection.execute("rollback to a; commit")
+
+
+async def running_statement(connection: Connection, pause: Pause) -> None:
+    async with connection.transaction():
+        await connection.execute(INSERT, (6,))
+        assert await fetch(connection, "select count(*) from blocked where id = %s", 1) == 0
+
+
+async def contended_row(connection: Connection, pause: Pause) -> None:
+    async with connection.transaction():
+        await connection.execute("update counter set n = n + 1")
+        await pause()
+
+
+async def pending_commit(connection: Connection, pause: Pause) -> None:
+    async with connection.transaction():
+        await connection.execute(INSERT, (7,))
+
+
+async def autocommit_extended(connection: Connection, pause: Pause) -> None:
+    assert await fetch(connection, INSERT + " returning id", 8) == 8
+
+
+async def autocommit_simple(connection: Connection, pause: Pause) -> None:
+    assert await fetch(connection, "insert into orders values (9) returning id") == 9
+
+
+async def different_row(connection: Connection, pause: Pause) -> None:
+    await connection.execute("begin")
+    await connection.execute("insert into orders values (100) returning inet_server_port()")
+    await pause()
+    with pytest.raises(psycopg.errors.AdminShutdown):
+        await connection.execute("commit")
+    assert await fetch(connection, "select 1") == 1
+
+
+async def autocommit_different_row(connection: Connection, pause: Pause) -> None:
+    with pytest.raises(psycopg.errors.SerializationFailure):
+        await connection.execute("insert into orders values (101) returning inet_server_port()")
+    assert await fetch(connection, "select 1") == 1
+
+
+REPLAYED = (
+    *(idle_in_transaction, prepared_statements, pipeline, failed_savepoint, running_statement),
+    *(contended_row, contended_row, pending_commit, autocommit_extended, autocommit_simple),
+)
+MISMATCHED = (different_row, autocommit_different_row)
+WAITING_SESSIONS = "select count(*) from pg_stat_activity where wait_event_type = 'Lock' or wait_event = 'SyncRep'"
+
+
+async def enable_replay(pair: Pair, pool_mode: str) -> None:
+    assert pair.cluster.state is not None
+    pair.proxy.configure(pair.cluster.settings(pool_mode=pool_mode))
+    await pair.cluster.write(pair.cluster.state.with_quorum(Quorum(frozenset((member("n2"),)), 1)))
+    await set_policy(pair.cluster, commit_tracking=True, transaction_replay="app")
+    await asyncio.to_thread(pair.n1.query, SCHEMA, "app")
+
+
+def get_results(pair: Pair) -> dict[str, int]:
+    return {result.value: count for result, count in pair.proxy.endpoints[EndpointKind.WRITE].replays.results.items()}
+
+
+@pytest.mark.parametrize(("pool_mode", "failure"), [("session", "kill"), ("transaction", "stop")])
+async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair, pool_mode: str, failure: str) -> None:
+    async def resolve_outcome(*arguments: object) -> TransactionOutcome:
+        await until(lambda: pair.proxy.routing.epoch == 2)
+        return TransactionOutcome.ABORTED
+
+    await enable_replay(pair, pool_mode)
+    tracker = pair.proxy.endpoints[EndpointKind.WRITE].commit_tracker
+    tracker.resolve_outcome = resolve_outcome  # type: ignore[method-assign,assignment]
+    await until(lambda: pair.n2.query("select to_regclass('counter') is not null", "app") == [(True,)])
+    await asyncio.to_thread(pair.n2.promote)  # so that it receives none of the commits
+    await asyncio.to_thread(pair.n1.set_standby_names, "absent")
+    is_lost, paused = asyncio.Event(), []
+
+    async def pause() -> None:
+        paused.append(None)
+        await is_lost.wait()
+
+    async def run(scenario: Callable[[Connection, Pause], Awaitable[None]], connection: Connection) -> None:
+        async with connection:
+            await scenario(connection, pause)
+
+    scenarios = (*REPLAYED, *MISMATCHED)
+    connections = [await pair.cluster.connect() for _ in scenarios]
+    with pair.n1.session("app") as locking:
+        locking.execute("begin; lock table blocked")
+        async with asyncio.TaskGroup() as group:
+            for scenario, connection in zip(scenarios, connections, strict=True):
+                group.create_task(run(scenario, connection))
+            await until(lambda: len(paused) + pair.n1.query(WAITING_SESSIONS)[0][0] == len(scenarios))
+            await asyncio.to_thread(getattr(pair.n1, failure))
+            locking.close()
+            is_lost.set()
+            await pair.cluster.serve(pair.n2, 2)
+    assert get_results(pair) == {"replayed": len(REPLAYED), "mismatched": len(MISMATCHED)}
+    assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 10)],)]
+    assert pair.n2.query("table counter", "app") == [(2,)]
+
+
+async def test_terminated_backend_and_restart_in_place_give_the_usual_error(pair: Pair) -> None:
+    def terminate() -> None:
+        pair.n1.query("select pg_terminate_backend(pid, 30000) from pg_stat_activity where usename = 'app'")
+
+    def restart() -> None:
+        pair.n1.kill()
+        pair.n1.start()
+
+    await enable_replay(pair, "transaction")
+    async with await pair.cluster.connect() as connection:
+        for interrupt in (terminate, restart):
+            await connection.execute("begin; insert into orders values (1)")
+            await asyncio.to_thread(interrupt)
+            with pytest.raises(psycopg.errors.AdminShutdown):
+                await connection.execute("select 1")
+            await connection.execute("rollback")
+    assert get_results(pair) == {"no_failover": 2}
