@@ -59,6 +59,7 @@ nav:
       - client/connecting.md
       - client/errors.md
       - client/outcomes.md
+      - client/replay.md
       - client/read-routing.md
       - client/compatibility.md
   - Concepts:
