@@ -6,7 +6,7 @@ import re
 from enum import StrEnum
 from typing import Annotated, Any
 
-from pydantic import Field, ValidationError, field_validator
+from pydantic import Field, ValidationError, ValidationInfo, field_validator
 
 from holdfast.config import traffic_classes, validation
 from holdfast.model.cluster_state import NodeName
@@ -246,10 +246,12 @@ class Policy(validation.DynamicSettings):
 
     @field_validator("transaction_replay", mode="before")
     @classmethod
-    def _parse_replay_entries(cls, value: object) -> tuple[str, ...]:
+    def _parse_replay_entries(cls, value: object, info: ValidationInfo) -> tuple[str, ...]:
         entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value
         if not isinstance(entries, list | tuple) or not all(map(_is_replay_entry, entries)):
             raise ValueError("should be a list of ROLE, ROLE@DATABASE, @DATABASE or *, such as app,@shop")
+        if entries and info.data.get("commit_tracking") is False:
+            raise ValueError("should be empty while commit_tracking is false")
         return tuple(entries)
 
     @field_validator("backup_time_utc")

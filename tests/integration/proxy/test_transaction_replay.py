@@ -119,7 +119,7 @@ async def enable_replay(pair: Pair, pool_mode: str) -> None:
     assert pair.cluster.state is not None
     pair.proxy.configure(pair.cluster.settings(pool_mode=pool_mode))
     await pair.cluster.write(pair.cluster.state.with_quorum(Quorum(frozenset((member("n2"),)), 1)))
-    await set_policy(pair.cluster, commit_tracking=True, transaction_replay="app")
+    await set_policy(pair.cluster, transaction_replay="app")
     await asyncio.to_thread(pair.n1.query, SCHEMA, "app")
 
 

@@ -105,6 +105,11 @@ def test_invalid_policy_value_is_rejected_with_an_example(value: object) -> None
         Policy().with_changes({"transaction_replay": value})
 
 
+def test_policy_requires_commit_tracking() -> None:
+    with pytest.raises(ConfigurationError, match="should be empty while commit_tracking is false"):
+        Policy(transaction_replay=("app",)).with_changes({"commit_tracking": False})
+
+
 async def test_transaction_that_began_before_the_policy_change_is_not_replayed() -> None:
     async with ReplayHarness(entries=()) as harness:
         await harness.run("begin", INSERT)
@@ -116,7 +121,7 @@ async def test_transaction_that_began_before_the_policy_change_is_not_replayed()
 
 async def test_recording_stays_on_the_fast_path() -> None:
     async with ReplayHarness() as harness:
-        await harness.run("begin", "select 2", extended("select 1"))
+        await harness.run("begin", INSERT, extended("select 1"))
         assert (harness.fast_batches, harness.fallbacks) == (3, 0)
         await harness.fail_over()
         assert await harness.run("commit") == COMMITTED
