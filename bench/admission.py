@@ -70,14 +70,14 @@ class TimeSlice(NamedTuple):
 
 
 async def run_interleaved(
-    pooler_env: PoolerEnvironment, proxy: Pooler, count: int, console: Console
+    pooler_env: PoolerEnvironment, proxy: Pooler, variants: dict[str, dict[str, Any]], count: int, console: Console
 ) -> dict[str, list[TimeSlice]]:
     """Apply each policy ``count`` times while pgbench is running."""
-    slices: dict[str, list[TimeSlice]] = {variant: [] for variant in VARIANTS}
+    slices: dict[str, list[TimeSlice]] = {variant: [] for variant in variants}
     await asyncio.sleep(WARM_UP_S)
     for _ in track(range(count), proxy.name, console=console, auto_refresh=False):
-        for variant in random.sample(list(VARIANTS), len(VARIANTS)):
-            await send_request(pooler_env.cluster, "/policy", VARIANTS[variant])
+        for variant in random.sample(list(variants), len(variants)):
+            await send_request(pooler_env.cluster, "/policy", variants[variant])
             await asyncio.sleep(SETTLE_S)
             begin_s, cpu_s = time.time(), proxy.main_thread_cpu_s()
             await asyncio.sleep(SLICE_S)
@@ -87,15 +87,20 @@ async def run_interleaved(
 
 
 async def measure(
-    pooler_env: PoolerEnvironment, proxy: Pooler, arguments: argparse.Namespace, console: Console
+    pooler_env: PoolerEnvironment,
+    proxy: Pooler,
+    arguments: argparse.Namespace,
+    console: Console,
+    variants: dict[str, dict[str, Any]] = VARIANTS,
+    script: str = "-S",
 ) -> dict[str, Any]:
     """Return the statistics of each policy. Raises SystemExit if pgbench fails."""
     pgbench, log = Pgbench(pooler_env.cluster), pooler_env.scratch / f"log-{proxy.name}"
-    load = "-n", "-S", "-M", arguments.mode, "-c", str(arguments.clients), "-T", "86400", "-l", f"--log-prefix={log}"
+    load = "-n", script, f"-M{arguments.mode}", f"-c{arguments.clients}", "-T86400", "-l", f"--log-prefix={log}"
     command = pgbench.command(proxy.port, *load)
     process = await asyncio.create_subprocess_exec(*command, env=pgbench.environment(), stdout=subprocess.DEVNULL)
     try:
-        slices = await run_interleaved(pooler_env, proxy, arguments.rounds, console)
+        slices = await run_interleaved(pooler_env, proxy, variants, arguments.rounds, console)
     finally:
         if process.returncode is not None:
             raise SystemExit("pgbench failed; see its output above")
