@@ -38,6 +38,15 @@ def sqlstates(output: bytes) -> list[str]:
     return [m.read_error_report(body).sqlstate for body in errors]
 
 
+def binds_old_unnamed(data: bytes) -> bool:
+    for kind, start, end in iter_messages(data):
+        if kind == m.PARSE and data[start + 5] == 0:
+            return False
+        if kind == m.BIND and data[start + 5 : end].split(b"\0")[1] == b"":
+            return True
+    return False
+
+
 def change_row(output: bytes) -> bytes:
     return output.replace(b"\0\0\0\1x", b"\0\0\0\1y")
 
@@ -80,6 +89,8 @@ async def test_client_sees_either_no_failover_or_the_same_as_without_replay(
         parses = [event for event in events if re.search(rb"P\0\0\0.s1", event[0], re.DOTALL)]
         events = [event for event in events if event not in parses or event is parses[0]]
         loss_index, differs = rng.randrange(min(4, len(events))), seed % 3 == 0
+        if events[loss_index][0].startswith(b"Q"):  # whether a lost Query drops the unnamed statement is undefined
+            events[loss_index + 1 :] = [event for event in events[loss_index + 1 :] if not binds_old_unnamed(event[0])]
         harness = ReplayHarness(pooling, fast=fast)
         output = await run_events(harness, events, loss_index, differs=differs and loss_index > 0)
         results.update(harness.results)
