@@ -393,5 +393,7 @@ class ProxyTimeouts(BaseModel):
     fast_poll_window_ms: int = Field(200, ge=0, le=10_000)
     """Period after a write in which a lagging standby is polled every ``fast_poll_interval_ms``."""
     fast_poll_interval_ms: int = Field(5, ge=1, le=1000)
+    standby_transaction_wait_ms: int = Field(50, ge=0, le=10_000)
+    """Time that a read-only transaction waits for a standby connection and for the replay of its session's writes."""
     max_concurrent_standby_connects: int = Field(4, ge=1, le=100)
     """Limit per standby, for reads routed from the read-write port."""

@@ -83,6 +83,11 @@ def build_pinned_session_error(loss: ConnectionLoss, reason: str, pins: list[str
     )
 
 
+def build_standby_state_error(pins: list[str]) -> m.ErrorReport:
+    text = f"the session cannot return to the primary after a read-only transaction on a standby: {'; '.join(pins)}"
+    return m.fatal("0A000", text, hint="Omit READ ONLY, or SET holdfast.route = 'primary'.")
+
+
 def build_statement_timeout_error(limit: str, *, may_commit: bool) -> m.ErrorReport:
     """Build the fatal error for an unresponsive server. `limit` describes the exceeded timeout."""
     text = f"session terminated because the server did not respond in time ({limit})"

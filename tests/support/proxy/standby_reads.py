@@ -117,7 +117,7 @@ class RoutedHarness(SessionHarness):
         self.backends.append(backend)
         replica, ticks = self.replica, self.endpoint.replicas.ticks
         replica.sampler.connected_tick = replica.sampler.connected_tick or next(ticks)
-        pool = replica.pools._get_pool(self.key)
+        pool = replica.pools.get_pool(self.key)
         pool.open_count += 1
         replica.pools._open_ticks[backend.connection] = next(ticks), next(ticks)
         replica.sampler.confirmed_tick = next(ticks)

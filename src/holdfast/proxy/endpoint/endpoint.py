@@ -260,6 +260,18 @@ class Endpoint:
                 return await self._try_while_routed(target, requester, preconnect)
         return None
 
+    async def resume(self, server: ServerConnection, requester: ServerRequester) -> ServerConnection | None:
+        """Update a parked connection with the session's state, or close it. Raises `ServerRefusedError`."""
+        try:
+            with suppress(ServerUnavailableError):
+                if server.is_open and self.is_usable(server):
+                    await self._replay_session_state(server, requester)
+                    return server
+            server.close()
+            return None
+        finally:
+            self.replicas.parked.discard(server)
+
     def record_server_loss(
         self,
         client: ClientIdentity,

@@ -31,6 +31,7 @@ from holdfast.proxy.pool.server_connection_base import ServerConnectionBase
 from holdfast.proxy.pool.users import KeysMissingError, UserRegistry
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL, count_token_arguments
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
+from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.statement_descriptions import PLACEHOLDER, compute_shape
 from holdfast.proxy.routing.router import ServerTarget
@@ -111,6 +112,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """True if it may have run code that changes session state before the catalog cache listed that code."""
         self.login_notices = b""
         """The NoticeResponse messages that the server sent during the login."""
+        self.parked_statements: dict[bytes, bytes] | None = None
+        """The session's prepared statements when it last left this connection for a standby."""
         self.opened_tick = 0
         """Value of `ReadReplicaSet.ticks` when it was opened."""
         self.process_id = 0
@@ -382,6 +385,12 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 )
             stale.add(step.name)
         return stale
+
+    async def inspect(self, steps: InspectionSteps) -> None:
+        """Run the requests of an inspection. Raises `ServerUnavailableError`."""
+        inspection = Inspection(steps, self.write)
+        while not inspection.is_done:
+            inspection.feed(m.message(*await self._read_message()))
 
     async def query(self, sql: str, *values: str) -> list[list[bytes | None]]:
         """Run an internal query and return its rows. Raises `ServerUnavailableError`, also for an SQL error."""

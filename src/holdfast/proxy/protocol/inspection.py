@@ -34,7 +34,7 @@ WITH temporary AS (SELECT oid FROM pg_class WHERE oid >= 16384 AND relpersistenc
 SELECT int8send(count(*)), int8send(coalesce(sum(hashtext(oid || ' ' || version)), 0)),
        convert_to(set_config('client_min_messages', NULL, true), 'SQL_ASCII') FROM (
   SELECT oid, xmin::text || ctid::text FROM pg_proc
-  UNION ALL SELECT oid, relname::text || relispartition FROM pg_class
+  UNION ALL SELECT oid, relname::text || relispartition || relpersistence::text FROM pg_class
     WHERE relpersistence <> 't' AND relkind NOT IN ('t', 'S')
   UNION ALL SELECT oid, xmin::text FROM pg_rewrite
   UNION ALL SELECT oid, xmin::text FROM pg_trigger
@@ -54,7 +54,7 @@ would set ``client_min_messages``, which a configuration reload changes without 
 DEFINITIONS_SQL: Final = """/* holdfast: catalog definitions */
 WITH builtin AS (
   SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid < 16384
-    AND (proname ~ '^(set_config|setseed|pg_(try_)?advisory_(un)?lock|ts_(stat|rewrite)$)'
+    AND (proname ~ '^(set_config|setseed|pg_(try_)?advisory_|ts_(stat|rewrite)$)'
       OR proname ~ '^(query|table|schema|database)_to_xml')
 ), pattern AS (SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM builtin
 ), objects (class, oid, key, body) AS MATERIALIZED (SELECT * FROM (
@@ -104,6 +104,7 @@ SELECT convert_to(key, getdatabaseencoding()), convert_to(used, getdatabaseencod
   UNION ALL SELECT 'holdfast_call_' || oid || '(', key, '' FROM objects WHERE class = 'pg_proc'::regclass
   UNION ALL SELECT relname || '=', '', 'update pg_settings' FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class
     WHERE r.oid >= 16384 AND strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0
+  UNION ALL SELECT relname::text, '', 'unlogged' FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
   UNION ALL SELECT DISTINCT key, used, '' FROM uses
   UNION ALL SELECT DISTINCT CASE WHEN key ~ '[(=]$' THEN key ELSE key || '=' END, used || '=', '' FROM uses
     WHERE refclassid = 'pg_class'::regclass AND classid IN ('pg_rewrite'::regclass, 'pg_proc'::regclass)

@@ -59,7 +59,7 @@ def _rewrite_cached(sql: bytes) -> bytes | None:
     if not name.startswith(SETTING_PREFIX):
         return None
     problem = _validate_setting(name, parse_setting_value(statement), is_local=is_local)
-    return _build_error_statement(*problem) if problem is not None else None
+    return build_error_statement(*problem) if problem is not None else None
 
 
 def is_setting_command(data: bytes) -> bool:
@@ -92,10 +92,10 @@ def _validate_setting(name: str, value: str | None, *, is_local: bool) -> tuple[
     return None
 
 
-def _build_error_statement(text: str, hint: str) -> bytes:
-    """Build a statement that raises invalid_parameter_value."""
+def build_error_statement(text: str, hint: str, sqlstate: str = "22023") -> bytes:
+    """Build a statement that raises an error, by default invalid_parameter_value."""
     escaped = [part.replace("'", "''").replace("$", "") for part in (text, hint)]
-    options = f"ERRCODE = '22023', MESSAGE = '{escaped[0]}', HINT = '{escaped[1]}'"
+    options = f"ERRCODE = '{sqlstate}', MESSAGE = '{escaped[0]}', HINT = '{escaped[1]}'"
     return f"DO $holdfast$ BEGIN RAISE EXCEPTION USING {options}; END $holdfast$".encode("latin-1")
 
 

@@ -81,6 +81,9 @@ class ResponseTracker:
     def set_reported_parameters(self, parameters: dict[str, str]) -> None:
         self.reported_parameters = intern_parameters(parameters)
 
+    def set_names(self, names: PreparedStatementMap | None) -> None:
+        self._names = names
+
     def attach(self, status: int, parameters: ServerParameters, backend: BackendState) -> dict[str, str]:
         """Switch to another server connection, and return the parameters that must be reported to the client."""
         self.queue = ResponseQueue(status)

@@ -323,6 +323,17 @@ class SessionState(SessionStateBase):
             *_build_transaction_steps(status),
         ]
 
+    def build_resume(self, status: int, backend: BackendState, known: dict[bytes, bytes]) -> list[ReplayStep]:
+        """Build the steps that update the session's parked connection, whose `prepared` statements were `known`."""
+        closes = [m.close_statement(name) for name, message in known.items() if self.prepared.get(name) is not message]
+        missing = [name for name, message in self.prepared.items() if not name or known.get(name) is not message]
+        return [
+            *self.build_settings_diff(backend, backend.application_name or ""),
+            *([ReplayStep(b"".join(closes) + m.SYNC_MESSAGE)] if closes else []),
+            *self._build_prepared_steps(missing),
+            *_build_transaction_steps(status),
+        ]
+
     def build_pooled_replay(self, status: int, backend: BackendState, application_name: str) -> list[ReplayStep]:
         """Build the steps that restore this session on a pooled connection in state `backend`.
 

@@ -37,7 +37,7 @@ _EXPECTED_MESSAGES: Final = frozenset(
 _CANCELLED: Final = "57014"
 """query_canceled: a cancel request or `statement_timeout`. Recovery conflicts use other SQLSTATEs."""
 _UNNAMED: Final = b""
-_SERVER_SPECIFIC_PARAMETERS: Final = frozenset(("in_hot_standby", "default_transaction_read_only", "server_version"))
+SERVER_SPECIFIC_PARAMETERS: Final = frozenset(("in_hot_standby", "default_transaction_read_only", "server_version"))
 """Reported parameters that may differ between servers without affecting results."""
 
 
@@ -121,7 +121,7 @@ def are_parameters_compatible(parameters: dict[str, str], reported: dict[str, st
     """Return whether a client that was sent `reported` can interpret results produced under `parameters`."""
     if parameters == reported:
         return True
-    names = (parameters.keys() | reported.keys()) - _SERVER_SPECIFIC_PARAMETERS - {"application_name"}
+    names = (parameters.keys() | reported.keys()) - SERVER_SPECIFIC_PARAMETERS - {"application_name"}
     return all(parameters.get(name) == reported.get(name) for name in names)
 
 

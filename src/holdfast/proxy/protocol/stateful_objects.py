@@ -18,6 +18,7 @@ from typing import Final
 
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, find_comment_end, split_statements
+from holdfast.sql.read_only_transactions import rate_code
 from holdfast.sql.script import extract_code, split_statement_texts
 
 
@@ -276,10 +277,13 @@ class Hazards:
         risks: dict[bytes, StateChangeRisk],
         settings: Iterable[bytes] = (),
         warning_suppressors: Hazards | None = None,
+        primary_only: Hazards | None = None,
     ) -> None:
         self.risks = risks
         self.warning_suppressors = warning_suppressors
         """The subset that may suppress the warning about a cancelled commit; None if it is empty."""
+        self.primary_only = primary_only
+        """The objects that depend on the primary, with the value of their `PrimaryNeed` as the risk; None if none."""
         self.settings = frozenset(settings)
         """Names of the parameters that routines set or read."""
         self._symbols = [(key.strip(), risk) for key, risk in risks.items() if key[:1] in (b"", b" ")]
@@ -313,6 +317,7 @@ class HazardsBuilder:
         self._bodies: list[tuple[bytes, bytes]] = []
         self._settings: set[bytes] = set()
         self._warning_suppressors: list[tuple[bytes, StateChangeRisk]] = []
+        self._primary_only: list[tuple[bytes, StateChangeRisk]] = []
 
     def add(self, row: Sequence[bytes]) -> None:
         """Add an object's key with the key of an object that it uses, or with its source text."""
@@ -322,13 +327,17 @@ class HazardsBuilder:
         if body:
             self._bodies.append((key, body))
             self._pending.append((key, _scan_body(body, self._settings)))
+            if need := rate_code(body):
+                self._primary_only.append((key, StateChangeRisk(need)))
             if scan_settings(body) & HIDES_WARNINGS:
                 self._warning_suppressors.append((key, StateChangeRisk.POSSIBLE))
 
     def build(self) -> Hazards:
         """Propagate each risk to the objects that use its source."""
         suppressors = Hazards(self._propagate([*self._warning_suppressors])) if self._warning_suppressors else None
-        return Hazards(self._propagate(self._pending + self._warning_suppressors), self._settings, suppressors)
+        primary_only = Hazards(self._propagate(self._primary_only)) if self._primary_only else None
+        risks = self._propagate(self._pending + self._warning_suppressors)
+        return Hazards(risks, self._settings, suppressors, primary_only)
 
     def _propagate(self, pending: list[tuple[bytes, StateChangeRisk]]) -> dict[bytes, StateChangeRisk]:
         risks: dict[bytes, StateChangeRisk] = {}

@@ -83,7 +83,7 @@ class StandbyPools:
 
     def acquire(self, key: PoolKey, application_name: str) -> ServerConnection | None:
         """Return an idle connection known to belong to the sampled incarnation, or None. Never wait."""
-        pool = self._get_pool(key)
+        pool = self.get_pool(key)
         server = pool.peek()
         if server is None:
             self._grow_pool(pool, application_name)
@@ -94,14 +94,18 @@ class StandbyPools:
         pool.acquire_peeked()
         return server
 
+    def expects_connection(self, key: PoolKey) -> bool:
+        """Return whether a connection is being opened, or only awaits the next sample."""
+        return bool(self._open_tasks or self.get_pool(key).idle)
+
     def release(self, key: PoolKey, server: ServerConnection, *, is_reusable: bool) -> None:
         if not is_reusable:
             server.detach()
             server.close()
         else:
-            self._get_pool(key).put(server)
+            self.get_pool(key).put(server)
 
-    def _get_pool(self, key: PoolKey) -> Pool:
+    def get_pool(self, key: PoolKey) -> Pool:
         pool = self._pools.get(key)
         if pool is None:
             pool = self._pools[key] = Pool(key, self._limits, self, self._clock)

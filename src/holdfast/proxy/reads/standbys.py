@@ -33,6 +33,7 @@ from holdfast.proxy.pool.server_connection import (
     log_in,
 )
 from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.protocol.session_state import SessionState
 from holdfast.proxy.protocol.standby_read import StandbyResponse
 from holdfast.proxy.reads import standby_selection
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
@@ -49,6 +50,8 @@ _PRIMARY_LSN_SQL: Final = (
 """The insert LSN is needed because, with ``synchronous_commit = off``, a committed write may be unflushed."""
 _REPLAY_LSN_SQL: Final = "select pg_catalog.pg_last_wal_replay_lsn()"
 _APPLICATION_NAME: Final = "holdfast reads"
+_UNRESPONSIVE_FAILURES: Final = 5
+"""Consecutive failed samples, about six seconds, after which a standby's transactions are aborted."""
 _REMOVED_REASON: Final = "the standby no longer serves reads"
 
 
@@ -168,6 +171,7 @@ class ReadReplica:
         self.lag_state = standby_selection.StandbyEligibility()
         self.sampler = _LsnSampler(replicas, target)
         self.active_reads: dict[ServerConnection, StandbyResponse | None] = {}
+        """The response on each connection in use; None for a transaction."""
         self.reads_served = 0
         self.pools = StandbyPools(
             self.sampler,
@@ -194,10 +198,14 @@ class ReadReplica:
     def abort_pending_reads(self, reason: str) -> None:
         """Abort the reads that have forwarded nothing, so that they are retried.
 
-        Report a loss if the standby is down.
+        Report a loss if the standby is down. A transaction cannot be retried, so it continues if the standby responds.
         """
         for server, readback in list(self.active_reads.items()):
-            if readback is None or not readback.is_partly_forwarded:
+            if (
+                self.sampler.failures >= _UNRESPONSIVE_FAILURES
+                if readback is None
+                else not readback.is_partly_forwarded
+            ):
                 if readback is not None and not self.sampler.is_down:
                     readback.reject()
                 server.abort(reason)
@@ -230,6 +238,8 @@ class ReadReplicaSet:
     eligibility_cache: EligibilityCache = field(default_factory=EligibilityCache)
     ticks: Iterator[int] = field(default_factory=lambda: itertools.count(1))
     """Logical clock that orders connections and samples."""
+    parked: WeakSet[ServerConnection] = field(default_factory=WeakSet)
+    """Connections to the primary that sessions have set aside for a transaction on a standby. Some may be closed."""
     _members: list[ReadReplica] = field(default_factory=list)
     _primary_sampler: _LsnSampler | None = None
     _login: dict[str, str] = field(default_factory=dict)
@@ -276,12 +286,29 @@ class ReadReplicaSet:
             self._primary_sampler = None
         if self._primary_sampler is None and primary is not None:
             self._primary_sampler = _LsnSampler(self, primary)
+        for server in list(self.parked):
+            if server.target.epoch < self.routing.epoch or self.routing.is_switchover_pending():
+                server.close()
         removed = [r for r in self._members if not any(t.is_same(r.target) for t in standbys)]
         self._members = [r for r in self._members if r not in removed]
         for replica in removed:
             replica.retire()
         known = [r.target for r in self._members]
         self._members += [ReadReplica(self, t) for t in standbys if not any(t.is_same(k) for k in known)]
+
+    def park(self, server: ServerConnection, state: SessionState) -> None:
+        """Set aside an idle connection that has the session ``state``, until `Endpoint.resume`."""
+        server.detach()
+        server.pause_reading(False)
+        server.backend_state.settings, server.parked_statements = dict(state.settings), dict(state.prepared)
+        self.parked.add(server)
+
+    @property
+    def may_serve_reads(self) -> bool:
+        """True if a standby is within the lag limit, or has yet to be sampled."""
+        return any(
+            r.lag_state.is_eligible or not (r.lag_state.was_evaluated or r.sampler.failures) for r in self._members
+        )
 
     def contains(self, replica: ReadReplica) -> bool:
         return replica in self._members
@@ -419,12 +446,15 @@ class ReadReplicaSet:
         return sum(not server.has_ended for server in self._connections_by_node.get(target.node, ()))
 
     def iter_connections(self) -> Iterator[tuple[ServerConnection, bool]]:
-        """Yield each standby connection used for routed reads, and whether it is idle."""
+        """Yield each connection of routed reads that is not attached to a session, and whether it is idle."""
+        yield from [(server, True) for server in self.parked if server.is_open]
         for replica in self._members:
-            yield from [(server, False) for server in replica.active_reads]
+            yield from [(server, False) for server, response in replica.active_reads.items() if response is not None]
             yield from [(server, True) for server in replica.pools.list_idle()]
 
     def close_idle(self, should_close: Callable[[ServerConnection], bool]) -> None:
+        for server in filter(should_close, list(self.parked)):
+            server.close()
         for replica in self._members:
             replica.pools.close_idle(should_close)
 

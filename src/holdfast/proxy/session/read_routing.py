@@ -1,8 +1,8 @@
 """Routing of a session's reads to standbys (``holdfast.route=auto``).
 
-Between transactions, a read-only batch goes to a standby that has replayed the session's own writes. Everything else
-goes to the primary, including a read that the standby fails to answer. A read waits for a standby only if
-``holdfast.wait_for`` names a position. See docs/client/read-routing.md.
+A read-only batch outside a transaction, or a read-only transaction (`read_only_transaction`), goes to a standby that
+has replayed the session's own writes. Everything else goes to the primary, including a batch that the standby fails to
+answer. A batch waits for a standby only if ``holdfast.wait_for`` names a position. See docs/client/read-routing.md.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.net.limits import HELD_BYTES_MAX
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.registry import make_pool_key
-from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.fast_batch import FastBatch
@@ -38,6 +38,7 @@ from holdfast.proxy.protocol.proxy_commands import (
 )
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.protocol.standby_read import (
+    SERVER_SPECIFIC_PARAMETERS,
     StandbyRequest,
     StandbyResponse,
     are_parameters_compatible,
@@ -48,11 +49,14 @@ from holdfast.proxy.reads.response_drain import ResponseDrain
 from holdfast.proxy.reads.standby_selection import EpochLsn, WriteMark
 from holdfast.proxy.reads.standbys import ReadReplica
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
+from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction
 from holdfast.sql.readonly import is_read_only
 
 log = structlog.get_logger(__name__)
 
 _PARSE: Final = bytes((m.PARSE,))
+_ANY_TRANSACTION: Final = b"BEGIN READ ONLY"
+"""The text that represents all read-only transactions in the eligibility cache."""
 
 
 class ReadRouter:
@@ -69,8 +73,8 @@ class ReadRouter:
         self._replicas = session.endpoint.replicas
         self._eligibility_cache = self._replicas.eligibility_cache
         login = session.login
-        self._key = make_pool_key(login.user, login.database, login.parameters.items())
-        self._application_name = login.parameters.get("application_name", "")
+        self.key = make_pool_key(login.user, login.database, login.parameters.items())
+        self.application_name = login.parameters.get("application_name", "")
         self._batch = FastBatch()
         self._may_write = True
         """True from sending a possible write to the primary until its response is known to be complete."""
@@ -92,6 +96,7 @@ class ReadRouter:
         self._inspection: Inspection | None = None
         self._is_stateless = False
         self._wait_task: asyncio.Task[None] | None = None
+        self.transaction = ReadOnlyTransaction(session, self)
 
     @property
     def is_active(self) -> bool:
@@ -111,19 +116,25 @@ class ReadRouter:
             return True
         batch, session = self._batch, self._session
         is_idle = self._is_between_transactions()
+        if is_idle and self.transaction.is_open:
+            self.transaction.close()
         if is_idle and batch.try_begin(data, session.requests.texts) and self._is_read_only(batch):
             if self._is_auto and self._may_use_standby(batch.text) and self._try_read_on_standby(data, may_wait=True):
                 return True
             self._record_primary_read()
-        elif not (is_idle and is_setting_command(data)):
-            self._may_write = True
+        elif not (is_idle and (is_setting_command(data) or (self._is_auto and self.transaction.try_open(data)))):
+            self._may_write |= not self.transaction.is_open
         self._restore_unnamed(data)
         return False
+
+    def record_write(self) -> None:
+        """Record that the primary is about to receive a statement that may write."""
+        self._may_write = True
 
     def _record_primary_read(self) -> None:
         """Treat a read on the primary as a possible write, unless a standby has executed the same statement."""
         settings_key, text = self._session.state.settings_key, self._batch.text
-        if not self._may_write and not self._eligibility_cache.has_succeeded(self._key, settings_key, text):
+        if not self._may_write and not self._eligibility_cache.has_succeeded(self.key, settings_key, text):
             self._may_write = True
 
     def _is_read_only(self, batch: FastBatch) -> bool:
@@ -165,7 +176,7 @@ class ReadRouter:
             == "on"  # otherwise literals are lexed differently
             and not session.endpoint.databases.is_database_paused(session.login.database)
             and not self._eligibility_cache.has_failed(text)
-            and not self._eligibility_cache.have_settings_failed(self._key, session.state.settings_key)
+            and not self._eligibility_cache.have_settings_failed(self.key, session.state.settings_key)
             and not (quarantine.is_enabled and quarantine.is_quarantined(text))
         )
 
@@ -186,20 +197,89 @@ class ReadRouter:
         token = get_wait_for_token(self._session.state.proxy_settings, self._session.login.parameters)
         return None if token is None else EpochLsn(*token)
 
+    def _list_standbys(self) -> tuple[list[ReadReplica], list[ReadReplica]]:
+        """Return the standbys within the lag limit, and those of them that have replayed what the session requires."""
+        replicas = self._replicas
+        required, readable = self._get_required_positions(), replicas.list_readable()
+        return readable, [r for r in readable if required is not None and replicas.has_replayed_all(r, required)]
+
+    def _count_on_primary(self, readable: list[ReadReplica], caught_up: list[ReadReplica]) -> None:
+        counters = self._replicas.counters
+        counters.on_primary_busy += bool(caught_up)
+        counters.on_primary_not_replayed += bool(readable) and not caught_up
+        counters.on_primary_no_standby += not readable
+
+    async def acquire_for_transaction(self) -> tuple[ReadReplica, ServerConnection] | None:
+        """Return a standby connection that has the session's settings, or None if the primary must be used."""
+        standby = await self._wait_for_connection() if self._may_use_standby(_ANY_TRANSACTION) else None
+        if standby is None:
+            return None
+        (replica, server), is_intact, is_ready = standby, False, False
+        try:
+            with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
+                async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
+                    is_ready, is_intact = await self._prepare_connection(server), True
+        finally:
+            if not is_ready:
+                replica.release(self.key, server, is_reusable=is_intact)
+        replica.reads_served += is_ready
+        self._replicas.counters.on_standbys += is_ready
+        self._replicas.counters.retried_on_primary += not is_ready
+        return standby if is_ready else None
+
+    async def _wait_for_connection(self) -> tuple[ReadReplica, ServerConnection] | None:
+        """Acquire a standby connection. Unlike a single read, a transaction is worth a login or a sample."""
+        replicas, (readable, caught_up) = self._replicas, self._list_standbys()
+        needs_token = bool(readable) and not self._is_token_replayed(readable)
+        limit_ms = replicas.policy.read_wait_timeout_ms
+        replicas.counters.waited += needs_token
+        with suppress(TimeoutError):
+            async with asyncio.timeout(
+                (limit_ms if needs_token else min(limit_ms, ProxyTimeouts().standby_transaction_wait_ms)) / 1000
+            ):
+                while replicas.may_serve_reads:
+                    for replica in caught_up:
+                        if (server := replica.acquire(self.key, self.application_name)) is not None:
+                            return replica, server
+                    if caught_up and not any(replica.pools.expects_connection(self.key) for replica in caught_up):
+                        break
+                    await replicas.wait_for_sample()
+                    readable, caught_up = self._list_standbys()
+        replicas.counters.wait_timeouts += needs_token
+        self._count_on_primary(readable, caught_up)
+        return None
+
+    async def _prepare_connection(self, server: ServerConnection) -> bool:
+        """Apply the session's settings and read the catalog if due; return whether a transaction may begin."""
+        session, state, endpoint = self._session, self._session.state, self._session.endpoint
+        server.detach()
+        try:
+            await server.replay(state.build_settings_diff(server.backend_state, self.application_name))
+        except ServerRefusedError:
+            self._eligibility_cache.record_settings_failure(self.key, state.settings_key, "0A000")
+            raise
+        update_backend_state(server.backend_state, state, self.application_name, None)
+        catalog = endpoint.databases.get_catalog(self.key.database, f"standby {server.target.node}")
+        if time.monotonic() >= catalog.due_s:
+            await server.inspect(_refresh_catalog(catalog))
+        reported = session.replies.reported_parameters
+        if not are_parameters_compatible(server.parameters, reported):
+            self._report_parameter_mismatch(server, _ANY_TRANSACTION)
+            return False
+        # A client's pool may discard a connection that reports in_hot_standby.
+        server.parameters.update({name: reported[name] for name in SERVER_SPECIFIC_PARAMETERS & reported.keys()})
+        return server.is_open and endpoint.get_drop_reason(server) is None and not endpoint.must_hold(server)
+
     def _try_read_on_standby(self, data: bytes, *, may_wait: bool) -> bool:
         """Send the batch to a standby or wait for one; return False if the primary must execute it."""
-        replicas, counters = self._replicas, self._replicas.counters
-        required, readable = self._get_required_positions(), replicas.list_readable()
-        caught_up = [
-            replica for replica in readable if required is not None and replicas.has_replayed_all(replica, required)
-        ]
+        readable, caught_up = self._list_standbys()
         for replica in caught_up:
-            server = replica.acquire(self._key, self._application_name)
+            server = replica.acquire(self.key, self.application_name)
             if server is None:
                 continue
-            sent = build_standby_request(self._batch, self._session.state, server.backend_state, self._application_name)
+            sent = build_standby_request(self._batch, self._session.state, server.backend_state, self.application_name)
             if sent is None:
-                replica.release(self._key, server, is_reusable=True)
+                replica.release(self.key, server, is_reusable=True)
                 return False
             self._send(data, replica, server, sent)
             return True
@@ -207,9 +287,7 @@ class ReadRouter:
             self._data = data
             self._wait_task = asyncio.get_running_loop().create_task(self._wait_for_replay())
             return True
-        counters.on_primary_busy += bool(caught_up)
-        counters.on_primary_not_replayed += bool(readable) and not caught_up
-        counters.on_primary_no_standby += not readable
+        self._count_on_primary(readable, caught_up)
         return False
 
     def _send(self, data: bytes, replica: ReadReplica, server: ServerConnection, sent: StandbyRequest) -> None:
@@ -218,7 +296,7 @@ class ReadRouter:
         replica.active_reads[server] = self._response
         server.attach(self)
         server.pause_reading(self._session.is_client_backlogged)
-        catalog = self._session.endpoint.databases.get_catalog(self._key.database, f"standby {replica.target.node}")
+        catalog = self._session.endpoint.databases.get_catalog(self.key.database, f"standby {replica.target.node}")
         self._inspection = Inspection(self._check_catalog(catalog), server.write)
         self._send_if_checked(server, self._inspection)
 
@@ -279,7 +357,7 @@ class ReadRouter:
             if are_parameters_compatible(server.parameters, self._session.replies.reported_parameters):
                 response.is_partly_forwarded = True
             else:
-                self._report_parameter_mismatch(server)
+                self._report_parameter_mismatch(server, self._batch.text)
                 response.reject()
         if response.has_failed:
             self._retry_on_primary(response)
@@ -297,7 +375,7 @@ class ReadRouter:
         if not response.is_partly_forwarded and self._may_retry(response):
             self._retry_on_primary(response)
             return
-        replica.release(self._key, server, is_reusable=False)
+        replica.release(self.key, server, is_reusable=False)
         self._record_unnamed_statement(self._session)
         self._reset()
         detail = None if response.is_partly_forwarded else "The statement may have caused the failure."
@@ -316,29 +394,29 @@ class ReadRouter:
     def on_server_backpressure(self, is_backlogged: bool) -> None:
         """Do nothing: a request is small, and only one is in progress."""
 
-    def _report_parameter_mismatch(self, server: ServerConnection) -> None:
+    def _report_parameter_mismatch(self, server: ServerConnection, text: bytes) -> None:
         reported = self._session.replies.reported_parameters
         names = sorted(n for n in reported if server.parameters.get(n) != reported[n] and n != "application_name")
         fix = "use the same values for these parameters on all nodes"
         log.warning("replica.parameter_mismatch", node=server.target.node, parameters=names, fix=fix)
-        self._eligibility_cache.record_failure(self._batch.text, "0A000")
+        self._eligibility_cache.record_failure(text, "0A000")
 
     def _complete_read(self, response: StandbyResponse) -> None:
         session, server, replica, sent = self._session, self._server, self._replica, self._sent
         if server is None or replica is None or sent is None:
             return
         state = session.state
-        update_backend_state(server.backend_state, state, self._application_name, sent.created_name)
+        update_backend_state(server.backend_state, state, self.application_name, sent.created_name)
         self._record_unnamed_statement(session)
         is_reusable = not (
             response.is_connection_dirty or response.sqlstate or server.pending_cancels or server.has_unconfirmed_cancel
         )
         if not response.sqlstate:
-            self._eligibility_cache.record_success(self._key, state.settings_key, self._batch.text)
+            self._eligibility_cache.record_success(self.key, state.settings_key, self._batch.text)
         replica.reads_served += 1
         self._replicas.counters.on_standbys += 1
         server.pause_reading(False)  # client backpressure may have paused it
-        replica.release(self._key, server, is_reusable=is_reusable)
+        replica.release(self.key, server, is_reusable=is_reusable)
         self._reset()
         self._resume_client_input()
 
@@ -358,20 +436,20 @@ class ReadRouter:
         self._replicas.counters.retried_on_primary += not response.forwards_errors
         self._eligibility_cache.record_failure(self._batch.text, response.sqlstate)
         self._eligibility_cache.record_settings_failure(
-            self._key, self._session.state.settings_key, response.setting_sqlstate
+            self.key, self._session.state.settings_key, response.setting_sqlstate
         )
         for name in () if self._sent is None else (self._sent.created_name, self._sent.evicted_name):
             if name is not None:
                 server.backend_state.prepared.pop(name, None)  # its plan may be outdated, or Parse failed
         must_close = response.is_connection_dirty or not server.is_open or response.forwards_errors
         if must_close or server.pending_cancels or server.has_unconfirmed_cancel:
-            replica.release(self._key, server, is_reusable=False)
+            replica.release(self.key, server, is_reusable=False)
         else:
             server.pause_reading(False)
             update_backend_state(
-                server.backend_state, self._session.state, self._application_name, None
+                server.backend_state, self._session.state, self.application_name, None
             )  # keeps the connection reusable
-            ResponseDrain(self._key, replica, server, response)
+            ResponseDrain(self.key, replica, server, response)
         data = self._data
         self._reset()
         if response.forwards_errors:
@@ -453,11 +531,16 @@ class ReadRouter:
 
     def abandon(self) -> None:
         """Give up the read in progress, because the client has disconnected."""
+        self.transaction.abandon()
         if self._wait_task is not None:
             self._wait_task.cancel()
             self._wait_task = None
         server, replica = self._server, self._replica
         if server is not None and replica is not None:
-            replica.release(self._key, server, is_reusable=False)
+            replica.release(self.key, server, is_reusable=False)
         self._reset()
         self._buffered_input = b""
+
+
+def _refresh_catalog(catalog: CatalogCache) -> InspectionSteps:
+    yield from catalog.refresh()

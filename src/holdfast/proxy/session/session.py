@@ -56,6 +56,7 @@ from holdfast.proxy.session.commit_tracking import CommitTracking, is_committing
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
+from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction, Relocation
 from holdfast.proxy.session.read_retry import ReadRetry, is_retryable, record_request, record_response
 from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.sequences import discard_sequences, must_discard_sequences
@@ -136,6 +137,12 @@ class Session(FastPath):
     def traffic_class(self) -> str:
         return self.permit.traffic_class
 
+    @property
+    def _standby_transaction(self) -> ReadOnlyTransaction | None:
+        """The read-only transaction, while it runs on a standby for the read-write port."""
+        router = self.read_router
+        return router.transaction if router is not None and router.transaction.is_on_standby else None
+
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the prepared statements that the new server could not prepare with their original shape."""
         self.state.stale = self.state.substituted = frozenset(names) or EMPTY_SET
@@ -147,9 +154,13 @@ class Session(FastPath):
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """Return the steps that restore the session on ``server``, including the start of a transaction that moves."""
         preamble = self._placement.preamble if self._placement is not None else ()
+        if self.read_router is not None and self.response_queue.status == m.IN_TRANSACTION:
+            preamble = self.read_router.transaction.preamble
         status = m.IDLE if preamble else self.response_queue.status
         if self.pool_handle is not None:
             steps = self.pool_handle.get_replay_steps(self.state, server, status)
+        elif server.parked_statements is not None:
+            steps = self.state.build_resume(status, server.backend_state, server.parked_statements)
         else:
             steps = self.state.build_replay(status)
         return [*steps, *(ReplayStep(m.query(sql)) for sql in preamble)]
@@ -367,6 +378,10 @@ class Session(FastPath):
             action = self._handle_lost_transaction(self._lost_transaction_reason, kind, buffer, start, end)
             if action is not MessageAction.FORWARD:
                 return action
+        if self.read_router is not None and self.read_router.transaction.is_open and kind in WORK_STARTING_MESSAGES:
+            step = self.read_router.transaction.plan(kind, buffer, start, end)
+            if step is not None:
+                return self._stall_for(step, buffer[start:end]) if isinstance(step, list) else self._relocate(step)
         server = self.server
         if kind in WORK_STARTING_MESSAGES and not self.permit.is_admitted:
             self._admission_control.classify(kind, buffer, start, end)
@@ -400,7 +415,10 @@ class Session(FastPath):
             return MessageAction.FORWARD
         if self.response_queue.head is not None:
             return self._stall_for([], buffer[start:end])
-        self._start_wait_task(self._relocate(placement, server, placement.claim_snapshot(unmet)))
+        return self._relocate(partial(placement.relocate, server, placement.claim_snapshot(unmet)))
+
+    def _relocate(self, relocation: Relocation) -> MessageAction:
+        self._start_wait_task(self._await_relocation(relocation))
         return MessageAction.QUEUE
 
     def _reset_placement(self) -> None:
@@ -417,7 +435,7 @@ class Session(FastPath):
         if self.endpoint.quarantine.is_enabled:
             decision = self._admission_control.check_quarantine(kind, buffer, start, end)
         is_quarantined = decision is not None
-        if decision is None and not self.permit.is_admitted:
+        if decision is None and not self.permit.is_admitted and self._standby_transaction is None:
             decision = self._admission_control.request()
         if decision is None:
             return MessageAction.FORWARD
@@ -638,7 +656,9 @@ class Session(FastPath):
         server: ServerConnection | None = None
         requested_s = time.time()
         try:
-            server = await self.endpoint.acquire(self, waiter=waiter)
+            if self.read_router is not None:
+                server = await self.read_router.transaction.resume_primary(self)
+            server = server or await self.endpoint.acquire(self, waiter=waiter)
         except HoldFailedError as error:
             self.rejection = error.report
         except ServerRefusedError as error:
@@ -651,9 +671,9 @@ class Session(FastPath):
                 self.endpoint.admission.defer(self.permit)
         self._resume_after_wait(server)
 
-    async def _relocate(self, placement: Placement, server: ServerConnection, snapshot: bytes) -> None:
+    async def _await_relocation(self, relocation: Relocation) -> None:
         try:
-            new_server = await placement.relocate(server, snapshot)
+            new_server = await relocation()
         except ServerRefusedError as error:
             self._terminate_refused(error)
             return
@@ -725,6 +745,9 @@ class Session(FastPath):
     def release_pooled_server(self) -> None:
         server, pool_handle = self.server, self.pool_handle
         if server is None or pool_handle is None or self.fast_batch.data or self._state_check.inspection is not None:
+            return
+        if (transaction := self._standby_transaction) is not None:
+            transaction.release_if_ended(self.terminate)
             return
         if not self.response_queue.is_idle or self._withheld_data or not server.is_settled:
             return
@@ -996,7 +1019,7 @@ class Session(FastPath):
             return False
         if report.sqlstate == _IDLE_SESSION_TIMEOUT and self.pool_handle is not None and not self.state.pins:
             return False  # the connection had been idle in the pool
-        if report.sqlstate == _RECOVERY_CONFLICT and self._may_retry(server):
+        if report.sqlstate == _RECOVERY_CONFLICT and (self._may_retry(server) or self._standby_transaction):
             return False
         self.server = None
         server.drop()
@@ -1028,6 +1051,8 @@ class Session(FastPath):
         if self._state_check.inspection is not None and not self.client_parser.is_empty:
             asyncio.get_running_loop().call_soon(self._process_client_data, b"")
         self._state_check.on_server_lost(server)
+        if (transaction := self._standby_transaction) is not None:
+            transaction.on_server_lost()
         self.endpoint.record_lost_statement(server, self.permit)
         may_retry = self._may_retry(server) and not commit_unconfirmed
         if self._wait_task is None:  # otherwise the permits belong to the waiting statement
@@ -1044,6 +1069,8 @@ class Session(FastPath):
         idle_in_transaction = response_queue.is_between_statements and response_queue.status == m.IN_TRANSACTION
         loss = classify_connection_loss(response_queue, commit_unconfirmed=commit_unconfirmed)
         self.requests.clear_portals()
+        if transaction is not None:
+            loss = replace(loss, is_outcome_unknown=False)
         if self._commit_tracking is not None:
             self._commit_tracking.on_server_lost()
         self._is_forwarding = False
