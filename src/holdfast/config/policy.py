@@ -124,6 +124,9 @@ class Policy(validation.DynamicSettings):
     transaction_replay: tuple[str, ...] = Field((), max_length=1000)
     """Sessions whose interrupted transactions the proxy replays on a new primary: a list of `ROLE`, `ROLE@DATABASE`,
     `@DATABASE` or `*`. Their transactions must have no effects outside the database."""
+    restore_listen: tuple[str, ...] = Field((), max_length=1000)
+    """Sessions whose `LISTEN` registrations the proxy restores after the loss of their server: a list of `ROLE`,
+    `ROLE@DATABASE`, `@DATABASE` or `*`. Notifications that are sent in between are lost."""
     objective_rto_ms: int | None = Field(None, ge=0, le=86_400_000)
     """Recovery time objective, against which incident reports are evaluated."""
     objective_rpo_ms: int | None = Field(None, ge=0, le=86_400_000)
@@ -143,7 +146,7 @@ class Policy(validation.DynamicSettings):
     backup_start_delay_s: int = Field(300, ge=0, le=86_400)
     """Time after a promotion, or after the start of an agent, in which no scheduled backup job starts."""
     route: ReadRoute = ReadRoute.PRIMARY
-    """Destination of reads on the read-write port. `auto` sends read-only statements to standbys."""
+    """Destination of reads on the read-write port. `auto` sends read-only statements and transactions to standbys."""
     route_overrides: dict[str, ReadRoute] = Field({}, max_length=1000)
     """`route` of new sessions by `user`, `@database` or `user@database`; the most specific applies."""
     max_read_lag_ms: int = Field(10_000, ge=10, le=600_000)
@@ -182,7 +185,11 @@ class Policy(validation.DynamicSettings):
 
     def allows_replay(self, user: str, database: str) -> bool:
         """Return whether `transaction_replay` covers the sessions of a login role in a database."""
-        return any(name in self.transaction_replay for name in ("*", user, f"@{database}", f"{user}@{database}"))
+        return _covers_login(self.transaction_replay, user, database)
+
+    def restores_listen(self, user: str, database: str) -> bool:
+        """Return whether `restore_listen` covers the sessions of a login role in a database."""
+        return _covers_login(self.restore_listen, user, database)
 
     def get_traffic_classes(self) -> dict[str, traffic_classes.TrafficClass]:
         """Return the built-in and the configured classes by name."""
@@ -244,13 +251,13 @@ class Policy(validation.DynamicSettings):
                 )
         return max_staleness_s_by_query
 
-    @field_validator("transaction_replay", mode="before")
+    @field_validator("transaction_replay", "restore_listen", mode="before")
     @classmethod
-    def _parse_replay_entries(cls, value: object, info: ValidationInfo) -> tuple[str, ...]:
+    def _parse_login_entries(cls, value: object, info: ValidationInfo) -> tuple[str, ...]:
         entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value
-        if not isinstance(entries, list | tuple) or not all(map(_is_replay_entry, entries)):
+        if not isinstance(entries, list | tuple) or not all(map(_is_login_entry, entries)):
             raise ValueError("should be a list of ROLE, ROLE@DATABASE, @DATABASE or *, such as app,@shop")
-        if entries and info.data.get("commit_tracking") is False:
+        if entries and info.field_name == "transaction_replay" and info.data.get("commit_tracking") is False:
             raise ValueError("should be empty while commit_tracking is false")
         return tuple(entries)
 
@@ -293,7 +300,11 @@ class Policy(validation.DynamicSettings):
             raise ConfigurationError("; ".join(_format_error(e) for e in error.errors())) from error
 
 
-def _is_replay_entry(entry: object) -> bool:
+def _covers_login(entries: tuple[str, ...], user: str, database: str) -> bool:
+    return any(name in entries for name in ("*", user, f"@{database}", f"{user}@{database}"))
+
+
+def _is_login_entry(entry: object) -> bool:
     """Reject patterns and Boolean words, which would otherwise be taken for role names and match nothing."""
     if not isinstance(entry, str) or entry in ("", "on", "off", "all"):
         return False

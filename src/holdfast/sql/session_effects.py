@@ -48,7 +48,7 @@ TRANSACTIONAL: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class SessionEffect:
-    """A change of session state. `key` names the setting, statement or cursor; `sql` replays the change."""
+    """A change of session state. `key` names the setting, statement, cursor or channel; `sql` replays it."""
 
     kind: EffectKind
     key: str = ""
@@ -156,7 +156,7 @@ def _analyze_listen(statement: Statement) -> list[SessionEffect]:
 
 def _analyze_unlisten(statement: Statement) -> list[SessionEffect]:
     is_all = statement.tokens[-1] == (TokenKind.SYMBOL, "*")
-    return [SessionEffect(EffectKind.UNPIN, pin=PinReason.LISTEN)] if is_all else []
+    return [SessionEffect(EffectKind.UNPIN, "" if is_all else statement.name(1), pin=PinReason.LISTEN)]
 
 
 def _analyze_create(statement: Statement) -> list[SessionEffect]:

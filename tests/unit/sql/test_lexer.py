@@ -93,7 +93,7 @@ def test_classifies_transaction_control(sql: str, control: TransactionControl) -
         ("set role r", [SessionEffect(EffectKind.SET, "role", "set role r")]),
         ("listen x", [SessionEffect(EffectKind.PIN, pin=PinReason.LISTEN)]),
         ("unlisten *", [SessionEffect(EffectKind.UNPIN, pin=PinReason.LISTEN)]),
-        ("unlisten x", []),
+        ("unlisten x", [SessionEffect(EffectKind.UNPIN, "x", pin=PinReason.LISTEN)]),
         ("create temp table t ()", [SessionEffect(EffectKind.PIN, pin=PinReason.TEMPORARY)]),
         ("create table pg_temp.t ()", [SessionEffect(EffectKind.PIN, pin=PinReason.TEMPORARY)]),
         ("create or replace temporary view v as select 1", [SessionEffect(EffectKind.PIN, pin=PinReason.TEMPORARY)]),

@@ -206,6 +206,12 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """Detach the current handler, so that `replay` and `query` can read responses."""
         self._detach_session()
 
+    def take_unread(self) -> bytes:
+        """Remove and return the data that has arrived since the last response during setup."""
+        data = b"".join(m.message(kind, body) for kind, body in self._frames)
+        self._frames.clear()
+        return data + self._parser.take()
+
     def write(self, data: bytes) -> None:
         if self._transport is not None:
             self._transport.write(data)

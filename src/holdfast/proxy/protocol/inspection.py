@@ -138,7 +138,7 @@ SELECT pg_catalog.convert_to(kind, encoding), pg_catalog.convert_to(name, encodi
   UNION ALL SELECT 'temporary', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_depend
     WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass::pg_catalog.oid
     AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema())
-  UNION ALL SELECT 'listen', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_listening_channels())
+  UNION ALL SELECT 'listen', channel, '' FROM pg_catalog.pg_listening_channels() AS channel
   UNION ALL SELECT 'cursor', name, '' FROM pg_catalog.pg_cursors WHERE is_holdable
   UNION ALL SELECT 'prepared', name, '' FROM pg_catalog.pg_prepared_statements WHERE from_sql
 ) AS state (kind, name, setting)"""

@@ -83,7 +83,7 @@ class DroppedStatements:
 class SessionState(SessionStateBase):
     """Settings, prepared statements and pins of a session. A pin is state that cannot be replayed."""
 
-    __slots__ = ("_cursors", "_dropped", "_script", "has_run_ddl", "proxy_settings", "substituted")
+    __slots__ = ("_cursors", "_dropped", "_script", "channels", "has_run_ddl", "proxy_settings", "substituted")
 
     def __init__(self) -> None:
         super().__init__()
@@ -91,6 +91,8 @@ class SessionState(SessionStateBase):
         """Like `settings`, for the `holdfast.*` parameters. These are not replayed."""
         self.substituted: frozenset[bytes] = EMPTY_SET
         """Statements that were stale on this server. It lists them as protocol-level, even if PREPARE made them."""
+        self.channels: tuple[bytes, ...] = ()
+        """The channels of LISTEN as the server reported them, in the database encoding; empty after a change."""
         self.has_run_ddl = False
         """A permanent object was created or altered; reset by the reader."""
         self._dropped = DroppedStatements()
@@ -200,6 +202,7 @@ class SessionState(SessionStateBase):
         """Replace the state inferred from SQL text with the server's rows (`inspection.build_state_query`)."""
         pins = {_PINS[kind] for kind, _, _ in rows if kind in _PINS} | (self.pins & {PinReason.UNNAMED_SETTING})
         self._cursors = frozenset(name.decode("latin-1") for kind, name, _ in rows if kind == b"cursor") or EMPTY_SET
+        self.channels = tuple(name for kind, name, _ in rows if kind == b"listen")
         prepared = {name for kind, name, _ in rows if kind == b"prepared"}
         if prepared - self.prepared_by_sql:
             pins.add(PinReason.PREPARED)
@@ -258,6 +261,8 @@ class SessionState(SessionStateBase):
 
     def _apply(self, effect: SessionEffect) -> None:
         self._settings_key_cache = None
+        if effect.pin is PinReason.LISTEN or effect.kind is EffectKind.DISCARD_ALL:
+            self.channels = ()
         match effect.kind:
             case EffectKind.SET:
                 self._unset(effect.key)
@@ -280,7 +285,7 @@ class SessionState(SessionStateBase):
                 self._cursors = self._cursors - {effect.key} if effect.key else EMPTY_SET
                 if not self._cursors:
                     self.pins -= {PinReason.CURSOR}
-            case EffectKind.UNPIN if effect.pin is not None:
+            case EffectKind.UNPIN if effect.pin is not None and not effect.key:
                 self.pins -= {effect.pin}
             case EffectKind.PREPARE:
                 name = effect.key.encode("latin-1")
@@ -319,6 +324,7 @@ class SessionState(SessionStateBase):
         """
         return [
             *self._build_settings_steps(),
+            *map(_build_listen, self.channels),
             *self._build_prepared_steps(self.prepared),
             *_build_transaction_steps(status),
         ]
@@ -339,8 +345,8 @@ class SessionState(SessionStateBase):
 
         Protocol-level prepared statements are omitted; they are prepared on first use.
         """
-        settings = self.build_settings_diff(backend, application_name)
-        return [*settings, *self._build_prepared_steps(self.prepared_by_sql), *_build_transaction_steps(status)]
+        steps = [*self.build_settings_diff(backend, application_name), *map(_build_listen, self.channels)]
+        return [*steps, *self._build_prepared_steps(self.prepared_by_sql), *_build_transaction_steps(status)]
 
     def build_settings_diff(self, backend: BackendState, application_name: str) -> list[ReplayStep]:
         """Build the steps that change the settings of a pooled connection to those of this session."""
@@ -375,8 +381,15 @@ class SessionState(SessionStateBase):
 
 def _build_set(name: bytes, value: bytes) -> str:
     """Return SQL that sets a parameter to bytes in the database encoding, whatever the session's other settings are."""
-    text = "pg_catalog.convert_from(pg_catalog.decode('{}', 'hex'), pg_catalog.getdatabaseencoding())"
-    return f"select pg_catalog.set_config({text.format(name.hex())}, {text.format(value.hex())}, false)"
+    return f"select pg_catalog.set_config({_build_text(name)}, {_build_text(value)}, false)"
+
+
+def _build_listen(channel: bytes) -> ReplayStep:
+    return ReplayStep(m.query(f"DO $$ BEGIN EXECUTE pg_catalog.format('LISTEN %I', {_build_text(channel)}); END $$"))
+
+
+def _build_text(value: bytes) -> str:
+    return f"pg_catalog.convert_from(pg_catalog.decode('{value.hex()}', 'hex'), pg_catalog.getdatabaseencoding())"
 
 
 def _build_transaction_steps(status: int) -> list[ReplayStep]:

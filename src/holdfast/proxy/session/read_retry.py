@@ -22,6 +22,7 @@ from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, PendingRespon
 from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import InjectedMessages, register_injected
+from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.sql.readonly import is_read_only
 
 _READ_ONLY_VIOLATION: Final = "25006"
@@ -45,7 +46,7 @@ def record_response(session: FastPath, out: bytes) -> None:
 def is_retryable(session: FastPath, lost_server: ServerConnection, previous: ReadRetry | None) -> bool:
     """Return whether the batch in progress may be executed again after the loss of ``lost_server``."""
     data = session.retryable_batch
-    if not data or session.response_queue.is_between_statements or session.state.pins:
+    if not data or session.response_queue.is_between_statements or list_fatal_pins(session):
         return False
     if previous is not None and previous.data is data and not previous.is_same_loss(lost_server):
         return False  # the retry was lost as well

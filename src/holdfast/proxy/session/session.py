@@ -54,6 +54,7 @@ from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import CommitTracking, is_committing, send_outcome
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
+from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
 from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction, Relocation
@@ -316,6 +317,12 @@ class Session(FastPath):
         except ProtocolViolationError as violation:
             log.info("client.malformed", port=self.endpoint.kind, reason=str(violation))
             self.terminate(m.fatal("08P01", str(violation)))
+        self._restore_listen()
+
+    def _restore_listen(self) -> None:
+        """Acquire a server for an idle listener that has lost its own, because the client may send nothing."""
+        if self.server is None and self.state.channels and self.response_queue.is_idle and self.is_unblocked():
+            self._start_wait_task(self._acquire_server())
 
     def _forward_client_messages(self, data: bytes) -> None:
         buffer, frames = rewrite_messages(*self.client_parser.feed(data))
@@ -660,6 +667,9 @@ class Session(FastPath):
                 server = await self.read_router.transaction.resume_primary(self)
             server = server or await self.endpoint.acquire(self, waiter=waiter)
         except HoldFailedError as error:
+            if self.server is None and self.state.channels:  # a listener would not learn of the rejection
+                self._terminate_refused(error)
+                return
             self.rejection = error.report
         except ServerRefusedError as error:
             self._terminate_refused(error)
@@ -679,7 +689,7 @@ class Session(FastPath):
             return
         self._resume_after_wait(new_server)
 
-    def _terminate_refused(self, error: ServerRefusedError) -> None:
+    def _terminate_refused(self, error: ServerRefusedError | HoldFailedError) -> None:
         self._end_wait()
         self.terminate(replace(error.report, severity="FATAL"))
 
@@ -734,6 +744,10 @@ class Session(FastPath):
         if self.is_client_backlogged:
             server.pause_reading(True)
         self.reroute()
+        if self.state.channels and server is self.server:
+            self.client.write(RESTORED_NOTICE)
+            if notifications := server.take_unread():
+                self._process_server_data(notifications)
 
     def _try_acquire_pooled(self, pool_handle: PoolHandle) -> ServerConnection | None:
         """Attach a pooled connection if one is usable without waiting."""
@@ -853,7 +867,7 @@ class Session(FastPath):
             return None
         if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
             return self.server
-        if self._wait_task is not None:
+        if self._wait_task is not None and not (self.state.channels and self.client_parser.is_empty):
             self._cancel_wait(self._wait_task)
             self.rejection = m.error("57014", "canceling statement due to user request")
             self._resume_after_wait(None)
@@ -1041,6 +1055,7 @@ class Session(FastPath):
             if retry is not None and not retry.is_sent:
                 self._retry = retry  # the retry must still be read-only
             self._resume()
+        self._restore_listen()
 
     def _report_loss(self, reason: str, *, commit_unconfirmed: bool) -> None:
         server, self.server = self.server, None
@@ -1101,8 +1116,8 @@ class Session(FastPath):
             loss,
             idle_in_transaction=idle_in_transaction,
         )
-        if self.state.pins:
-            self.terminate(build_pinned_session_error(loss, reason, sorted(self.state.pins)))
+        if pins := list_fatal_pins(self):
+            self.terminate(build_pinned_session_error(loss, reason, pins))
             return
         if idle_in_transaction or loss.responses:  # otherwise an earlier loss may still be unreported
             self._lost_transaction_reason = reason if idle_in_transaction else None

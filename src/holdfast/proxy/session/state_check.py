@@ -110,6 +110,7 @@ class StateCheck:
         session = self._session
         state, catalog, now_s = session.state, session.catalog, time.monotonic()
         must_query = state.pins != self._verified_pins or PinReason.UNVERIFIED in state.pins
+        must_query |= PinReason.LISTEN in state.pins and not state.channels
         was_hidden = self.hides_warnings(server)
         must_query |= state.has_run_ddl and state.may_create_temporary
         if self._needs_catalog(now_s):
