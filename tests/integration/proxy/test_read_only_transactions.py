@@ -44,7 +44,6 @@ async def get_sqlstate(connection: Connection, sql: str, *, prepare: bool = Fals
 
 @each_pool_mode_if_extended
 async def test_drivers_run_read_only_transactions_on_the_standby(pair: Pair, pooling: str) -> None:
-    await pair.cluster.dcs.put(KEYS.policy, Policy(commit_tracking=True).to_json())
     async with await pair.cluster.connect(options=AUTO) as connection:
         await connection.set_autocommit(False)
         await connection.set_read_only(True)
