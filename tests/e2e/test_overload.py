@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import psycopg
@@ -13,11 +15,13 @@ import pytest
 from holdfast.api.quarantine import read_quarantined_queries
 from holdfast.api.requests import send_request
 from holdfast.config.timeouts import Timeouts
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.node_report import HealthState
-from holdfast.model.quarantine import QuarantineState
+from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
+from holdfast.sql.fingerprint import fingerprint
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.health import wait_for_health_state
 from tests.support.ports import next_window
@@ -76,6 +80,35 @@ async def test_primary_at_max_connections_is_overloaded_and_not_replaced(small: 
 
 KILL = "COPY (SELECT 1) TO PROGRAM 'cat; kill -SEGV $PPID'"
 """Statement that crashes the backend that executes it."""
+
+
+@pytest.mark.parametrize("columns", [1, 400], ids=["short", "longer than pg_stat_activity shows"])
+async def test_query_on_probation_is_terminated_and_refused_at_its_memory_limit(small: Path, columns: int) -> None:
+    def allocate(function: str, sleep_s: float) -> str:
+        """Return a statement that holds 100 MB while it sleeps."""
+        padding = ", now()" * columns
+        return f"SELECT {function}(repeat('x', 100000000 + 0 * pg_backend_pid())), pg_sleep({sleep_s}){padding}"
+
+    cluster, sql = LocalCluster.open(small), allocate("length", 600)
+    query_id, text = fingerprint(sql.encode())
+    key = DcsKeys(cluster.name).quarantined_query(query_id)
+    query = QuarantinedQuery(
+        query_id, text, (1,), QuarantineState.PROBATION, "quarantine.memory", 1, 1, time.time() * 1000
+    )
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(cluster.close)
+        await wait_until_healthy(cluster)
+        await cluster.dcs().put(key, replace(query, memory_bytes=256 << 20).to_json())
+        stack.push_async_callback(cluster.dcs().delete, key)
+        other, client = [await stack.enter_async_context(await connect(cluster.write_dsn)) for _ in range(2)]
+        await other.execute(allocate("octet_length", 0.3).encode())
+        async with asyncio.timeout(60):
+            with pytest.raises(psycopg.OperationalError):
+                await client.execute(sql.encode())
+            while (query := (await read_quarantined_queries(cluster))[0]).state is QuarantineState.PROBATION:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        assert (query.state, query.rule) == (QuarantineState.REFUSED, "quarantine.memory-limit")
+        await other.execute("SELECT 1")
 
 
 async def test_retried_crashing_statement_is_quarantined_after_one_failover(small: Path) -> None:

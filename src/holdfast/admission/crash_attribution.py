@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from holdfast.model.crash import BackendEvidence
@@ -107,4 +107,15 @@ class MemoryHistory:
             return None
         context = "when memory ran out" if out_of_memory else "and was still growing"
         detail = f"backend {pid} used {usage.size_bytes // MIB} MiB of private memory {context}"
-        return BackendEvidence(pid, "quarantine.memory", detail)
+        # If many executions exhausted the memory together, one of them alone is harmless.
+        together = [u for u in alive.values() if u is usage or crashed_ms - u.grew_ms <= GROWTH_WINDOW_MS]
+        return BackendEvidence(pid, "quarantine.memory", detail, memory_bytes=sum(u.size_bytes for u in together))
+
+
+def combine_evidence(logged: BackendEvidence | None, by_memory: BackendEvidence | None) -> BackendEvidence | None:
+    """Return the logged evidence if there is any, with the memory use if the OOM killer ended the largest backend."""
+    if logged is None or by_memory is None:
+        return logged or by_memory
+    is_largest = logged.pid == by_memory.pid or logged.fingerprint is not None  # a worker counts toward its leader
+    is_killed = logged.detail.endswith("signal 9")
+    return replace(logged, memory_bytes=by_memory.memory_bytes) if is_largest and is_killed else logged

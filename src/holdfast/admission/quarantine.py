@@ -6,11 +6,18 @@ from dataclasses import replace
 from typing import Final
 
 from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery, QuarantineState
+from holdfast.sql.fingerprint import fingerprint
+
+MEMORY_LIMIT_FRACTION: Final = 0.25
+"""Part of the memory use at the crash that one execution may reach. The rest is the time for the agent to react."""
+MIN_MEMORY_LIMIT_BYTES: Final = 32 << 20
+"""Lowest limit, which is above the size of an ordinary backend."""
 
 RULES: Final = {
     "quarantine.crashed": "the backend that was executing it crashed the server",
     "quarantine.memory": "the backend that was executing it used excessive memory when the server crashed",
     "quarantine.repeat-crash": "a second crash was attributed to it during probation",
+    "quarantine.memory-limit": "during probation, it reached a quarter of the memory use that had crashed a server",
     "quarantine.probation-passed": "it completed normally during probation, first alone and then concurrently",
     "quarantine.expired": "quarantine_duration_s has passed since the last crash",
     "quarantine.operator": "the operator set this state",
@@ -46,6 +53,35 @@ def pass_probation(stored: QuarantinedQuery, now_ms: float) -> QuarantinedQuery:
     if stored.state is not QuarantineState.PROBATION:
         return stored
     return replace(stored, state=QuarantineState.RELEASED, rule="quarantine.probation-passed", at_ms=now_ms)
+
+
+def exceeds_memory_limit(query: QuarantinedQuery, size_bytes: int) -> bool:
+    """Return whether a backend with this much private memory must not continue to execute the query."""
+    if not query.is_restricted or query.memory_bytes is None:
+        return False
+    return size_bytes >= max(MIN_MEMORY_LIMIT_BYTES, MEMORY_LIMIT_FRACTION * query.memory_bytes)
+
+
+def is_execution_of(query: QuarantinedQuery, activity_text: bytes, max_text_bytes: int) -> bool:
+    """Return whether a text from pg_stat_activity is the query. If it is truncated, only the beginnings are compared.
+
+    ``max_text_bytes`` is the server's track_activity_query_size.
+    """
+    running = fingerprint(activity_text)
+    if len(activity_text) < max_text_bytes - 4:  # truncation does not split a character
+        return running.id == query.id
+    beginning = running.text.rpartition(" ")[0]  # the last token may be incomplete
+    return bool(beginning) and query.text.startswith(beginning)
+
+
+def refuse_for_memory(stored: QuarantinedQuery, evidence: str, now_ms: float) -> QuarantinedQuery:
+    """Return the record after an execution has exceeded its memory limit. An operator's decision remains in force."""
+    if stored.state is not QuarantineState.PROBATION:
+        return stored
+    evidence = f"{stored.evidence}; {evidence}"
+    return replace(
+        stored, state=QuarantineState.REFUSED, rule="quarantine.memory-limit", at_ms=now_ms, evidence=evidence
+    )
 
 
 def is_expired(query: QuarantinedQuery, now_ms: float, duration_ms: float) -> bool:

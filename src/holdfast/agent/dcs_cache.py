@@ -24,6 +24,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import StoredStateError
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import ProxyContactResult, ProxyHealthReport
+from holdfast.model.quarantine import QuarantinedQuery
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.topology import ProxyRecord
 from holdfast.system.clock import monotonic_ms
@@ -64,6 +65,7 @@ class DcsCache:
         self.proxy_addresses: dict[str, ProxyRecord] = {}
         self.proxy_epochs: dict[str, int] = {}
         """The newest epoch that each running proxy has applied."""
+        self.quarantined_queries: dict[str, QuarantinedQuery] = {}
         self._participants: dict[str, ElectionParticipant] = {}
         self.policy = DEFAULT_POLICY
         self.policy_revision = ABSENT_REVISION
@@ -162,6 +164,7 @@ class DcsCache:
         self.proxy_addresses.clear()
         self.scheduled_switchover = None
         self.proxy_epochs.clear()
+        self.quarantined_queries.clear()
         self.config_entry = None
         for entry in entries:
             self._apply_put(entry)
@@ -202,6 +205,8 @@ class DcsCache:
             elif key.startswith(keys.proxy_epochs):
                 self.proxy_epochs[key] = int(entry.value)
                 return False
+            elif key.startswith(keys.quarantined_queries):
+                self.quarantined_queries[key] = QuarantinedQuery.from_json(entry.value)
             elif key == keys.policy:
                 self.update_policy(entry)
             elif key == keys.config:
@@ -250,3 +255,4 @@ class DcsCache:
             self.proxies.pop(key, None)
             self.proxy_addresses.pop(key, None)
             self.proxy_epochs.pop(key, None)
+            self.quarantined_queries.pop(key, None)

@@ -25,6 +25,7 @@ from holdfast.agent.http_api import AgentApi
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
+from holdfast.agent.probation_memory import ProbationMemoryLimiter
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
@@ -115,6 +116,7 @@ async def run_node(
         configuration,
         HealthChecker(settings, agent, dcs, server.sample_health),
         CrashReporter(agent, server.crashes),
+        ProbationMemoryLimiter(agent, instance, server.crashes, agent.dcs_cache.quarantined_queries),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
     routes = build_service_routes(

@@ -22,8 +22,8 @@ def quarantine() -> None:
     """List, release or ban statements that crashed a server.
 
     A statement is quarantined if its backend crashed the server or used excessive memory at the time of a crash. The
-    proxies admit it on probation, one execution at a time, and refuse it after a second crash. Automatic quarantine
-    expires after `quarantine_duration_s`; see also the policy setting `quarantine`.
+    proxies admit it on probation, one execution at a time, and refuse it after a second crash or if it exceeds its
+    memory limit. Automatic quarantine expires after `quarantine_duration_s`; see also the policy setting `quarantine`.
     """
 
 

@@ -274,6 +274,7 @@ _FAILOVER_TEMPLATES = {
     "crash.attributed": "attributed the crash to a backend: {evidence}",
     "quarantine.added": "quarantined query {query} ({state}), which was running in {sessions} sessions for up to "
     "{runtime_ms} ms at the crash: {statement}",
+    "quarantine.refused": "refused query {query}, which was on probation: {evidence}",
     "quarantine.released": "released query {query} from quarantine: {statement}",
     "quarantine.reviewed": "received a review of quarantined query {query}{requested_by}: {decision}",
     "breaker.opened": "opened the circuit breaker for {node} after {failures} consecutive connection failures",

@@ -18,6 +18,8 @@ class BackendEvidence:
     """The observation, for the operator. It contains no statement text."""
     fingerprint: str | None = None
     """The statement of a crashed parallel worker, whose process ID no proxy knows."""
+    memory_bytes: int | None = None
+    """If memory caused the crash, the private memory of this backend and of the others that were still growing."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,6 +52,8 @@ class QuarantinedQuery(JsonRecord):
     """The ids of the crash reports."""
     evidence: str = ""
     """The agent's observation of the last crash."""
+    memory_bytes: int | None = None
+    """The memory use that caused the last crash; None if the cause was another."""
 
     @property
     def is_permanent(self) -> bool:

@@ -15,7 +15,13 @@ from typing import Final
 
 import structlog
 
-from holdfast.admission.crash_attribution import GROWTH_BYTES, MemoryHistory, find_crashed_backend
+from holdfast.admission.crash_attribution import (
+    GROWTH_BYTES,
+    MemoryHistory,
+    combine_evidence,
+    find_crashed_backend,
+)
+from holdfast.admission.quarantine import MIN_MEMORY_LIMIT_BYTES
 from holdfast.model.crash import BackendEvidence
 from holdfast.model.errors import PostgresError
 from holdfast.model.findings import LOW_MEMORY_PERCENT
@@ -47,6 +53,17 @@ class CrashMonitor:
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
+        self._large_backends: dict[int, int] = {}
+        self._has_large_backends = asyncio.Event()
+
+    async def wait_for_large_backends(self) -> Mapping[int, int]:
+        """Wait for a scan that finds backends that could exceed a memory limit. Return their private bytes by PID.
+
+        Scans run only during `wait_for_evidence`.
+        """
+        await self._has_large_backends.wait()
+        self._has_large_backends.clear()
+        return self._large_backends
 
     async def wait_for_evidence(self) -> BackendEvidence | None:
         """Wait until the running postmaster, or the next one, exits. Return the responsible backend, if any."""
@@ -58,7 +75,7 @@ class CrashMonitor:
         if postmaster.exited_cleanly:
             return None
         await asyncio.sleep(LOG_FLUSH_S)
-        return find_crashed_backend(await self._read_log(log), postmaster.pid) or by_memory
+        return combine_evidence(find_crashed_backend(await self._read_log(log), postmaster.pid), by_memory)
 
     async def _read_log(self, mark: ServerLogCursor | None) -> str:
         with suppress(DiskTimeoutError):
@@ -68,18 +85,28 @@ class CrashMonitor:
 
     async def _sample_until_exit(self, postmaster: Postmaster) -> BackendEvidence | None:
         """Sample on a thread, whose wake-up costs a fraction of an iteration of the event loop."""
-        instance, cancelled = self._instance, threading.Event()
+        instance, cancelled, loop = self._instance, threading.Event(), asyncio.get_running_loop()
 
         def is_running() -> bool:
             return instance.postmaster is postmaster and not postmaster.exited.is_set() and not cancelled.is_set()
 
+        def on_scan(sizes_bytes: Mapping[int, int]) -> None:
+            large = {pid: size for pid, size in sizes_bytes.items() if size >= MIN_MEMORY_LIMIT_BYTES}
+            if large and is_running():
+                self._large_backends = large
+                loop.call_soon_threadsafe(self._has_large_backends.set)
+
         try:
-            return await instance.disk.call("memory", partial(_sample_memory, postmaster.pid, is_running), None)
+            return await instance.disk.call(
+                "memory", partial(_sample_memory, postmaster.pid, is_running, on_scan), None
+            )
         finally:
             cancelled.set()
 
 
-def _sample_memory(postmaster_pid: int, is_running: Callable[[], bool]) -> BackendEvidence | None:
+def _sample_memory(
+    postmaster_pid: int, is_running: Callable[[], bool], on_scan: Callable[[Mapping[int, int]], None]
+) -> BackendEvidence | None:
     """Track the memory of the backends while ``is_running``, then return the one that explains a crash, if any."""
     history = MemoryHistory()
     titles: dict[int, str] = {}
@@ -96,7 +123,8 @@ def _sample_memory(postmaster_pid: int, is_running: Callable[[], bool]) -> Backe
         if is_due and earned_s > 0:
             started_s = time.thread_time()
             titles = read_child_titles(postmaster_pid, known=titles)
-            history.record(_read_private_bytes(titles), 1000 * now_s)
+            history.record(sizes_bytes := _read_private_bytes(titles), 1000 * now_s)
+            on_scan(sizes_bytes)
             scanned_s, scanned_kib, credit_s = now_s, used_kib, earned_s - (time.thread_time() - started_s)
             if (counted := _count_oom_kills()) != oom_kills:
                 oom_kills, shortage_s = counted, now_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.admission.crash_attribution import MIB, MemoryHistory, find_crashed_backend
+from holdfast.admission.crash_attribution import MIB, MemoryHistory, combine_evidence, find_crashed_backend
 
 POSTMASTER = "2026-01-01 10:00:00.000 UTC [100] "
 CLIENT = "2026-01-01 10:00:00.000 UTC [200] app@app "
@@ -63,3 +63,16 @@ def test_memory_use_that_the_server_survived_before_is_not_evidence(pause: int) 
 def test_small_backend_or_released_memory_is_not_responsible_for_a_shortage() -> None:
     assert find_responsible([5, 40], out_of_memory=True) is None
     assert find_responsible([500, *[5] * 10], out_of_memory=True) is None
+
+
+def test_memory_of_a_crash_includes_growing_backends_but_not_stable_ones() -> None:
+    history = MemoryHistory()
+    history.record({9: 100 * MIB}, 0)
+    history.record({7: 300 * MIB, 8: 200 * MIB, 9: 100 * MIB}, 5000)
+    by_memory = history.find_responsible(5100, out_of_memory=True)
+    assert by_memory is not None
+    assert by_memory.memory_bytes == 500 * MIB
+    for line, memory_bytes in ((KILLED, 500 * MIB), (KILLED.replace("PID 7", "PID 9"), None), (SEGFAULT, None)):
+        combined = combine_evidence(find_crashed_backend(POSTMASTER + line + SHUTDOWN, 100), by_memory)
+        assert combined is not None
+        assert (combined.rule, combined.memory_bytes) == ("quarantine.crashed", memory_bytes)

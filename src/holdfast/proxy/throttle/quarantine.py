@@ -298,6 +298,7 @@ class Quarantine(OptionalFeature):
             at_ms=_wall_ms(),
             crashes=(report.id,),
             evidence=f"on {report.node}, {report.backend.detail}",
+            memory_bytes=report.backend.memory_bytes,
         )
         query = self._apply_change(query_fingerprint.id, partial(add_crash, new=new)) or new
         self._record_query_event("quarantine.added", query, query.rule)

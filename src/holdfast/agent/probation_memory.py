@@ -1,0 +1,78 @@
+"""Memory limit for quarantined queries, which keeps a query that exhausted one server from crashing the next."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import structlog
+
+from holdfast.admission.crash_attribution import MIB
+from holdfast.admission.quarantine import exceeds_memory_limit, is_execution_of, is_expired, refuse_for_memory
+from holdfast.api.service import AgentContext
+from holdfast.config.policy import QuarantineMode
+from holdfast.model.errors import DcsUnavailableError, PostgresError, StoredStateError
+from holdfast.model.quarantine import QuarantinedQuery
+from holdfast.postgres.crashes import CrashMonitor
+from holdfast.postgres.instance import Instance
+from holdfast.tuning.workload.queries import list_client_sessions, stop_statement
+
+log = structlog.get_logger(__name__)
+
+_TEXT_SIZE_QUERY = "SELECT pg_size_bytes(current_setting('track_activity_query_size'))"
+
+
+@dataclass(frozen=True, slots=True)
+class ProbationMemoryLimiter:
+    """The service that terminates local backends that exceed the limit, and marks their query as refused."""
+
+    agent: AgentContext
+    instance: Instance
+    monitor: CrashMonitor
+    queries: Mapping[str, QuarantinedQuery]
+    """The current quarantine records by DCS key."""
+
+    async def run(self) -> None:
+        while True:
+            sizes_bytes = await self.monitor.wait_for_large_backends()
+            try:
+                await self._enforce(sizes_bytes)
+            except (PostgresError, DcsUnavailableError, StoredStateError) as error:
+                log.warning("quarantine.memory_limit_failed", error=str(error))
+
+    async def _enforce(self, sizes_bytes: Mapping[int, int]) -> None:
+        agent, largest_bytes = self.agent, max(sizes_bytes.values())
+        now_ms, duration_ms = time.time() * 1000, 1000 * agent.policy.quarantine_duration_s
+        limited = {
+            key: query
+            for key, query in self.queries.items()
+            if exceeds_memory_limit(query, largest_bytes) and not is_expired(query, now_ms, duration_ms)
+        }
+        if not limited or agent.policy.quarantine is QuarantineMode.OFF:
+            return
+        ((max_text_bytes,),) = await self.instance.get_session("activity").fetch(_TEXT_SIZE_QUERY)
+        terminated = {}
+        for session in await list_client_sessions(self.instance):
+            size_bytes = sizes_bytes.get(pid := session.id[0], 0)
+            for key, query in limited.items():
+                if (
+                    session.is_active
+                    and exceeds_memory_limit(query, size_bytes)
+                    and is_execution_of(query, session.query.encode(), max_text_bytes)
+                    and await stop_statement(self.instance, session.id, terminate=True)
+                ):
+                    terminated[key] = f"backend {pid} was terminated at {size_bytes // MIB} MiB of private memory"
+        for key, evidence in terminated.items():  # last, so that a slow DCS delays no termination
+            await self._refuse(key, evidence)
+
+    async def _refuse(self, key: str, evidence: str) -> None:
+        agent = self.agent
+        while (entry := await agent.dcs.get(key)) is not None:
+            stored = QuarantinedQuery.from_json(entry.value)
+            query = refuse_for_memory(stored, f"on {agent.settings.node.name}, {evidence}", time.time() * 1000)
+            if query == stored:
+                return
+            if await agent.dcs.compare_and_swap(key, query.to_json(), entry.revision) is not None:
+                agent.event_log.record("quarantine.refused", agent.epoch, query.rule, query=query.id, evidence=evidence)
+                return
