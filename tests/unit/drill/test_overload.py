@@ -26,6 +26,7 @@ from holdfast.drill.overload.compare import (
     OverloadScenario,
     OverloadTrial,
     add_failed_logins,
+    compute_baseline,
 )
 from holdfast.drill.overload.drills import OVERLOAD_DRILLS, SHORT_TRANSACTIONS, select_trials
 from holdfast.drill.overload.generator_process import spawn_generator
@@ -71,6 +72,11 @@ def test_client_stats_separate_successes_rejections_and_failures() -> None:
     )
     assert stats == ClientStats(tps=40, p50_ms=5, p99_ms=5, refused=1, failed=1)
     assert ClientStats.from_results([], BEGAN_MS, BEGAN_MS + 8000).p99_ms == 8000
+
+
+def test_single_stall_does_not_raise_the_baseline() -> None:
+    stall = [StatementResult(BEGAN_MS + 1000, 500, "")] * 20
+    assert compute_baseline([*make_results(10), *stall], BEGAN_MS, BEGAN_MS + 10_000).p99_ms == 10
 
 
 def test_unannounced_overload_requires_throughput_and_progress_but_not_latency() -> None:

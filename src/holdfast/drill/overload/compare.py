@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Final
 
 from holdfast.api.requests import send_request
@@ -28,6 +28,7 @@ from holdfast.drill.overload.server_load import compute_peak_load, sample_server
 from holdfast.drill.results.result import PeakServerLoad, RampResult
 from holdfast.drill.scenario import DrillAction, DrillContext
 from holdfast.model.errors import DcsUnavailableError
+from holdfast.ops.status import read_status
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER
 
 COMPARISON_KEY: Final = "comparison"
@@ -296,6 +297,8 @@ class OverloadMeasurement:
             await asyncio.sleep(to_s - (_now_ms() - started_ms) / 1000)
             results = (await clients.read_results())[critical.name]
             ends_ms, other = _now_ms(), dict(await others.read_results())
+            if protected:
+                await self._report_throttling()
         await terminate_leftovers(context, names)
         _check_delivery(groups, other)
         from_ms = started_ms + 1000 * from_s
@@ -319,6 +322,11 @@ class OverloadMeasurement:
         self._report(str(trial.servers))
         return trial
 
+    async def _report_throttling(self) -> None:
+        restrictions = (await read_status(self.context.namespace_cluster)).proxy_restrictions
+        for line in [line for line in restrictions if line.startswith("THROTTLED")] or ["nothing is throttled"]:
+            self._report(f"status: {line}")
+
     async def _start_critical_clients(self, scenario: OverloadScenario, clients: GeneratorProcess) -> None:
         """Run the critical clients alone, long enough for a baseline if there is none yet."""
         clients.start()
@@ -327,7 +335,7 @@ class OverloadMeasurement:
         if self._baseline is None:
             to_ms = _now_ms()
             results = (await clients.read_results())[scenario.critical.name]
-            self._baseline = ClientStats.from_results(results, from_ms, to_ms)
+            self._baseline = compute_baseline(results, from_ms, to_ms)
             self._report(f"baseline: {_format_stats(self._baseline, scenario.unit)}")
             rate_per_s = self._resolve_group(scenario.critical).rate_per_s
             if self._baseline.tps < MIN_TPS_RATIO * rate_per_s:
@@ -413,6 +421,16 @@ class OverloadMeasurement:
         finally:
             task.cancel()
             await asyncio.wait([task])
+
+
+def compute_baseline(results: Sequence[StatementResult], from_ms: float, to_ms: float) -> ClientStats:
+    """Return the statistics of a window, with the p99 latency of its better half.
+
+    A single stall, such as a flush of the newly loaded tables, would otherwise make the latency criterion meaningless.
+    """
+    halves = pairwise((from_ms, (from_ms + to_ms) / 2, to_ms))
+    p99_ms = min(ClientStats.from_results(results, *half).p99_ms for half in halves)
+    return replace(ClientStats.from_results(results, from_ms, to_ms), p99_ms=p99_ms)
 
 
 def add_failed_logins(stats: ClientStats, logins: Sequence[StatementResult]) -> ClientStats:
