@@ -15,6 +15,7 @@ from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.config.settings import ClientSettings
 from holdfast.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
@@ -270,6 +271,8 @@ class ClusterClient:
         if {m.node for m in quorum.members} != expected:
             return False
         if quorum.num_sync == 0 and policy.durability is not Durability.ASYNCHRONOUS:
+            return False
+        if quorum.num_sync < (compute_num_sync(policy, len(expected)) or 0):  # it is raised after the members are added
             return False
         reports = await self.fetch_reports()
         records = {name: r for name, r in (await self.node_records()).items() if name in cluster_state.voters}
