@@ -30,6 +30,7 @@ nav:
       - tutorial/three-hosts.md
   - Administration:
       - admin/setup.md
+      - admin/sizing.md
       - admin/adoption.md
       - admin/operations.md
       - admin/configuration.md
