@@ -21,7 +21,7 @@ from holdfast.backup.types import BackupRecord
 from holdfast.backup.verification import verify_backup
 from holdfast.cli.exit_status import EXIT_BAD_INPUT, EXIT_INTERRUPTED
 from holdfast.config.settings import CaptureSettings
-from holdfast.drill.backup import load
+from holdfast.drill.hosts import probes
 from holdfast.forensics.capture.inventory import CaptureWalRange
 from holdfast.forensics.capture.repository import verify_capture
 from holdfast.forensics.capture.worker import CaptureJob, CaptureWorker
@@ -173,7 +173,7 @@ async def test_capture_starts_with_its_unarchived_commits_and_stays_unchanged(
     async with start_restore(lab, *arguments) as process:
         assert process.stdout is not None
         dsn = json.loads(await process.stdout.readline())["dsn"]
-        assert await load.fetch(dsn, "SELECT n FROM t ORDER BY n") == [(1,), (2,)]
+        assert await probes.fetch(dsn, "SELECT n FROM t ORDER BY n") == [(1,), (2,)]
         process.send_signal(signal.SIGINT)
         assert await process.wait() == EXIT_INTERRUPTED
     assert verify_capture(capture)[1] == []
