@@ -171,7 +171,7 @@ def count_connections(dsn: str) -> int:
 
 
 def measure_commit_latency(dsn: str, seconds: float) -> dict[str, float]:
-    """Return percentiles in milliseconds. Commits that wait for the standbys alternate with local commits."""
+    """Return percentiles in milliseconds. Commits alternately do and do not wait for the standbys."""
     latencies_ms: dict[str, list[float]] = {"on": [], "local": []}
     with psycopg.connect(dsn, autocommit=True) as connection:
         connection.execute("CREATE TABLE committed (n int)")
