@@ -125,17 +125,19 @@ async def test_externally_promoted_standby_is_not_elected_over_acknowledged_comm
 async def test_servers_started_in_the_wrong_role_or_on_another_socket_are_restarted(
     cluster: LocalCluster, installation: Installation
 ) -> None:
-    leader = await current_leader(cluster)
+    before, leader = await read_cluster_state(cluster), await current_leader(cluster)
     moved = other_node(cluster, leader)
     async with paused(cluster):
         await pg_ctl(cluster, installation, moved, "restart", "-o", f"-h '' -k {cluster.layout.data_dir(moved)}")
         (cluster.layout.data_dir(leader) / "standby.signal").touch()
         await pg_ctl(cluster, installation, leader, "restart")
-        servers = [postmaster(cluster, node) for node in (leader, moved)]
+        wrong_role, wrong_socket = (postmaster(cluster, node) for node in (leader, moved))
         await wait_for_findings(cluster, (moved, "restart_required"))
         await wait_for_report(cluster, leader, lambda report: report.status is ServerStatus.STANDBY)
-    await wait_for_findings(cluster)
-    assert not any(_is_alive(server) for server in servers)
+    status = await wait_for_findings(cluster)
+    assert not _is_alive(wrong_socket)
+    # If the other voters start an election before its agent acts, the server takes part as an ordinary standby.
+    assert not _is_alive(wrong_role) or status.epoch != before.epoch
     await fetch(cluster.write_dsn, "CREATE TABLE after_wrong_role ()")
 
 
