@@ -4,6 +4,8 @@ cimport cython
 
 from holdfast.admission.linked_list cimport ListNode, LinkedList
 
+cdef double _RECENT_MS
+
 
 @cython.final
 cdef class DatabaseStats:
@@ -31,6 +33,10 @@ cdef class Permit(ListNode):
     cdef public DatabaseStats stats
     cdef public double idle_ms
     cdef public double idle_since_ms
+    cdef public bint is_throttled
+    cdef public bint is_suspect
+    cdef public Py_ssize_t statement_count
+    cdef public Py_ssize_t opening_hash
 
 
 @cython.final
@@ -45,8 +51,9 @@ cdef class ClassQueue:
     cdef public object quota
     cdef public dict tenants
     cdef public Py_ssize_t max_concurrency_percent
-    cdef public double max_yield_ms
-    cdef public double last_admitted_ms
+    cdef public Py_ssize_t throttle_limit
+    cdef public Py_ssize_t completed
+    cdef public double completed_ms
 
 
 @cython.final
@@ -77,7 +84,7 @@ cdef class ConcurrencyLimiter:
     @cython.locals(queue=ClassQueue, limit=Py_ssize_t)
     cpdef bint try_admit_fast(self, Permit permit, double now_ms) except -1
 
-    @cython.locals(linked_list=LinkedList, stats=DatabaseStats, duration_ms=double)
+    @cython.locals(linked_list=LinkedList, stats=DatabaseStats, duration_ms=double, queue=ClassQueue)
     cpdef complete(self, Permit permit, double now_ms)
 
     cpdef release(self, Permit permit)

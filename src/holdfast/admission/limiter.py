@@ -21,6 +21,9 @@ LONG_RUNNING_MS: Final = 1000
 """A transaction that has run this long releases its slot, so that a few reports cannot block a small limit for minutes.
 """
 
+_RECENT_MS = 250.0
+"""Only younger transactions count against a `ClassQueue.throttle_limit`; older ones are idle, blocked or expensive."""
+
 TENANT_SWEEP_THRESHOLD: Final = 1000
 """Number of tenants in a class at which idle ones are discarded."""
 
@@ -53,8 +56,8 @@ class Permit(ListNode):
     """A session's permission to run one statement or transaction."""
 
     __slots__ = (
-        "charged_tenant", "holder", "idle_ms", "idle_since_ms", "is_admitted", "queue", "since_ms", "stats", "tenant",
-        "traffic_class",
+        "charged_tenant", "holder", "idle_ms", "idle_since_ms", "is_admitted", "is_suspect", "is_throttled",
+        "opening_hash", "queue", "since_ms", "statement_count", "stats", "tenant", "traffic_class",
     )  # fmt: skip
 
     def __init__(self, traffic_class: str = DEFAULT_CLASS, *, tenant: str = "") -> None:
@@ -73,6 +76,13 @@ class Permit(ListNode):
         self.idle_ms = 0.0
         """Time that the current transaction has been idle between statements."""
         self.idle_since_ms = 0.0
+        self.is_throttled = False
+        """True if the transaction runs a throttled query."""
+        self.is_suspect = False
+        """True if the session's last infrequent statement was expensive."""
+        self.statement_count = 0
+        self.opening_hash = 0
+        """Hash of the transaction's first statement after BEGIN. It is recorded only while the server is saturated."""
 
     def restart_timer(self, now_ms: float) -> bool:
         """Restart the timer once a server is available. Return False if the permit has lost its slot meanwhile."""
@@ -97,16 +107,19 @@ class ClassQueue:
     """The waiting and running statements of one traffic class. `short_running` is in order of admission."""
 
     __slots__ = (
-        "is_removed", "last_admitted_ms", "long_running", "max_concurrency_percent", "max_yield_ms", "quota",
-        "rejected", "settings", "short_running", "tenants", "virtual_time", "waiting",
+        "completed", "completed_ms", "is_removed", "long_running", "max_concurrency_percent", "quota", "rejected",
+        "settings", "short_running", "tenants", "throttle_limit", "virtual_time", "waiting",
     )  # fmt: skip
 
     def __init__(self, settings: TrafficClass) -> None:
         self.settings = settings
         self.is_removed = False
-        self.max_concurrency_percent, self.max_yield_ms = settings.max_concurrency_percent, settings.max_yield_ms
-        self.last_admitted_ms = -math.inf
-        """Not updated by the fast path, which classes with `max_yield_ms` do not use."""
+        self.max_concurrency_percent = settings.max_concurrency_percent
+        self.throttle_limit = 0
+        """Concurrency to which the class is limited in favor of a class of higher weight; 0 if it is not."""
+        self.completed = 0
+        self.completed_ms = 0.0
+        """The unthrottled transactions since these were last reset, and their durations, each counted up to 250 ms."""
         self.waiting: dict[Permit, None] = {}
         self.short_running = LinkedList()
         self.long_running: set[Permit] = set()
@@ -123,7 +136,7 @@ class ClassQueue:
     def update_settings(self, settings: TrafficClass) -> None:
         """Apply new settings, including to statements that are already waiting."""
         self.settings, self.quota = settings, Quota.from_class(settings)
-        self.max_concurrency_percent, self.max_yield_ms = settings.max_concurrency_percent, settings.max_yield_ms
+        self.max_concurrency_percent = settings.max_concurrency_percent
         for tenant in self.tenants.values():
             tenant.waiting.clear()
         for permit in self.waiting if self.quota is not None else ():
@@ -138,6 +151,15 @@ class ClassQueue:
             capacity = 0.0 if self.quota is None else self.quota.capacity
             tenant = self.tenants[permit.tenant] = Tenant(permit.tenant, capacity, now_ms)
         return tenant
+
+    def is_at_throttle_limit(self, now_ms: float) -> bool:
+        """Return whether `throttle_limit` recent transactions are running."""
+        if not self.throttle_limit:
+            return False
+        permit, count = self.short_running.last, 0
+        while permit is not None and count < self.throttle_limit and now_ms - permit.since_ms < _RECENT_MS:
+            permit, count = permit.prev_node, count + (not permit.is_throttled)
+        return count == self.throttle_limit
 
     def find_exceeded_quota(self, permit: Permit, now_ms: float) -> str | None:
         return None if self.quota is None else self.get_tenant(permit, now_ms).find_exceeded_quota(self.quota, now_ms)
@@ -239,15 +261,11 @@ class ConcurrencyLimiter:
 
     def count_eligible(self, now_ms: float) -> int:
         """Count the statements that wait for a slot, not for a quota or a class with a higher weight."""
-        return sum(
-            queue.count_eligible(now_ms) for queue in self.queues.values() if not self._must_yield(queue, now_ms)
-        )
+        return sum(queue.count_eligible(now_ms) for queue in self.queues.values() if not queue.throttle_limit)
 
     def get_next_admission_delay_ms(self, now_ms: float) -> float | None:
-        """Return the time until a rate quota or `max_yield_ms` admits a statement, or None if none waits for that."""
-        yielding = [queue for queue in self.queues.values() if queue.waiting and self._must_yield(queue, now_ms)]
-        times_ms = [queue.last_admitted_ms + queue.max_yield_ms - now_ms for queue in yielding]
-        times_ms += [
+        """Return the time until a rate quota admits a statement, or None if none waits for that."""
+        times_ms = [
             delay_ms
             for queue in self.queues.values()
             if queue.quota is not None
@@ -258,7 +276,7 @@ class ConcurrencyLimiter:
 
     def has_quota(self, permit: Permit) -> bool:
         queue = self.queues.get(permit.traffic_class)
-        return queue is not None and queue.quota is not None
+        return queue is not None and (queue.quota is not None or queue.throttle_limit > 0)
 
     def take_peak(self) -> int:
         """Return the highest concurrency since the last call."""
@@ -272,7 +290,7 @@ class ConcurrencyLimiter:
             tenant = queue.get_tenant(permit, now_ms)
             if tenant.waiting or tenant.find_exceeded_quota(queue.quota, now_ms) is not None:
                 return False
-        if queue.max_yield_ms and not force and (queue.waiting or self._must_yield(queue, now_ms)):
+        if queue.throttle_limit and not force and (queue.is_at_throttle_limit(now_ms) or queue.count_eligible(now_ms)):
             return False
         if self.limit is not None and not force:
             if queue.waiting and (queue.quota is None or queue.find_first_eligible(now_ms) is not None):
@@ -287,7 +305,7 @@ class ConcurrencyLimiter:
         queue = permit.queue
         if queue is None or queue.is_removed:
             queue = self._resolve_queue(permit)
-        if queue.quota is not None or queue.max_yield_ms:
+        if queue.quota is not None or queue.throttle_limit:
             return False
         if self.limit is not None:
             limit = self.limit
@@ -311,6 +329,10 @@ class ConcurrencyLimiter:
         self.last_completed_ms = now_ms
         duration_ms = now_ms - permit.since_ms
         self.durations_ms.add(duration_ms)
+        queue = permit.queue
+        if queue is not None and not permit.is_throttled:
+            queue.completed += 1
+            queue.completed_ms += duration_ms if duration_ms < _RECENT_MS else _RECENT_MS
         stats = permit.stats
         if stats is not None:
             stats.transactions += 1
@@ -395,7 +417,7 @@ class ConcurrencyLimiter:
 
     def _admit(self, permit: Permit, queue: ClassQueue, now_ms: float, force: bool) -> None:
         permit.is_admitted = True
-        permit.since_ms = queue.last_admitted_ms = now_ms
+        permit.since_ms = now_ms
         queue.short_running.append(permit)
         if queue.quota is not None:
             permit.charged_tenant = queue.get_tenant(permit, now_ms)
@@ -403,13 +425,6 @@ class ConcurrencyLimiter:
         self._short_running += 1
         if self._short_running + self._long_running > self.peak:
             self.peak = self._short_running + self._long_running
-
-    def _must_yield(self, queue: ClassQueue, now_ms: float) -> bool:
-        """Return whether the class must wait for running statements of a class with a higher weight."""
-        if not queue.max_yield_ms or now_ms - queue.last_admitted_ms >= queue.max_yield_ms:
-            return False
-        weight = queue.settings.weight
-        return any(other.short_running for other in self.queues.values() if other.settings.weight > weight)
 
     def _try_free_slot(self, queue: ClassQueue, limit: int, now_ms: float) -> bool:
         if self._has_free_slot(queue, limit):
@@ -437,7 +452,7 @@ class ConcurrencyLimiter:
                 self._long_running += 1
 
     def _select_next(self, now_ms: float) -> tuple[ClassQueue, Permit] | None:
-        waiting = [queue for queue in self.queues.values() if queue.waiting and not self._must_yield(queue, now_ms)]
+        waiting = [queue for queue in self.queues.values() if queue.waiting and not queue.is_at_throttle_limit(now_ms)]
         if waiting and self.limit is not None:
             self._reclassify_long_running(self.limit, now_ms)
             waiting = [queue for queue in waiting if self._has_free_slot(queue, self.limit)]

@@ -18,6 +18,7 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.role_lookup import RoleLookup
+from holdfast.model.server_activity import ServerActivity
 from holdfast.model.topology import ClusterTopology
 
 
@@ -49,6 +50,9 @@ OPERATIONS: Final = {
     "GET /events": Operation("Return the agent's recent events, one per line.", media_type="application/x-ndjson"),
     "GET /replication": Operation("Return the primary's replication progress.", response=ReplicationProgress),
     "GET /quorum-lsn": Operation("Open a WebSocket that reports the quorum LSN on request. Internal to the proxies."),
+    "GET /activity": Operation(
+        "Sample the backends that need a CPU or a disk, and return what the proxies throttle.", response=ServerActivity
+    ),
     "GET /role": Operation(
         "Return a role's SCRAM secret and the HBA rules. Internal to the proxies, which use `api.auth_token_file`.",
         {"name": "Name of the role."},
@@ -86,6 +90,7 @@ OPERATIONS: Final = {
     "DELETE /job": Operation("Cancel a job.", {"id": "ID of the job."}, response=JobStatus),
     "POST /rescue/prepare": Operation("Resolve a table's name and archive the current WAL. Internal to the agents."),
     "POST /rescue/load": Operation("Create the copy of a rescued table. Internal to the agents."),
+    "POST /activity": Operation("Report a proxy's throttling, and sample the backends. Internal to the proxies."),
     "POST /outcomes": Operation("Resolve commit tokens. Internal to the proxies."),
     "POST /switchover": _describe_request("Switch over. Optional: `target`, `dry_run`, `force`, `at_ms`, `cancel`."),
     "POST /policy": _describe_request("Change the policy settings that the body names."),

@@ -66,6 +66,7 @@ from holdfast.system import systemd
 from holdfast.system.files import remove_durably
 from holdfast.tuning.advisor.service import IndexAdvisor
 from holdfast.tuning.prewarm import service as prewarm
+from holdfast.tuning.workload import activity
 from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
 from holdfast.tuning.workload.service import ClassLimitEnforcer
 
@@ -232,6 +233,7 @@ def build_service_routes(
         build_quorum_lsn_route(instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),
+        *activity.build_routes(instance),
         *cdc.build_routes(slots),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),

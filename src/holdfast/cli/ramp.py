@@ -93,11 +93,6 @@ def _format_port(port: str, state: dict[str, Any]) -> Iterator[str]:
         step = f"{ramp_state['percent']} % of baseline {ramp_state['baseline']}"
         yield f"  ramp of epoch {ramp_state['epoch']}: {step}, {since}{held}"
         yield from _format_server_load(ramp_state.get("server") or {}, ramp_state.get("saturation_signals") or [])
-    adaptive = state["adaptive"]
-    if adaptive is not None:
-        trial = f", one step {adaptive['trial']} under test" if adaptive["trial"] is not None else ""
-        latency = f" at {adaptive['latency_ms']:.1f} ms latency" if adaptive["latency_ms"] is not None else ""
-        yield f"  adaptive limit: {adaptive['limit']}{latency}{trial}"
     for name, class_state in state["classes"].items():
         over = f", {class_state['over_quota']} of these over quota" if class_state.get("over_quota") else ""
         counts = f"{class_state['in_flight']:6} in flight {class_state['waiting']:6} waiting{over}"

@@ -18,6 +18,10 @@ POLICY_FORMAT = 2
 DEFAULT_MAX_FAILOVER_LAG_BYTES = 1024 * 1024
 
 
+_REMOVED_SETTINGS = re.compile(rb',"(?:adaptive_concurrency|max_yield_ms)":\w+')
+"""Settings that a policy stored by an earlier version contains, and that throttling has replaced."""
+
+
 class Durability(StrEnum):
     """Replication that a commit needs before it is acknowledged."""
 
@@ -44,6 +48,14 @@ class QuarantineMode(StrEnum):
     """Each proxy admits one at a time, and gradually more while they succeed."""
     REFUSED = "refused"
     """Rejected until the operator releases them."""
+    OFF = "off"
+
+
+class ThrottlingMode(StrEnum):
+    """The proxies' reaction to a saturated primary."""
+
+    ON = "on"
+    OBSERVE = "observe"
     OFF = "off"
 
 
@@ -89,11 +101,12 @@ class Policy(validation.DynamicSettings):
     nodes: dict[NodeName, NodeTags] = Field({})
     """Per-node policy, by node name."""
     admission: bool = True
-    """Enable admission control in the proxies: concurrency limits, quotas and the ramp."""
+    """Enable admission control in the proxies: throttling, concurrency limits, quotas and the ramp."""
     max_concurrent_statements: int | None = Field(None, ge=1, le=100_000)
     """Limit on concurrent statements for each port of each proxy."""
-    adaptive_concurrency: bool = False
-    """Let each proxy adapt its concurrency limit to the server's capacity, up to `max_concurrent_statements`."""
+    throttling: ThrottlingMode = ThrottlingMode.ON
+    """Limit expensive queries and classes of lower weight while the primary is saturated. `observe` only reports what
+    would be limited."""
     ramp_start_percent: int = Field(10, ge=1, le=100)
     """Percentage of the baseline concurrency admitted right after a promotion. 100 disables the ramp."""
     ramp_window_s: int = Field(60, ge=1, le=3600)
@@ -237,7 +250,7 @@ class Policy(validation.DynamicSettings):
         )
         check_format(raw, "policy", POLICY_FORMAT, hint)
         try:
-            return cls.model_validate_json(raw)
+            return cls.model_validate_json(_REMOVED_SETTINGS.sub(b"", raw))
         except ValidationError as error:
             raise StoredStateError(f"the policy cannot be read: {error.errors()[0]['msg']}") from error
 

@@ -10,6 +10,8 @@ from holdfast.config.validation import Section
 
 MAX_LEASE_MS = 120_000
 
+THROTTLE_REPORT_TTL_S = 3.0
+"""Time for which an agent passes a proxy's throttling report on to the other proxies."""
 HTTP_ANONYMOUS_TIMEOUT_S = 5.0
 """Lifetime of an HTTP connection without a token, from accept to the end of the response."""
 HTTP_DEFER_ACCEPT_S = 1
@@ -361,6 +363,16 @@ class ProxyTimeouts(BaseModel):
     """Interval between the proxy's own keepalive messages to a streaming replication client."""
     outcome_request_timeout_ms: int = Field(10_000, ge=1000, le=600_000)
     """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
+    activity_interval_ms: int = Field(500, ge=10, le=60_000)
+    """Interval at which a proxy with traffic samples the primary's load."""
+    saturated_activity_interval_ms: int = Field(150, ge=10, le=60_000)
+    """The same while the primary is saturated or anything is throttled."""
+    activity_timeout_ms: int = Field(10_000, ge=100, le=600_000)
+    """Time without such a sample after which the limits that depend on samples are lifted."""
+    throttle_wait_timeout_ms: int = Field(120_000, ge=1, le=86_400_000)
+    """Time after which a throttled statement is rejected; the default of PgBouncer's query_wait_timeout."""
+    interrupt_timeout_ms: int = Field(30_000, ge=100, le=600_000)
+    """Time for a saturated server to cancel a read that is to be queued again."""
     max_reconnect_delay_ms: int = Field(200, ge=10, le=10_000)
     server_probe_interval_ms: int = Field(500, ge=10, le=60_000)
     """Interval between probes of failed servers that receive no client traffic."""

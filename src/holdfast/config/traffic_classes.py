@@ -31,9 +31,6 @@ class TrafficClass(DynamicSettings):
     """Share of the server's capacity relative to competing classes."""
     max_concurrency_percent: int = Field(100, ge=1, le=100)
     """Percentage of the concurrency limit that this class may use."""
-    max_yield_ms: int = Field(0, ge=0, le=60_000)
-    """While a class of higher weight has a statement running, admit only one statement in this time. 0 disables
-    yielding."""
     max_queue_length: int = Field(1000, ge=0, le=100_000)
     """Number of statements that may wait for admission; further ones are rejected."""
     queue_timeout_ms: int = Field(3000, ge=0, le=600_000)
@@ -74,9 +71,7 @@ class TrafficClass(DynamicSettings):
     @property
     def without_quotas(self) -> TrafficClass:
         """A copy for use while admission control is off."""
-        return self.model_copy(
-            update={"max_concurrent_statements": None, "max_statements_per_s": None, "max_yield_ms": 0}
-        )
+        return self.model_copy(update={"max_concurrent_statements": None, "max_statements_per_s": None})
 
     @property
     def condition_count(self) -> int:

@@ -302,8 +302,8 @@ def _recommend_for_load(history: FailoverHistory, events: Sequence[Event]) -> It
     statuses = {e.detail.get("state") for e in events if _is_recent_health_event(history, e)}
     if symptom_kinds & _OVERLOAD_SYMPTOMS or HealthState.OVERLOADED.value in statuses:
         yield Recommendation(
-            "The primary was overloaded: enable adaptive concurrency so that the proxies limit the load",
-            "holdfast policy set adaptive_concurrency=true",
+            "The primary was overloaded: make sure that all clients connect through a proxy and that throttling is on",
+            "holdfast policy set admission=true throttling=on",
         )
     if SymptomKind.LOCKS.value in symptom_kinds:
         yield Recommendation(

@@ -76,6 +76,7 @@ _global_metric = _metric_factory((), lambda status: [(status,)])
 _replication_metric = _metric_factory((), lambda status: [(status["replication"],)])
 _replay_metric = _metric_factory((), lambda status: [(status["transaction_replay"],)])
 _ineligible_metric = _metric_factory(("reason",), lambda status: status["transaction_replay"]["ineligible"].items())
+_throttle_metric = _metric_factory((), lambda status: [(status["throttling"],)])
 _hold_metric = _metric_factory(("port",), lambda status: status["held"].items())
 _port_metric = _metric_factory(("port",), lambda status: status["counters"].items())
 _limiter_metric = _metric_factory(("port",), lambda status: status["admission"].items())
@@ -135,11 +136,6 @@ PROXY_METRICS: Final = (
     _limiter_metric("admission_limit", "limit", "Effective concurrency limit."),
     _limiter_metric("admission_baseline", "baseline", "Normal number of concurrent statements."),
     _limiter_metric(
-        "adaptive_limit",
-        lambda limiter: limiter["adaptive"] and limiter["adaptive"]["limit"],
-        "Adaptive concurrency limit.",
-    ),
-    _limiter_metric(
         "ramp_ratio",
         lambda limiter: limiter["ramp"] and limiter["ramp"]["percent"] / 100,
         "Limit of the running ramp relative to the baseline.",
@@ -158,6 +154,13 @@ PROXY_METRICS: Final = (
     _breaker_metric("breaker_open", lambda breaker: breaker["state"] != "closed", "1 if the breaker is not closed."),
     _global_metric("breakers_opened_total", "breakers_opened", "Times that a circuit breaker has opened."),
     _quarantine_metric("quarantined_queries", len, "Queries in quarantine, by state (probation or refused)."),
+    _throttle_metric("throttle_limits", lambda state: len(state["limits"]), "Throttled queries and traffic classes."),
+    _throttle_metric(
+        "throttle_waiting",
+        lambda state: sum(limit["waiting"] for limit in state["limits"]),
+        "Statements that wait because of throttling.",
+    ),
+    _throttle_metric("throttle_requeues_total", "requeues", "Running reads that were cancelled to be queued again."),
     _stale_cache_metric("stale_results_total", "hits", "Stale results served from the cache."),
     _stale_cache_metric("stale_cache_bytes", "size_bytes", "Memory used by the stale result cache."),
     _standby_metric("standby_readable", "eligible", "1 if the standby's lag allows reads."),

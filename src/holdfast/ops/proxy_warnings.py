@@ -5,16 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from holdfast.admission.query_limit import ThrottleRule
 from holdfast.admission.sustained_conditions import WINDOW_SAMPLES
 from holdfast.model.formatting import pluralize
 
+_THROTTLE_REASONS: Mapping[str, str] = {
+    ThrottleRule.EXPENSIVE: "it saturated the primary, at about {cost_ms} ms of CPU time per execution",
+    ThrottleRule.DIVERSE: "they saturated the primary, at about {cost_ms} ms of CPU time each",
+    ThrottleRule.DEADLOCKS: "its executions kept deadlocking",
+    ThrottleRule.PRIORITY: "it saturated the primary and slowed down a class of higher weight",
+}
 
-def describe_restrictions(proxy_status: Mapping[str, Any]) -> tuple[str, ...]:
-    """Describe the restrictions in a response of the proxy's ``/status`` endpoint."""
+
+def describe_restrictions(proxy_status: Mapping[str, Any], texts: Mapping[str, str] | None = None) -> tuple[str, ...]:
+    """Describe the restrictions in a proxy's ``/status``. ``texts`` has the throttled queries by fingerprint."""
     return (
         *(f"WARNING proxy: {finding}" for finding in proxy_status.get("findings", ())),
         *_describe_breakers(proxy_status["breakers"]),
         *_describe_quarantine(proxy_status["quarantine"]),
+        *_describe_throttling(proxy_status.get("throttling", {}), texts or {}),
         *_describe_lagging_standbys(proxy_status["reads"]["standbys"]),
         *(text for port, state in proxy_status["admission"].items() for text in _describe_admission(port, state)),
         *(
@@ -37,6 +46,22 @@ def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[str]:
     for s in queries:
         counts = f"{s['in_flight']} running, {s['waiting']} waiting, {s['refused']} refused"
         yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): `holdfast quarantine list` shows the statement"
+
+
+def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
+    for limit in state.get("limits", ()):
+        subject = f"class {limit['class']}"
+        if limit["query"] is not None:
+            subject = f"query {limit['query']} of {subject}"
+        reason = _THROTTLE_REASONS[limit["rule"]].format(**limit)
+        if state["mode"] == "observe":
+            line = f"WOULD THROTTLE {subject} (throttling=observe): {reason}"
+        else:
+            amount = f"{limit['limit']:g} at a time"
+            if limit["rule"] in (ThrottleRule.EXPENSIVE, ThrottleRule.DIVERSE):
+                amount = f"{min(limit['limit'], state['cpus']):g} of {state['cpus']:g} CPUs"
+            line = f"THROTTLED {subject} to {amount} ({limit['running']} running, {limit['waiting']} waiting): {reason}"
+        yield f"{line}: {texts[limit['query']]}" if limit["query"] in texts else line
 
 
 def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[str]:

@@ -24,12 +24,13 @@ from holdfast.ha.sync_standbys import parse_effective_quorum
 from holdfast.ha.zone_forecast import ZoneLossForecast, forecast_zone_losses
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.archive import DelayedStandbyReport
-from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
-from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Member, NodeRecord, Quorum
+from holdfast.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
 from holdfast.model.scheduled_switchover import PlannedSwitchover
+from holdfast.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.model.server_view import ServerStatus
 from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.ops.proxy_warnings import describe_restrictions
@@ -200,7 +201,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
-        proxy_restrictions=describe_all_restrictions(responses),
+        proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, responses, leader)),
         findings=_collect_findings(reports, cluster.nodes) | proxy_findings if running else {},
         problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),
         policy=policy.flatten() if running and reachable else {},
@@ -260,13 +261,26 @@ def _build_metrics_urls(topology: ClusterTopology) -> dict[str, str]:
     return {name: f"{url}/metrics" for name, url in urls.items() if url is not None}
 
 
-def describe_all_restrictions(responses: Sequence[ProxyResponse]) -> tuple[str, ...]:
+async def _read_throttled(
+    cluster: ClusterClient, responses: Sequence[ProxyResponse], leader: Member | None
+) -> dict[str, str]:
+    """Return the texts of throttled queries by fingerprint. Only the agents have them, because they require a token."""
+    if leader is not None and any(r.status and r.status.get("throttling", {}).get("limits") for r in responses):
+        with suppress(HoldfastError):
+            activity = await cluster.agent_client(leader.node).get(ACTIVITY_PATH, ServerActivity.from_json)
+            return {query: text for report in activity.reports for query, text in report.queries.items()}
+    return {}
+
+
+def describe_all_restrictions(
+    responses: Sequence[ProxyResponse], texts: Mapping[str, str] | None = None
+) -> tuple[str, ...]:
     """Describe the restrictions of every proxy, each with the proxy's name if there are several."""
     return tuple(
         f"{text} [proxy {response.proxy.name}]" if len(responses) > 1 else text
         for response in responses
         if response.status is not None
-        for text in describe_restrictions(response.status)
+        for text in describe_restrictions(response.status, texts)
     )
 
 

@@ -77,3 +77,27 @@ cdef inline Py_ssize_t hash_shape(bytes data, Py_ssize_t start) noexcept:
             value = value * 33 + at[0]
         at += 1
     return (value ^ (value >> 12)) & 4095
+
+
+cdef inline Py_ssize_t hash_statement(bytes data, Py_ssize_t start) noexcept:
+    cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(data) + start
+    cdef unsigned int value = 0
+    cdef unsigned char byte
+    cdef bint in_word = False
+    while at[0]:
+        byte = at[0]
+        at += 1
+        in_word = c'a' <= (byte | 32) <= c'z' or byte == c'_' or byte > 127 or (in_word and c'0' <= byte <= c'9')
+        if in_word or c'<' <= byte <= c'>':
+            value = value * 33 + (byte | 32)
+        elif byte == 39:  # a quote
+            while at[0] and at[0] != 39:
+                at += 1
+            at += at[0] != 0
+        elif byte == c'-' and at[0] == c'-':
+            while at[0] and at[0] != 10:
+                at += 1
+        elif byte == c'/' and at[0] == c'*':
+            while at[0] and not (at[0] == c'*' and at[1] == c'/'):
+                at += 1
+    return (value ^ (value >> 15)) & 0x3FFFFFFF

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import struct
 
 read_header = struct.Struct("!BI").unpack_from
@@ -66,3 +67,12 @@ SHAPE_BUCKETS = 4096
 def hash_shape(data: bytes, start: int) -> int:
     """Hash the text from ``start`` on, ignoring the numbers in it, to a value below `SHAPE_BUCKETS`."""
     return hash(data[start:].translate(None, b"\0-./0123456789")) & 4095
+
+
+_NOT_HASHED = re.compile(rb"'[^']*'|/\*.*?\*/|--.*?(?:\n|$)|\b\d+", re.DOTALL)
+_PUNCTUATION = bytes(byte for byte in range(128) if not chr(byte).isalnum() and chr(byte) not in "_<=>")
+
+
+def hash_statement(data: bytes, start: int) -> int:
+    """Hash the words and comparison operators from ``start`` on to 30 bits, ignoring literals and comments."""
+    return hash(_NOT_HASHED.sub(b"", data[start:]).translate(None, _PUNCTUATION).lower()) & 0x3FFFFFFF

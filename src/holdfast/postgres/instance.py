@@ -48,7 +48,7 @@ _log = structlog.get_logger(__name__)
 _POLL_S = 0.002
 _STARTED_STATUSES = frozenset({"starting", "ready", "standby"})
 _SETTINGS_PURPOSE = "settings"
-_PROBE_SESSIONS = frozenset({"poll", "activity", "durability", "maintenance"})
+_PROBE_SESSIONS = frozenset({"poll", "activity", "load", "durability", "maintenance"})
 """Purposes of the sessions that only observe the server, and therefore run as the probe role."""
 """All configuration writes share one disk queue, so that a stalled write cannot overwrite a later one."""
 _CLEANUP_PURPOSE = "cleanup"

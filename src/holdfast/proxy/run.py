@@ -72,7 +72,7 @@ from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.transaction_replay import apply_replay_policy
 from holdfast.proxy.throttle.admission import Admission
-from holdfast.proxy.throttle.primary_load import poll_load_during_ramp
+from holdfast.proxy.throttle.primary_load import poll_activity, poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
 from holdfast.security.tls import check_certificates, read_expiry
@@ -233,6 +233,7 @@ class Proxy:
             self._quarantine_records.run,
             self.quarantine.run,
             partial(poll_load_during_ramp, write_admission, self.routing, self.settings.timeouts.peer_timeout_ms),
+            partial(poll_activity, self.endpoints[EndpointKind.WRITE].throttle, write_admission, self.routing),
             timeout_enforcer.run,
             self.replicas.run,
             self.admin_console.commands.run,
@@ -266,6 +267,7 @@ class Proxy:
         for endpoint in self.endpoints.values():
             endpoint.orphans.close()
             endpoint.pools.close()
+            await endpoint.throttle.close()
             await endpoint.commit_tracker.close()
             await endpoint.commit_verifier.close()
             await endpoint.auth_query.close()
@@ -373,6 +375,7 @@ class Proxy:
     def _apply_policy(self) -> None:
         for endpoint in self.endpoints.values():
             endpoint.admission.apply_policy(self.routing.policy)
+            endpoint.throttle.apply_policy(self.routing.policy)
             endpoint.stale_cache.apply_policy(self.routing.policy)
         self.quarantine.apply_policy(self.routing.policy)
         self.endpoints[EndpointKind.WRITE].commit_tracker.apply_policy()
@@ -605,6 +608,7 @@ class Proxy:
             "pools": {kind.value: endpoint.pools.status() for kind, endpoint in self.endpoints.items()},
             "breakers": self.breakers.status(),
             "quarantine": self.quarantine.status(),
+            "throttling": self.endpoints[EndpointKind.WRITE].throttle.status(),
             "breakers_opened": self.breakers.opened_count,
             "replication": self.replication.status(),
             "reads": self.replicas.status(),

@@ -321,7 +321,7 @@ async def test_class_at_its_share_does_not_block_other_classes(running_cluster: 
 async def test_disabled_admission_applies_no_limits(running_cluster: Cluster) -> None:
     classes = {
         "critical": {"application_names": ["pay"]},
-        "normal": {"max_concurrent_statements": 1, "max_yield_ms": 60_000},
+        "normal": {"max_concurrent_statements": 1},
     }
     await set_policy(running_cluster, max_concurrent_statements=1, admission=False, classes=classes)
     async with (

@@ -292,36 +292,18 @@ def test_session_gets_most_specific_matching_class() -> None:
     assert classify_session(BUILT_IN_CLASSES, "anyone", "any", "any") == DEFAULT_CLASS
 
 
-YIELDING = {**UNCAPPED, "background": TrafficClass(weight=10, max_yield_ms=500)}
-
-
 @pytest.mark.parametrize("limit", [None, 8])
-def test_yielding_class_waits_for_higher_classes(limit: int | None) -> None:
-    limiter = make_limiter(limit, YIELDING)
-    assert limiter.try_admit(Permit("background"), 0)  # no higher class is active
-    important, other = admit(limiter, "critical", 10), admit(limiter, DEFAULT_CLASS, 20)
+def test_throttled_class_runs_few_recent_transactions(limit: int | None) -> None:
+    limiter = make_limiter(limit, UNCAPPED)
+    limiter.queues["background"].throttle_limit = 1
+    running = admit(limiter, "background", 0)
     first, second = enqueue(limiter, "background", 30), enqueue(limiter, "background", 40)
-    limiter.complete(important, 50)
-    assert list(limiter.admit_waiting(50)) == []
-    limiter.complete(other, 60)
-    assert list(limiter.admit_waiting(60)) == [first, second]
-    admit(limiter, "critical", 70)
-    admit(limiter, DEFAULT_CLASS, 70)  # this class does not yield
-
-
-def test_yielding_class_is_admitted_once_per_max_yield() -> None:
-    limiter = make_limiter(None, YIELDING)
-    admit(limiter, "background", 0)
-    admit(limiter, "critical", 10)
-    waiting = [enqueue(limiter, "background", 100 + number) for number in range(3)]
-    assert limiter.get_next_admission_delay_ms(100) == 400
-    assert list(limiter.admit_waiting(499)) == []
-    assert list(limiter.admit_waiting(500)) == waiting[:1]
-    assert limiter.get_next_admission_delay_ms(600) == 400
-    assert not limiter.try_admit(Permit("background"), 2000)  # waiters cannot be overtaken
-    assert list(limiter.admit_waiting(2000)) == waiting[1:2]
-    assert list(limiter.admit_waiting(2500)) == waiting[2:]
-    assert limiter.get_next_admission_delay_ms(2500) is None
+    admit(limiter, DEFAULT_CLASS, 40)
+    limiter.complete(running, 50)
+    assert not limiter.try_admit(Permit("background"), 50)  # waiters cannot be overtaken
+    assert list(limiter.admit_waiting(50)) == [first]
+    assert list(limiter.admit_waiting(299)) == []
+    assert list(limiter.admit_waiting(300)) == [second]  # the first is idle or blocked
 
 
 Operation = tuple[str, str, int]
@@ -329,14 +311,19 @@ ACTIONS = st.sampled_from(("ask", "end", "withdraw", "limit", "pass"))
 OPERATIONS = st.lists(st.tuples(ACTIONS, st.sampled_from(tuple(BUILT_IN_CLASSES)), st.integers(0, 50)), max_size=300)
 
 
-@pytest.mark.parametrize("classes", [UNCAPPED, BUILT_IN_CLASSES, YIELDING], ids=["uncapped", "capped", "yielding"])
+@pytest.mark.parametrize(
+    ("classes", "throttle_limit"),
+    [(UNCAPPED, 0), (BUILT_IN_CLASSES, 0), (UNCAPPED, 1)],
+    ids=["uncapped", "capped", "throttled"],
+)
 @given(operations=OPERATIONS)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_invariants_hold_for_random_operations(
-    classes: Mapping[str, TrafficClass], operations: list[Operation]
+    classes: Mapping[str, TrafficClass], throttle_limit: int, operations: list[Operation]
 ) -> None:
     """The limit holds, no usable slot stays free, and no permit is lost or admitted twice."""
     limiter = make_limiter(3, classes)
+    limiter.queues["background"].throttle_limit = throttle_limit
     now, in_flight, waiting = 0.0, [], []
     for action, name, number in operations:
         if action == "ask":
@@ -374,7 +361,7 @@ def test_invariants_hold_for_random_operations(
             for class_queue in class_queues
             if short < limiter.limit and len(class_queue.short_running) < class_limit(class_queue, limiter.limit)
         ]
-        assert not any(class_queue.waiting for class_queue in free if not _yields(limiter, class_queue, now))
+        assert not any(class_queue.waiting for class_queue in free if not class_queue.is_at_throttle_limit(now))
     limiter.limit = None
     admitted: list[Permit] = []
     while len(admitted) < len(waiting):
@@ -383,14 +370,6 @@ def test_invariants_hold_for_random_operations(
         admitted += limiter.admit_waiting(now)
         assert len(admitted) > before
     assert sorted(map(id, admitted)) == sorted(map(id, waiting))
-
-
-def _yields(limiter: ConcurrencyLimiter, class_queue: ClassQueue, now_ms: float) -> bool:
-    above = [other for other in limiter.queues.values() if other.settings.weight > class_queue.settings.weight]
-    return (
-        any(other.short_running for other in above)
-        and now_ms - class_queue.last_admitted_ms < class_queue.settings.max_yield_ms
-    )
 
 
 @given(operations=OPERATIONS)

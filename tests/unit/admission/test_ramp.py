@@ -24,7 +24,7 @@ from holdfast.admission.ramp import (
     start_ramp,
 )
 from holdfast.admission.saturation import MARGINS
-from holdfast.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
+from holdfast.config.traffic_classes import BUILT_IN_CLASSES
 from holdfast.model.node_health import UNKNOWN_LOAD, ServerLoad
 from holdfast.model.ramp import RampAction
 
@@ -167,9 +167,10 @@ def test_concurrency_at_most_doubles_while_backlog_drains() -> None:
     assert all(after <= max(2 * before, MIN_CONCURRENCY) for before, after in pairwise(in_flight) if after > before)
 
 
-def test_ramp_ends_while_class_is_yielding() -> None:
-    """Statements that yield to another class do not count as waiting for the ramp."""
-    limiter = ConcurrencyLimiter({**BUILT_IN_CLASSES, "background": TrafficClass(weight=10, max_yield_ms=500)})
+def test_ramp_ends_while_class_is_throttled() -> None:
+    """Statements of a throttled class do not count as waiting for the ramp."""
+    limiter = ConcurrencyLimiter(BUILT_IN_CLASSES)
+    limiter.queues["background"].throttle_limit = 1
     ramp: Ramp | None = make_ramp()
     assert ramp is not None
     limiter.limit, waited = ramp.limit, 0

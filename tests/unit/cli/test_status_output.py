@@ -126,7 +126,7 @@ def test_proxy_restrictions_are_shown() -> None:
 
 
 def test_policy_changes_are_shown_in_input_syntax() -> None:
-    typed = ("adaptive_concurrency=true", "quarantine=off", "n2.priority=3", "classes.background.users=[b],etl")
+    typed = ("throttling=observe", "quarantine=off", "n2.priority=3", "classes.background.users=[b],etl")
     policy = DEFAULT_POLICY.with_changes(parse_changes(typed))
     lines = render(replace(STATUS, policy=policy.flatten(), policy_changes=policy.get_non_default_values()))
     assert tuple(line[12:] for line in lines if "=" in line) == typed

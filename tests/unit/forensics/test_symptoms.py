@@ -129,7 +129,7 @@ def test_incident_causes_include_symptoms_of_old_primary() -> None:
     (detected,) = [c for c in incident.causes if c.description == "long-running statements"]
     assert detected.evidence == ("n1, 20.00 s before: a statement had run for 9 s",)
     assert "on n2" in detected.hint
-    assert "holdfast policy set adaptive_concurrency=true" in [g.command for g in incident.recommendations]
+    assert "holdfast policy set admission=true throttling=on" in [g.command for g in incident.recommendations]
 
 
 def test_old_or_unrelated_symptoms_yield_no_recommendation() -> None:
@@ -141,7 +141,7 @@ def test_old_or_unrelated_symptoms_yield_no_recommendation() -> None:
     ):
         (incident,) = build_incidents([CREATED, SERVING, symptom_event, *failover(0, "n1", "n2", 2)])
         assert any("lock_timeout" in g.description for g in incident.recommendations) is is_reported
-        assert not any("adaptive_concurrency" in g.command for g in incident.recommendations)
+        assert not any("throttling" in g.command for g in incident.recommendations)
 
 
 def test_unknown_outcomes_recommend_commit_tracking() -> None:

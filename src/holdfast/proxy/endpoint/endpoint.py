@@ -62,6 +62,7 @@ from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.orphans import OrphanedStatements
 from holdfast.proxy.throttle.quarantine import Quarantine
+from holdfast.proxy.throttle.throttle import Throttle
 
 log = structlog.get_logger(__name__)
 
@@ -106,6 +107,7 @@ class Endpoint:
     opt_outs: DurabilityOptOuts = field(default_factory=DurabilityOptOuts)
     stale_cache: StaleCache = field(default_factory=StaleCache)
     orphans: OrphanedStatements = field(init=False)
+    throttle: Throttle = field(init=False)
     route_cache: RouteCache = field(init=False)
     pools: PoolManager = field(init=False)
     auth_query: AuthQueryRunner = field(init=False)
@@ -130,6 +132,12 @@ class Endpoint:
         )
         self.pools = PoolManager(
             PoolLimits.from_settings(self.settings), self, self.route_cache, self.admission.queue_timeout_ms
+        )
+        self.throttle = Throttle(
+            self.admission,
+            self.orphans,
+            self.pools.has_waiters,
+            lambda target, parameters, timeout_ms: log_in(self.reactor, target, parameters, self.users, timeout_ms),
         )
         self.auth_query = AuthQueryRunner(self)
         self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()

@@ -71,6 +71,9 @@ class PoolManager:
             self._pools[key, traffic_class] = pool
         return pool
 
+    def has_waiters(self, traffic_class: str) -> bool:
+        return any(pool.waiting_count for pool in self if pool.traffic_class == traffic_class)
+
     def requeue_on_server_full(self, pool: Pool) -> PoolWaiter:
         """Call `Pool.requeue_on_server_full` after closing an idle connection of another pool of the same login."""
         login = pool.key.user, pool.key.database  # startup parameters may differ by traffic class

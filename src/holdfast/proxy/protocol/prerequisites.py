@@ -65,16 +65,19 @@ def read_prerequisites(buffer: bytes, start: int, texts: Mapping[bytes, bytes], 
     return Prerequisites(max(filter(None, tokens), default=None), snapshot, may_read)
 
 
-def read_first_executed(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> bytes:
-    """Return the text of the first Query or Bind in the batch at ``start``; empty if it is unknown or malformed."""
+def list_executed(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> Iterator[bytes]:
+    """Yield the text of each Query or Bind in the batch at ``start``; empty if it is unknown or malformed."""
     parsed: dict[bytes, bytes] = {}
     for kind, body in _split_batch(buffer, start):
         first, second, *_ = *body.split(b"\0", 2), b""
         if kind == m.PARSE:
             parsed[first] = second
         elif kind in (m.QUERY, m.BIND):
-            return first if kind == m.QUERY else parsed.get(second, texts.get(second, b""))
-    return b""
+            yield first if kind == m.QUERY else parsed.get(second, texts.get(second, b""))
+
+
+def read_first_executed(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> bytes:
+    return next(list_executed(buffer, start, texts), b"")
 
 
 def _split_batch(buffer: bytes, start: int) -> Iterator[tuple[int, bytes]]:

@@ -1,19 +1,22 @@
-"""Admission of the statements of a session: first query quarantine, then the concurrency limit."""
+"""Admission of the statements of a session: throttling, query quarantine and the concurrency limit."""
 
 from __future__ import annotations
 
 import time
 
 from holdfast.pgwire import messages as m
+from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.throttling import SessionThrottling
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from holdfast.sql.session_effects import PinReason
 from holdfast.sql.traffic_class_hint import parse_traffic_class
 
 _EXECUTING_MESSAGES = frozenset((m.QUERY, m.EXECUTE))
+_DEADLOCK_FIELD = b"\0C40P01\0"
 
 
 AdmissionDecision = m.ErrorReport | AdmissionFuture | None
@@ -23,14 +26,17 @@ AdmissionDecision = m.ErrorReport | AdmissionFuture | None
 class SessionAdmission:
     """A session's interface to query quarantine and admission control."""
 
-    __slots__ = ("_session", "quarantine_permit")
+    __slots__ = ("_session", "quarantine_permit", "throttling")
 
     def __init__(self, session: FastPath) -> None:
         self._session = session
         self.quarantine_permit = QuarantinePermit()
+        self.throttling: SessionThrottling | None = None
 
     def release_quarantine_permit(self) -> None:
-        """Release the permit without counting the statement as a success or a failure."""
+        """Release the permits for particular queries without counting the statement as a success or a failure."""
+        if self.throttling is not None:
+            self.throttling.release()
         self._session.endpoint.quarantine.release(self.quarantine_permit)
 
     @property
@@ -77,9 +83,12 @@ class SessionAdmission:
         session.release_pooled_server()  # a queued session must not occupy a pooled connection
         return admission.enqueue(session.permit)
 
-    def record_statement_start(self) -> None:
-        """Restart the statement timer if a statement begins inside an open transaction."""
+    def record_statement_start(self, kind: int, buffer: bytes, start: int, end: int) -> None:
+        """Count an execution, and restart the statement timer if a statement begins inside an open transaction."""
         session = self._session
+        if session.endpoint.throttle.is_counting and kind in _EXECUTING_MESSAGES:
+            sql = session.requests.get_sql(kind, buffer, start, end) or b""
+            session.endpoint.throttle.count(session.permit, sql, 0, not self._has_locks)
         if session.response_queue.status != m.IDLE and session.response_queue.is_between_statements:
             session.statement_started_ms = time.monotonic() * 1000
             session.permit.mark_active(session.statement_started_ms)
@@ -91,3 +100,15 @@ class SessionAdmission:
             session.permit.mark_idle(time.monotonic() * 1000, replies.completed_count - replies.became_idle)
         if replies.became_idle:
             session.endpoint.admission.release(session.permit)
+        if self.throttling is not None:
+            self.throttling.on_batch_end()
+            if replies.became_idle:
+                self.throttling.release()
+
+    def detect_deadlock(self, data: bytes) -> None:
+        """Tell the throttle if the server ``data`` reports a deadlock of a statement outside a transaction block."""
+        session = self._session
+        if data.find(_DEADLOCK_FIELD) >= 0 and session.response_queue.status == m.IDLE:
+            running = session.get_running_statement()
+            if running is not None and session.endpoint.kind is EndpointKind.WRITE:
+                session.endpoint.throttle.record_deadlock(session.permit, running[0])

@@ -4,7 +4,7 @@ cimport cython
 
 from holdfast.admission.limiter cimport Permit, DatabaseStats
 from holdfast.proxy.net cimport syscalls
-from holdfast.proxy.throttle.admission_base cimport AdmissionBase
+from holdfast.proxy.throttle.admission_base cimport AdmissionBase, StatementCounter
 from holdfast.proxy.routing.route_cache cimport RouteCache, OptionalFeature
 from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase
 from holdfast.proxy.pool.pool cimport Pool, QueuedSession, PoolWaiter
@@ -35,6 +35,7 @@ cdef class FastPath(QueuedSession):
     cdef public object login
     cdef RouteCache _route_cache
     cdef AdmissionBase _admission
+    cdef StatementCounter _throttle
     cdef OptionalFeature _quarantine
     cdef OptionalFeature _commit_tracker
     cdef OptionalFeature _stale_cache

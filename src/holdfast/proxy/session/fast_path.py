@@ -40,7 +40,7 @@ from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.injected_messages import InjectedMessages
 from holdfast.proxy.throttle.admission import AdmissionFuture
-from holdfast.proxy.throttle.admission_base import AdmissionBase
+from holdfast.proxy.throttle.admission_base import AdmissionBase, StatementCounter
 from holdfast.sql.commit_settings import HIDES_WARNINGS
 
 _IDLE = m.IDLE  # module-level copies become C variables when compiled
@@ -93,7 +93,7 @@ class FastPath(QueuedSession):
 
     __slots__ = (
         *("_admission", "_admission_future", "_commit_tracker", "_is_fast_path_ready", "_is_unused", "_quarantine"),
-        *("_result_recorder", "_reusable_waiter", "_route_cache", "_stale_cache", "_stats", "_waiter"),
+        *("_result_recorder", "_reusable_waiter", "_route_cache", "_stale_cache", "_stats", "_throttle", "_waiter"),
         *("activity", "catalog", "client", "client_parser", "endpoint", "fast_batch", "is_client_backlogged"),
         *("is_fast_path_allowed", "login", "permit", "permit_version", "phase", "pool_handle", "read_router"),
         *("rejection", "replies", "requests", "retryable_batch", "sent_s", "server", "socket", "state"),
@@ -111,6 +111,7 @@ class FastPath(QueuedSession):
         self._route_cache = endpoint.route_cache
         self._admission: AdmissionBase = endpoint.admission
         self._quarantine: OptionalFeature = endpoint.quarantine
+        self._throttle: StatementCounter = endpoint.throttle
         self._commit_tracker: OptionalFeature = endpoint.commit_tracker
         self._stale_cache: OptionalFeature = endpoint.stale_cache
         self._stats = endpoint.databases.get(login.database).stats
@@ -349,7 +350,7 @@ class FastPath(QueuedSession):
             batch.reset()
             return False
         now_s = syscalls.monotonic()
-        if self._quarantine.is_enabled and self._needs_general_path():
+        if self._needs_general_path():
             batch.reset()
             return False
         is_idle = self.replies.queue.status == _IDLE
@@ -449,7 +450,11 @@ class FastPath(QueuedSession):
         return self._route_cache.is_known_available(now_s) or self.endpoint.is_known_available()
 
     def _needs_general_path(self) -> bool:
-        """Return whether the fast batch is quarantined."""
+        """Return whether the fast batch is quarantined or may be throttled."""
+        if self._throttle.is_enforcing and (
+            self.permit.is_throttled or self._throttle.may_throttle(self.permit, self.fast_batch.text, 0)
+        ):
+            return True
         return self._quarantine.is_enabled and self.endpoint.quarantine.is_quarantined(self.fast_batch.text)
 
     def _send(self, server: ServerConnection, is_idle: bool, now_s: float) -> bool:
@@ -469,6 +474,8 @@ class FastPath(QueuedSession):
             self.statement_started_ms = now_s * 1000
             permit.mark_active(self.statement_started_ms)
         self.sent_s = now_s
+        if self._throttle.is_counting:
+            self._throttle.count(permit, batch.data if batch.is_simple else batch.sql, 5 * batch.is_simple, is_idle)
         if self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES and batch.may_commit(is_idle):
             data = self._get_commit_tracking().track_fast(server, data)
         if self.record is not None:
@@ -661,7 +668,7 @@ class FastPath(QueuedSession):
             return
         self._result_recorder = None
         data, server, response_queue = batch.data, self.server, self.replies.queue
-        self.retryable_batch = data if response_queue.status == _IDLE and batch.is_response_unsent else b""
+        self.retryable_batch = data if batch.is_response_unsent else b""
         if not batch.is_done:
             self.activity.add(batch.text)
         messages, received, rest = batch.export_progress()

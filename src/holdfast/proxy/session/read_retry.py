@@ -31,9 +31,8 @@ _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.ERROR, m.READY_FOR_QUE
 
 
 def record_request(session: FastPath, data: bytes) -> None:
-    """Remember ``data`` for a retry if it arrives outside a transaction with nothing else in progress."""
-    queue = session.response_queue
-    is_standalone = queue.is_settled and queue.status == m.IDLE and session.client_parser.is_empty
+    """Remember ``data`` for a retry if it arrives with nothing else in progress."""
+    is_standalone = session.response_queue.is_settled and session.client_parser.is_empty
     session.retryable_batch = data if is_standalone and len(data) <= BATCH_BYTES_MAX else b""
 
 
@@ -45,8 +44,8 @@ def record_response(session: FastPath, out: bytes) -> None:
 
 def is_retryable(session: FastPath, lost_server: ServerConnection, previous: ReadRetry | None) -> bool:
     """Return whether the batch in progress may be executed again after the loss of ``lost_server``."""
-    data = session.retryable_batch
-    if not data or session.response_queue.is_between_statements or list_fatal_pins(session):
+    data, queue = session.retryable_batch, session.response_queue
+    if not data or queue.status != m.IDLE or queue.is_between_statements or list_fatal_pins(session):
         return False
     if previous is not None and previous.data is data and not previous.is_same_loss(lost_server):
         return False  # the retry was lost as well

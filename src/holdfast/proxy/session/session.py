@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Awaitable, Coroutine, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
@@ -63,6 +63,7 @@ from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.sequences import discard_sequences, must_discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
+from holdfast.proxy.session.throttling import SessionThrottling
 from holdfast.proxy.session.transaction_replay import TransactionReplay, apply_replay_policy, prepare_replay
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
@@ -144,6 +145,11 @@ class Session(FastPath):
         router = self.read_router
         return router.transaction if router is not None and router.transaction.is_on_standby else None
 
+    def get_throttling(self) -> SessionThrottling:
+        control = self._admission_control
+        control.throttling = control.throttling or SessionThrottling(self, self._resume)
+        return control.throttling
+
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the prepared statements that the new server could not prepare with their original shape."""
         self.state.stale = self.state.substituted = frozenset(names) or EMPTY_SET
@@ -157,6 +163,8 @@ class Session(FastPath):
         preamble = self._placement.preamble if self._placement is not None else ()
         if self.read_router is not None and self.response_queue.status == m.IN_TRANSACTION:
             preamble = self.read_router.transaction.preamble
+        if (throttling := self._admission_control.throttling) is not None and throttling.preamble:
+            preamble = throttling.preamble
         status = m.IDLE if preamble else self.response_queue.status
         if self.pool_handle is not None:
             steps = self.pool_handle.get_replay_steps(self.state, server, status)
@@ -392,6 +400,9 @@ class Session(FastPath):
         server = self.server
         if kind in WORK_STARTING_MESSAGES and not self.permit.is_admitted:
             self._admission_control.classify(kind, buffer, start, end)
+        if self.endpoint.throttle.is_enforcing and self.get_throttling().must_wait(kind, buffer, start):
+            self._start_wait_task(self._await_throttling())
+            return MessageAction.QUEUE
         if server is None and self.pool_handle is not None and kind in WORK_STARTING_MESSAGES:
             server = self._try_acquire_pooled(self.pool_handle)
         if server is None or self._must_reacquire_server(server):
@@ -404,7 +415,7 @@ class Session(FastPath):
                 action = self._admit(kind, buffer, start, end)
             if action is not MessageAction.FORWARD:
                 return action
-            self._admission_control.record_statement_start()
+            self._admission_control.record_statement_start(kind, buffer, start, end)
             if must_discard_sequences(self, kind, buffer, start, end):
                 if self.response_queue.head is not None:  # earlier messages are not sent yet, and may fail
                     return self._stall_for([], buffer[start:end])
@@ -651,8 +662,11 @@ class Session(FastPath):
         self.client_parser.append(data)
         self._start_wait_task(self._await_admission(future))
 
-    async def _await_admission(self, future: AdmissionFuture) -> None:
-        self.rejection = await future
+    async def _await_throttling(self) -> None:
+        await self._await_admission(self.get_throttling().wait())
+
+    async def _await_admission(self, decision: Awaitable[m.ErrorReport | None]) -> None:
+        self.rejection = await decision
         if self.rejection is not None:
             self.endpoint.counters.record_shed(self.permit.traffic_class)
         if self.server is None and self.pool_handle is None:
@@ -739,6 +753,8 @@ class Session(FastPath):
             self.client.write(b"".join(m.parameter_status(name, value) for name, value in changed.items()))
         self.server = server
         server.attach(self)
+        if self._admission_control.throttling is not None:
+            self._admission_control.throttling.preamble = ()
         if self.pool_handle is not None:
             self.pool_handle.on_attached(self.state, server)
         if self.is_client_backlogged:
@@ -974,6 +990,7 @@ class Session(FastPath):
 
     def _forward_response(self, data: bytes) -> None:
         router = self.read_router
+        self._admission_control.detect_deadlock(data)
         self._track_response(data)
         if router is not None:
             router.on_primary_response()

@@ -1,4 +1,4 @@
-"""Admission control for one endpoint: drives the concurrency limiter, the ramp and the adaptive limit."""
+"""Admission control for one endpoint: drives the concurrency limiter and the ramp."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from holdfast.admission.adaptive_limit import AdaptiveLimit
 from holdfast.admission.limiter import ConcurrencyLimiter, Permit
 from holdfast.admission.ramp import Ramp, RampStepHealth, compute_baseline, compute_median, evaluate_ramp, start_ramp
 from holdfast.admission.rejection import AdmissionRejection
@@ -28,7 +27,7 @@ from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_se
 from holdfast.proxy.throttle.admission_base import AdmissionBase
 
 POLL_INTERVAL_S = 0.1
-"""Interval between updates while statements are queued, a ramp is active, or the adaptive limit is being measured."""
+"""Interval between updates while statements are queued or a ramp is active."""
 SAMPLE_INTERVAL_S = 1.0
 BASELINE_SAMPLE_COUNT = 60
 
@@ -67,10 +66,9 @@ class Admission(AdmissionBase):
     def __init__(self, record_event: RecordEvent = lambda kind, rule, detail: None) -> None:
         self._classes = DEFAULT_POLICY.get_traffic_classes()
         super().__init__(ConcurrencyLimiter(self._classes))
-        self._record_event = record_event
+        self.record_event = record_event
         self._policy = DEFAULT_POLICY
         self.ramp: Ramp | None = None
-        self.adaptive: AdaptiveLimit | None = None
         self.epoch = 0
         """The latest epoch in which a primary served, or 0."""
         self._baseline = _Baseline(deque(maxlen=BASELINE_SAMPLE_COUNT), deque(maxlen=BASELINE_SAMPLE_COUNT))
@@ -179,21 +177,7 @@ class Admission(AdmissionBase):
         self.limiter.update_classes(with_quotas)
         if self.ramp is not None and not policy.admission:
             self._end_ramp("ramp.end")
-        self._configure_adaptive_limit(policy)
         self._set_limit()
-
-    def _configure_adaptive_limit(self, policy: Policy) -> None:
-        if not (policy.admission and policy.adaptive_concurrency):
-            self.adaptive = None
-        elif self.adaptive is None:
-            self.adaptive = AdaptiveLimit(self._baseline.concurrency, policy.max_concurrent_statements, random.random)
-        else:
-            self.adaptive.set_max_limit(policy.max_concurrent_statements)
-
-    @property
-    def _base_limit(self) -> int | None:
-        """The concurrency limit outside a ramp, or None if unlimited."""
-        return self.adaptive.limit if self.adaptive is not None else self._policy.max_concurrent_statements
 
     def on_primary_serving(self, epoch: int) -> None:
         """Start a ramp if ``epoch`` has a new primary, unless it is the first that this proxy sees."""
@@ -207,9 +191,7 @@ class Admission(AdmissionBase):
             self._baseline_latency_ms = self._baseline.latency_ms
         start_percent, window_ms = self._policy.ramp_start_percent, self._policy.ramp_window_s * 1000
         previous_ramp = self.ramp
-        if self.adaptive is not None:
-            self.adaptive.restart()
-        max_limit = self._base_limit
+        max_limit = self._policy.max_concurrent_statements
         self.ramp = start_ramp(
             concurrency, start_percent=start_percent, window_ms=window_ms, now_ms=_now_ms(), max_limit=max_limit
         )
@@ -217,7 +199,7 @@ class Admission(AdmissionBase):
             self._record_ramp_end(previous_ramp, "ramp.end", None)
         self._begin_step()
         if self.ramp is not None:
-            self._record_event(
+            self.record_event(
                 "ramp.started", None, {**self._describe_ramp(self.ramp), "window_s": self._policy.ramp_window_s}
             )
             self._has_work.set()
@@ -251,7 +233,7 @@ class Admission(AdmissionBase):
             if now_s - sampled_s >= SAMPLE_INTERVAL_S:
                 sampled_s = now_s
                 self._sample_baseline()
-            if self._waiters or self.ramp is not None or self._is_measuring:
+            if self._waiters or self.ramp is not None:
                 self._poll()
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
@@ -261,10 +243,6 @@ class Admission(AdmissionBase):
                     await self._has_work.wait()
             except TimeoutError:
                 continue
-
-    @property
-    def _is_measuring(self) -> bool:
-        return self.adaptive is not None and self.adaptive.is_measuring
 
     def _sample_baseline(self) -> None:
         peak = self.limiter.take_peak()
@@ -283,8 +261,6 @@ class Admission(AdmissionBase):
         now_ms = _now_ms()
         if self.ramp is not None:
             self._advance_ramp(self.ramp, now_ms)
-        elif self.adaptive is not None:
-            self._update_adaptive_limit(self.adaptive, now_ms)
         self._admit_waiters()
         for permit, refusal in self.limiter.expire_waiting(now_ms, random.random()):
             _resolve_waiter(self._waiters.pop(permit), build_rejection_error(refusal))
@@ -293,25 +269,16 @@ class Admission(AdmissionBase):
         waited = self.limiter.queued_total - self._waited_at_step_start + self.limiter.count_eligible(now_ms)
         load = self._load if self._load_received_ms > ramp.step_started_ms else UNKNOWN_LOAD
         health = RampStepHealth(compute_median(self.limiter.durations_ms), self._baseline_latency_ms, waited, load)
-        decision = evaluate_ramp(ramp, now_ms, health, self._base_limit)
+        decision = evaluate_ramp(ramp, now_ms, health, self._policy.max_concurrent_statements)
         if decision.ramp is None:
             self._end_ramp(decision.rule, health)
             return
         self.ramp = decision.ramp
         if decision.is_change:
             self._begin_step()
-            self._record_event(
+            self.record_event(
                 "ramp.step", decision.rule, {**self._describe_ramp(decision.ramp), **_format_health(health)}
             )
-
-    def _update_adaptive_limit(self, adaptive: AdaptiveLimit, now_ms: float) -> None:
-        """Update the adaptive limit. Restart its measurement while no server is available."""
-        if self.is_server_unavailable():
-            adaptive.restart()
-        else:
-            adaptive.sample(now_ms, self.limiter.short_running, self.limiter.is_full, self.limiter.completed)
-        if self.limiter.limit != adaptive.limit:
-            self._set_limit()
 
     def _end_ramp(self, rule: str, health: RampStepHealth | None = None) -> None:
         ramp, self.ramp = self.ramp, None
@@ -322,7 +289,7 @@ class Admission(AdmissionBase):
 
     def _record_ramp_end(self, ramp: Ramp, rule: str, health: RampStepHealth | None) -> None:
         duration_ms = round(_now_ms() - ramp.started_ms)
-        self._record_event(
+        self.record_event(
             "ramp.ended", rule, {"duration_ms": duration_ms, **(_format_health(health) if health is not None else {})}
         )
 
@@ -333,7 +300,7 @@ class Admission(AdmissionBase):
 
     def _set_limit(self) -> None:
         ramp_limit = None if self.ramp is None else self.ramp.limit
-        values = [limit for limit in (self._base_limit, ramp_limit) if limit is not None]
+        values = [limit for limit in (self._policy.max_concurrent_statements, ramp_limit) if limit is not None]
         self.limiter.limit = min(values) if values and self._policy.admission else None
         self._admit_waiters()
 
@@ -351,7 +318,6 @@ class Admission(AdmissionBase):
             "baseline": ramp.baseline if ramp is not None else self._baseline.concurrency,
             "baseline_ms": self._baseline_latency_ms if ramp is not None else self._baseline.latency_ms,
             "ramp": None if ramp is None else self._build_ramp_status(ramp),
-            "adaptive": None if self.adaptive is None else _build_adaptive_status(self.adaptive),
             "classes": {
                 name: {
                     "in_flight": queue.in_flight,
@@ -390,16 +356,6 @@ def build_rejection_error(refusal: AdmissionRejection) -> m.ErrorReport:
         text = f"{reason}: the statement waited {refusal.waited_ms} ms, the queue timeout of class {name}"
     detail = f"class={name} retry_after_ms={refusal.retry_ms}"
     return m.error(sqlstate, text, detail=detail, hint=f"Nothing was executed. Try again in {refusal.retry_ms} ms.")
-
-
-def _build_adaptive_status(adaptive: AdaptiveLimit) -> dict[str, Any]:
-    latency_ms = adaptive.latency_ms
-    return {
-        "limit": adaptive.base_limit,
-        "min_limit": adaptive.min_limit,
-        "latency_ms": None if latency_ms is None else round(latency_ms, 3),
-        "trial": None if adaptive.trial is None else adaptive.trial.value,
-    }
 
 
 def _resolve_waiter(future: AdmissionFuture, refusal: m.ErrorReport | None) -> None:

@@ -38,6 +38,9 @@ class OrphanedStatements:
     def list_servers(self) -> list[ServerConnection]:
         return [orphan.server for orphan in self._orphans]
 
+    def list_statements(self) -> list[tuple[ServerConnection, Permit]]:
+        return [(orphan.server, orphan.permit) for orphan in self._orphans]
+
     def adopt(
         self, server: ServerConnection, permit: Permit, on_done: Callable[[], None], *, is_between_messages: bool
     ) -> None:

@@ -1,17 +1,22 @@
-"""Polling of the primary's load from its agent during a ramp."""
+"""Polling of the primary's load from its agent for the ramp and for throttling."""
 
 from __future__ import annotations
 
 import asyncio
+from dataclasses import asdict
 from typing import Final
 
 import aiohttp
 import structlog
 
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
-from holdfast.model.errors import IncompatibleVersionError
+from holdfast.config.policy import ThrottlingMode
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.errors import HoldfastError, IncompatibleVersionError
+from holdfast.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.throttle.admission import Admission
+from holdfast.proxy.throttle.throttle import Throttle
 from holdfast.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
@@ -42,3 +47,34 @@ async def _poll_load(session: aiohttp.ClientSession, admission: Admission, routi
         return
     if report.health is not None and report.health.load is not None:
         admission.update_server_load(report.health.load, report.cluster_epoch)
+
+
+async def poll_activity(throttle: Throttle, admission: Admission, routing: Routing) -> None:
+    """Exchange the throttle's report for a sample of the primary's activity while there is traffic, until cancelled."""
+    timeouts, completed, limiter = ProxyTimeouts(), 0, admission.limiter
+    async with create_session(routing.agent_tls, aiohttp.ClientTimeout()) as session:
+        while True:
+            is_active = throttle.is_counting or limiter.in_flight or limiter.completed != completed
+            completed, is_enabled = limiter.completed, throttle.mode is not ThrottlingMode.OFF
+            throttle.update(await _fetch_activity(session, throttle, routing) if is_active and is_enabled else None)
+            pause_ms = (
+                timeouts.saturated_activity_interval_ms if throttle.is_counting else timeouts.activity_interval_ms
+            )
+            await asyncio.sleep(pause_ms / 1000)
+
+
+async def _fetch_activity(
+    session: aiohttp.ClientSession, throttle: Throttle, routing: Routing
+) -> ServerActivity | None:
+    primary = routing.get_primary()
+    if primary is None or not primary.api_url or not routing.agent_token.headers:
+        return None
+    client = AgentClient(session, primary.api_url, routing.agent_token.headers)
+    timeout_ms = ProxyTimeouts().activity_timeout_ms // 2
+    try:
+        return await client.call(
+            "POST", ACTIVITY_PATH, ServerActivity.from_json, HoldfastError, timeout_ms, body=asdict(throttle.report)
+        )
+    except HoldfastError as error:
+        log.debug("activity.poll_failed", node=primary.node, reason=str(error))
+        return None

@@ -1,0 +1,257 @@
+"""A session's wait for a throttled query, and the return of a running read to the queue.
+
+A transaction that has only begun gives up its pooled connection while it waits, so that throttled queries cannot
+exhaust the pool. Its *preamble*, the BEGIN and any SET LOCAL, is repeated on the next connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final, cast
+
+from holdfast.admission.query_cost import EXPENSIVE_MS
+from holdfast.admission.query_limit import ThrottlePermit, ThrottleRule
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerHandler, ServerUnavailableError
+from holdfast.proxy.protocol.fast_batch import FastBatch
+from holdfast.proxy.protocol.message_actions import WORK_STARTING_MESSAGES
+from holdfast.proxy.protocol.prerequisites import begins_transaction, is_preamble, list_executed
+from holdfast.proxy.protocol.replay_rules import IneligibleReason
+from holdfast.proxy.protocol.response_queue import ResponseQueue
+from holdfast.proxy.protocol.responses import STREAMABLE
+from holdfast.proxy.session.fast_path import FastPath
+from holdfast.sql.readonly import is_read_only
+
+_BEFORE_RESULT: Final = frozenset((m.PARSE_COMPLETE, m.BIND_COMPLETE, m.ROW_DESCRIPTION, m.NO_DATA))
+_QUERY_CANCELED: Final = "57014"
+
+
+class SessionThrottling:
+    """A session's interface to `Throttle`. It is created when the session first meets a throttled query."""
+
+    __slots__ = ("_interruption", "_is_timed", "_resume", "_session", "_waiter", "preamble", "throttle_permit")
+
+    def __init__(self, session: FastPath, resume: Callable[[], object]) -> None:
+        """``resume`` makes the session process its buffered input."""
+        self._session, self._resume = session, resume
+        self.throttle_permit = ThrottlePermit(self)
+        self.preamble: tuple[bytes, ...] = ()
+        """Set while the open transaction has no server connection."""
+        self._waiter: asyncio.Future[m.ErrorReport | None] | None = None
+        self._is_timed = False  # the duration of the next batch is that of the throttled query
+        self._interruption: _Interruption | None = None
+
+    def must_wait(self, kind: int, buffer: bytes, start: int) -> bool:
+        """Return whether the session must call `wait` before it forwards the message at ``start``."""
+        session, throttle_permit = self._session, self.throttle_permit
+        throttle, permit, status = session.endpoint.throttle, session.permit, session.response_queue.status
+        if throttle_permit.limit is not None:
+            permit.is_throttled = True  # a class comment replaces the permit
+            return False
+        if kind not in WORK_STARTING_MESSAGES or not session.response_queue.is_between_statements:
+            return False
+        if status == m.IN_FAILED_TRANSACTION or not (session.server is None or session.server.target.is_primary):
+            return False
+        limits = (
+            (throttle.find_limit(permit, sql), sql) for sql in list_executed(buffer, start, session.requests.texts)
+        )
+        limit, sql = next((pair for pair in limits if pair[0] is not None), (None, b""))
+        preamble = self._find_preamble()
+        if limit is None or (limit.rule is ThrottleRule.DEADLOCKS and preamble is None):
+            return False
+        throttle_permit.has_locks, self._is_timed = preamble is None, throttle.is_measured(limit, sql)
+        result = throttle.request(limit, throttle_permit, permit)
+        permit.is_throttled = throttle_permit.limit is not None
+        if result is True:
+            return False
+        self._waiter = asyncio.get_running_loop().create_future()
+        if result is not False:
+            self._waiter.set_result(result)
+        if preamble is not None:
+            session.endpoint.admission.defer(permit)
+            session.release_pooled_server()
+        return True
+
+    def _find_preamble(self, *, is_running: bool = False) -> tuple[bytes, ...] | None:
+        """Return the statements that repeat the open transaction; None if the session may hold locks or other state."""
+        session = self._session
+        if session.state.pins or session.state.prepared_by_sql:
+            return None
+        if session.response_queue.status == m.IDLE or self.preamble:
+            return self.preamble
+        texts = tuple(filter(None, session.activity.list_all_texts() or ()))[: -1 if is_running else None]
+        if not texts or session.state.has_uncommitted or not begins_transaction(texts[0]):
+            return None
+        return texts if all(map(is_preamble, texts)) else None
+
+    async def wait(self) -> m.ErrorReport | None:
+        """Wait until the statement may run, or return the error with which it is rejected."""
+        session, waiter, preamble = self._session, self._waiter, self._find_preamble()
+        assert waiter is not None
+        server = session.server if session.pool_handle is not None else None
+        if preamble and server is not None and server.is_settled and not waiter.done():
+            await self._return_to_pool(server, preamble)
+        if (error := await waiter) is not None:
+            self._fail_transaction()
+        self._waiter = None
+        return error
+
+    async def _return_to_pool(self, server: ServerConnection, preamble: tuple[bytes, ...]) -> None:
+        session = self._session
+        assert session.pool_handle is not None
+        session.server, self.preamble = None, preamble
+        session.requests.clear_portals()
+        server.detach()
+        try:
+            async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
+                await server.query("ROLLBACK")
+        except (ServerUnavailableError, ProtocolViolationError, TimeoutError):
+            server.drop()
+        except asyncio.CancelledError:
+            server.drop()
+            raise
+        else:
+            if server.has_unconfirmed_cancel:
+                server.drop()
+            else:
+                session.pool_handle.release(session.state, server, time.monotonic())
+
+    def _fail_transaction(self) -> None:
+        """Roll back the open transaction, which must not commit without the statement. A pinned session is ended."""
+        session, self.preamble = self._session, ()
+        if session.response_queue.status != m.IN_TRANSACTION or session.state.pins:
+            return
+        self._drop_server(m.IN_FAILED_TRANSACTION)
+        session.state.on_connection_lost()
+        session.activity.clear()
+
+    def _drop_server(self, status: int) -> None:
+        session = self._session
+        server, session.server, session.replies.queue = session.server, None, ResponseQueue(status)
+        if server is not None:
+            server.drop()
+        if session.record is not None and status == m.IDLE:
+            session.record.clear()
+        elif session.record is not None:
+            session.record.discard(IneligibleReason.CANCELED)
+        session.requests.clear_portals()
+        session.endpoint.admission.release_unused(session.permit)
+
+    def on_wait_ended(self, error: m.ErrorReport | None) -> None:
+        self._session.permit.is_throttled = self.throttle_permit.limit is not None
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(error)
+
+    def on_adopted(self) -> None:
+        self._session.permit.is_throttled = True
+        self._session.fall_back()  # only the general path releases the permit
+
+    def on_batch_end(self) -> None:
+        """Report the duration of the throttled query."""
+        limit, is_timed, self._is_timed = self.throttle_permit.limit, self._is_timed, False
+        if limit is not None and is_timed:
+            duration_ms = (time.monotonic() - self._session.sent_s) * 1000
+            limit.record_duration(duration_ms)
+            self._session.permit.is_suspect &= duration_ms >= EXPENSIVE_MS
+
+    def release(self) -> None:
+        """Release the permit at the end of a transaction, or give up the wait for it."""
+        session = self._session
+        session.permit.is_throttled = False
+        session.endpoint.throttle.release(self.throttle_permit)
+        if self._waiter is not None or self.preamble:
+            self._waiter = None
+            self._fail_transaction()
+
+    @property
+    def is_interrupted(self) -> bool:
+        return self._interruption is not None and self._interruption.server is self._session.server
+
+    def find_interruptible(self) -> ServerConnection | None:
+        """Return the connection if it runs a read that opened its transaction and has returned nothing yet."""
+        session, batch, data = self._session, FastBatch(), self._session.retryable_batch
+        if self.is_interrupted or self.throttle_permit.limit is None or not session.is_unblocked():
+            return None
+        if session.response_queue.head is None or self._find_preamble(is_running=True) is None:
+            return None
+        if not (data and session.client_parser.is_empty and session.replies.is_between_messages):
+            return None
+        return session.server if batch.try_begin(data, session.requests.texts) and is_read_only(batch.text) else None
+
+    def interrupt(self) -> Callable[[bool], None]:
+        session = self._session
+        assert session.server is not None
+        on_end = partial(self._requeue, session.retryable_batch, self._find_preamble(is_running=True) or ())
+        self._interruption = _Interruption(session, session.server, on_end)
+        return self._interruption.on_signalled
+
+    def _requeue(self, data: bytes, preamble: tuple[bytes, ...], is_cancelled: bool) -> bool:
+        """Queue the cancelled batch again; return False if the client is to receive the server's response instead."""
+        session, self._interruption = self._session, None
+        if not is_cancelled or session.retryable_batch is not data:  # the client has cancelled, or has sent more
+            return False
+        self._drop_server(session.response_queue.status)
+        self.release()
+        self.preamble = preamble
+        session.activity.clear()
+        for sql in preamble:
+            session.activity.add(sql)
+        session.client_parser.append(data)
+        self._resume()
+        return True
+
+
+class _Interruption:
+    """The `ServerHandler` of a statement that is being cancelled.
+
+    It withholds the response until the signal has been sent, which therefore cannot hit a later statement.
+    """
+
+    def __init__(self, session: FastPath, server: ServerConnection, on_end: Callable[[bool], bool]) -> None:
+        self._session, self.server, self._on_end = session, server, on_end
+        self._data = b""
+        self._decoder = FrameDecoder(STREAMABLE)
+        self._is_signalled = False
+        self._is_cancelled: bool | None = None
+        server.attach(self)
+
+    def on_signalled(self, is_certain: bool) -> None:
+        self._is_signalled = True
+        if is_certain:
+            self._finish()
+        elif self._session.server is self.server:
+            self.server.abort("the server did not confirm the cancellation of a throttled statement")
+
+    def _finish(self) -> None:
+        session, server = self._session, self.server
+        if self._is_cancelled is None or session.server is not server:
+            return
+        if not self._is_signalled:
+            server.pause_reading(True)
+        elif not self._on_end(self._is_cancelled):
+            server.attach(session)
+            server.pause_reading(session.is_client_backlogged)
+            session.on_server_data(self._data)
+
+    def on_server_data(self, data: bytes) -> None:
+        self._data += data
+        try:
+            buffer, frames = self._decoder.feed(data)
+            for kind, start, end in frames:
+                if self._is_cancelled is None and kind not in _BEFORE_RESULT:
+                    report = m.read_error_report(buffer[start + HEADER_BYTES : end]) if kind == m.ERROR else None
+                    self._is_cancelled = report is not None and report.sqlstate == _QUERY_CANCELED
+        except ProtocolViolationError:
+            self._is_cancelled = False
+        self._finish()
+
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
+        cast(ServerHandler, self._session).on_server_lost(server, reason)
+
+    def on_server_backpressure(self, is_backlogged: bool) -> None: ...

@@ -1,0 +1,76 @@
+"""Cancellation of running reads that are to be queued again.
+
+The proxy calls ``pg_cancel_backend`` as the sessions' own role. A cancel request for each would need a new server
+process, and a saturated server starts only a few per second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, Protocol
+
+import structlog
+
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.proxy.pool.server_connection import (
+    ServerConnection,
+    ServerNotReadyError,
+    ServerRefusedError,
+    ServerUnavailableError,
+)
+from holdfast.proxy.routing.router import ServerTarget
+
+log = structlog.get_logger(__name__)
+
+LogIn = Callable[[ServerTarget, dict[str, str], int], Awaitable[ServerConnection]]
+"""Function that opens a connection with startup parameters and a timeout in milliseconds."""
+_CANCEL_SQL: Final = "SELECT pg_catalog.pg_cancel_backend(pid) FROM pg_catalog.unnest($1::pg_catalog.int4[]) AS pid"
+
+
+class RunningRead(Protocol):
+    """A session whose statement may be cancelled and queued again."""
+
+    def find_interruptible(self) -> ServerConnection | None:
+        """Return the connection that runs the statement, if it is safe to repeat."""
+
+    def interrupt(self) -> Callable[[bool], None]:
+        """Withhold the response. Call the result with True once no signal is in transit, or False if one may be."""
+
+
+async def requeue_reads(reads: Iterable[RunningRead], log_in: LogIn) -> int:
+    """Cancel those of ``reads`` that are safe to repeat, and return their number."""
+    by_login: dict[tuple[ServerTarget, str, str], list[tuple[RunningRead, ServerConnection]]] = defaultdict(list)
+    for read in reads:
+        if (server := read.find_interruptible()) is not None:
+            by_login[server.target, server.user, server.database].append((read, server))
+    count, timeout_ms = 0, ProxyTimeouts().interrupt_timeout_ms
+    for (target, user, database), candidates in by_login.items():
+        try:
+            connection = await log_in(target, {"user": user, "database": database}, timeout_ms)
+        except (ServerUnavailableError, ServerRefusedError) as error:
+            log.info("throttle.requeue_failed", user=user, database=database, reason=str(error))
+            continue
+        try:
+            count += await _cancel(connection, [pair for pair in candidates if pair[0].find_interruptible() is pair[1]])
+        finally:
+            connection.close()
+    return count
+
+
+async def _cancel(connection: ServerConnection, reads: list[tuple[RunningRead, ServerConnection]]) -> int:
+    callbacks, is_settled = [read.interrupt() for read, _ in reads], False
+    try:
+        async with asyncio.timeout(ProxyTimeouts().interrupt_timeout_ms / 1000):
+            await connection.query(_CANCEL_SQL, "{" + ",".join(str(server.process_id) for _, server in reads) + "}")
+        is_settled = True
+    except (ServerUnavailableError, ProtocolViolationError, TimeoutError) as error:
+        is_settled = isinstance(error, ServerNotReadyError)  # an SQL error; the statements then run to their end
+        log.info("throttle.requeue_failed", user=connection.user, database=connection.database, reason=str(error))
+        return 0
+    finally:
+        for callback in callbacks:
+            callback(is_settled)
+    return len(reads)

@@ -1,0 +1,237 @@
+"""Throttling in sessions. A table lock keeps the query running, and the test supplies the samples of the load."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.admission import query_limit
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.server_activity import ServerActivity, ThrottleReport
+from holdfast.ops.proxy_warnings import describe_restrictions
+from holdfast.postgres.session import ClosableConnection
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.throttle import throttle as throttle_module
+from holdfast.proxy.throttle.throttle import Throttle
+from tests.integration.proxy.test_admission import Connection, set_policy
+from tests.support.proxy.cluster import Cluster, fetch, until
+from tests.support.proxy.servers import Server
+
+pytestmark = pytest.mark.live
+
+POOL_SIZE = 5
+SLOW = "select count(*) from throttled where note <> '{}'"
+SUFFERING = ThrottleReport("other proxy", protected_weight=30, protected_per_s=100, service_ratio=0.1)
+
+
+@dataclass
+class Overload:
+    """A proxy, and a direct connection that blocks `SLOW`."""
+
+    cluster: Cluster
+    throttle: Throttle
+    blocker: Connection
+    stack: AsyncExitStack
+    tasks: list[asyncio.Task[Any]] = field(default_factory=list)
+
+    async def connect(self) -> Connection:
+        return await self.stack.enter_async_context(await self.cluster.connect())
+
+    async def start(self, sql: str, *preamble: str) -> tuple[Connection, asyncio.Task[Any]]:
+        connection = await self.connect()
+        for statement in preamble:
+            await connection.execute(statement.encode())
+        self.tasks.append(asyncio.create_task(fetch(connection, sql)))
+        return connection, self.tasks[-1]
+
+    async def list_blocked(self) -> list[int]:
+        cursor = await self.blocker.execute("select pid from pg_locks where not granted")
+        return [pid for (pid,) in await cursor.fetchall()]
+
+    async def wait_until_blocked(self, count: int) -> None:
+        async def is_reached() -> bool:
+            return len(await self.list_blocked()) == count
+
+        await until(is_reached)
+
+    async def sample_until(self, condition: Any, *reports: ThrottleReport) -> None:
+        """Report the blocked backends as runnable on a server with one CPU."""
+        while not condition():
+            self.throttle.update(ServerActivity(1, dict.fromkeys(await self.list_blocked(), 1.0), reports))
+            await asyncio.sleep(0.02)
+
+    async def begin(self, *preamble: str) -> None:
+        """Run the query in three sessions until it is throttled."""
+        for word in ("one", "two", "three"):
+            await self.start(SLOW.format(word), *preamble)
+        await self.wait_until_blocked(3)
+        await self.sample_until(lambda: self.count("running") == 3)
+
+    def count(self, key: str) -> int:
+        return sum(limit[key] for limit in self.throttle.status()["limits"])
+
+    async def wait_until_queued(self, count: int) -> None:
+        await until(lambda: self.count("waiting") == count)
+
+    async def finish(self) -> list[Any]:
+        await self.blocker.execute("commit")
+        return await asyncio.gather(*self.tasks, return_exceptions=True)
+
+
+@pytest.fixture(params=["session", "transaction"])
+async def overload(
+    cluster: Cluster, shared_primary: Server, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Overload]:
+    # A slow machine must not lift a limit, and pauses would only slow down the tests.
+    monkeypatch.setattr(query_limit, "UNNEEDED_MS", math.inf)
+    monkeypatch.setattr(query_limit, "MAX_PAUSE_MS", 0.0)
+    monkeypatch.setattr(throttle_module, "_TIMEOUTS", ProxyTimeouts(activity_timeout_ms=600_000))
+    monkeypatch.setattr(throttle_module, "_CONTROL_INTERVAL_MS", 200)
+    monkeypatch.setattr(throttle_module, "_REQUEUE_AGE_MS", 0)
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start(pool_mode=request.param, default_pool_size=POOL_SIZE)
+    await set_policy(cluster, commit_tracking=False)
+    async with AsyncExitStack() as stack:
+        direct = await ClosableConnection.connect(cluster.dsn(port=str(shared_primary.port)), autocommit=True)
+        stack.push_async_callback(direct.close)
+        await direct.execute("drop table if exists throttled, written")
+        await direct.execute("create table throttled as select 'x' as note; create table written (id int)")
+        await direct.execute("begin; lock table throttled")
+        overload = Overload(cluster, proxy.endpoints[EndpointKind.WRITE].throttle, direct, stack)
+        try:
+            yield overload
+        finally:
+            await direct.close()
+            for task in overload.tasks:
+                task.cancel()
+            await asyncio.gather(*overload.tasks, return_exceptions=True)
+
+
+@pytest.mark.parametrize("preamble", [(), ("begin", "set local work_mem = '7MB'")], ids=["autocommit", "transaction"])
+async def test_waiting_executions_leave_the_pool_to_other_statements(
+    overload: Overload, preamble: tuple[str, ...]
+) -> None:
+    await overload.begin()
+    waiting = []
+    for number in range(2 * POOL_SIZE):
+        waiting.append(await overload.start(SLOW.format(number), *preamble))
+        await overload.wait_until_queued(number + 1)
+    assert await fetch(await overload.connect(), "select 1") == 1
+    assert len(await overload.list_blocked()) == 3
+    assert overload.cluster.proxy is not None
+    (line,) = (line for line in describe_restrictions(overload.cluster.proxy.status()) if "THROTTLED" in line)
+    assert "(3 running, 10 waiting): it saturated the primary" in line
+    await overload.blocker.execute("commit")
+    for connection, task in waiting:
+        assert await task == 1
+        assert await fetch(connection, "show work_mem") == ("7MB" if preamble else "4MB")
+        await connection.execute("commit")
+    await until(lambda: overload.count("running") == 0)
+
+
+async def test_transaction_with_locks_runs_first_and_keeps_its_writes(overload: Overload) -> None:
+    await overload.begin()
+    _, earlier = await overload.start(SLOW.format("earlier"))
+    await overload.wait_until_queued(1)
+    writer, later = await overload.start(SLOW.format("later"), "begin", "insert into written values (1)")
+    await overload.wait_until_queued(2)
+    await overload.blocker.execute("commit")
+    assert await later == 1
+    assert not earlier.done()
+    await writer.execute("commit")
+    assert await earlier == await fetch(writer, "select count(*) from written") == 1
+
+
+async def test_cancel_of_a_waiting_statement_fails_its_transaction(overload: Overload) -> None:
+    await overload.begin()
+    for preamble in ((), ("begin",), ("begin", "insert into written values (1)")):
+        connection, task = await overload.start(SLOW.format("cancelled"), *preamble)
+        await overload.wait_until_queued(1)
+        await connection.cancel_safe()
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await task
+        if preamble:
+            assert (await connection.execute("commit")).statusmessage == "ROLLBACK"
+        assert await fetch(connection, "select count(*) from written") == overload.count("waiting") == 0
+
+
+async def test_full_queue_rejects_with_a_retry_delay(overload: Overload) -> None:
+    await set_policy(overload.cluster, commit_tracking=False, classes={"normal": {"max_queue_length": 1}})
+    await overload.begin()
+    await overload.start(SLOW.format("queued"))
+    await overload.wait_until_queued(1)
+    connection, task = await overload.start(SLOW.format("rejected"), "begin")
+    with pytest.raises(psycopg.errors.TooManyConnections, match=r"is throttled(.|\n)*retry_after_ms="):
+        await task
+    await connection.execute("rollback")
+    assert await fetch(connection, "select 1") == 1
+
+
+@pytest.mark.parametrize("preamble", [(), ("begin",)], ids=["autocommit", "transaction"])
+async def test_running_reads_are_queued_again_when_another_proxy_suffers(
+    overload: Overload, preamble: tuple[str, ...]
+) -> None:
+    await overload.begin(*preamble)
+    await overload.sample_until(lambda: overload.throttle.requeued_count == 2, SUFFERING)
+    await overload.wait_until_queued(2)
+    await overload.wait_until_blocked(1)
+    await set_policy(overload.cluster, commit_tracking=False, throttling="off")
+    await overload.wait_until_blocked(3)
+    assert await overload.finish() == [1, 1, 1]
+
+
+async def test_running_writes_are_never_cancelled(overload: Overload) -> None:
+    for _ in range(3):
+        await overload.start("insert into written select count(*) from throttled returning id")
+    await overload.wait_until_blocked(3)
+    await overload.sample_until(lambda: 0 < overload.count("limit") < 0.5, SUFFERING)
+    assert (overload.throttle.requeued_count, await overload.finish()) == (0, [1, 1, 1])
+
+
+async def test_statements_that_all_differ_share_one_limit(overload: Overload) -> None:
+    connections = [(await overload.start(f"select count(*) as c{n} from throttled"))[0] for n in range(4)]
+    await overload.wait_until_blocked(4)
+    await overload.sample_until(lambda: overload.count("running") == 4)
+    assert [limit["rule"] for limit in overload.throttle.status()["limits"]] == ["throttle.diverse"]
+    await overload.finish()
+    await overload.blocker.execute("begin; lock table throttled")
+    overload.tasks = [
+        asyncio.create_task(fetch(c, f"select 1 as d{n} from throttled")) for n, c in enumerate(connections)
+    ]
+    await until(lambda: overload.count("waiting") >= 2)
+    assert await fetch(await overload.connect(), "select 1 as unrelated") == 1
+    assert await overload.finish() == [1] * 4
+
+
+async def test_observe_mode_reports_the_query_and_delays_nothing(overload: Overload) -> None:
+    await set_policy(overload.cluster, commit_tracking=False, throttling="observe")
+    for number in range(3):
+        await overload.start(SLOW.format(number))
+    await overload.sample_until(lambda: overload.throttle.has_limits, SUFFERING)
+    await overload.start(SLOW.format("next"))
+    await overload.wait_until_blocked(4)
+    (event,) = await overload.cluster.wait_for_events("throttle.started")
+    assert "from throttled where note" in str(event.detail["subject"])
+    assert (event.detail["mode"], overload.throttle.requeued_count) == ("observe", 0)
+
+
+async def test_statement_that_keeps_deadlocking_runs_one_at_a_time(overload: Overload) -> None:
+    failing = "do $$ begin perform from throttled; raise deadlock_detected; end $$"
+    await overload.blocker.execute("commit")
+    connection = await overload.connect()
+    while not overload.throttle.has_limits:
+        with pytest.raises(psycopg.errors.DeadlockDetected):
+            await connection.execute(failing.encode())
+    await overload.blocker.execute("begin; lock table throttled")
+    for _ in range(3):
+        await overload.start(failing)
+    await overload.wait_until_queued(2)
+    await overload.wait_until_blocked(1)
+    assert all(isinstance(result, psycopg.errors.DeadlockDetected) for result in await overload.finish())

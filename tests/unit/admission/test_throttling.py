@@ -1,0 +1,132 @@
+"""The rules of throttling: the cost of queries, their limits, and the budget."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from holdfast.admission.query_cost import CostEstimator, QueryKey
+from holdfast.admission.query_limit import MAX_PAUSE_MS, UNNEEDED_MS, QueryLimit, ThrottlePermit, ThrottleRule
+from holdfast.admission.service_level import MIN_BUDGET_SHARE, QUIET_SHARE, TARGET_RATIO, ServiceMonitor, adjust_budget
+from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.pgwire.headers import hash_statement
+
+SCAN, LOOKUP = QueryKey("normal", 1), QueryKey("normal", 2)
+
+
+def test_query_that_is_slow_only_because_of_others_is_not_expensive() -> None:
+    estimator, executions = CostEstimator(), {1: 1, 2: 300}
+    for _ in range(5):
+        estimator.add_sample([(SCAN, 1.0)] * 40 + [(LOOKUP, 1.0)] * 40, executions.__getitem__, 150, 2 / 80)
+    assert (estimator.find_expensive(), estimator.find_other_expensive()) == ([SCAN], [])
+
+
+def test_lone_statement_is_not_throttled_however_long_it_runs() -> None:
+    estimator = CostEstimator()
+    for _ in range(100):
+        estimator.add_sample([(SCAN, 4.0)], lambda _: 0, 150, 0.5)
+    assert estimator.find_expensive() == []
+
+
+def test_memory_is_bounded_if_every_statement_is_unique() -> None:
+    estimator = CostEstimator()
+    for sample in range(1000):
+        estimator.add_sample([(QueryKey("normal", 10 * sample + n), 1.0) for n in range(10)], lambda _: 1, 150, 0.2)
+    assert len(estimator.usages) < 700
+
+
+def test_hash_ignores_literals_lists_and_comments_but_not_names() -> None:
+    first = hash_statement(b"SELECT a FROM t1 WHERE b IN (1, 2) AND c = 'it''s' /* trace=ab */", 0)
+    assert first == hash_statement(b"select a\nfrom t1 where b in ($1) and c = $2 -- other", 0)
+    assert first != hash_statement(b"SELECT a FROM t2 WHERE b IN (1, 2) AND c = 'x'", 0)
+
+
+def run_saturated(limit: QueryLimit, duration_ms: int) -> int:
+    """Return the executions that ten clients complete in 100 s."""
+    completed = 0
+    for _ in range(10):
+        limit.try_start(ThrottlePermit(), 0)
+    for now_ms in range(0, 100_000, 10):
+        for permit in [permit for permit in limit.running if now_ms - permit.since_ms >= duration_ms]:
+            limit.remove(permit, now_ms)
+            limit.try_start(permit, now_ms)
+            completed += 1
+        list(limit.start_waiting(now_ms))
+    return completed
+
+
+@pytest.mark.parametrize("share", [0.1, 0.5, 1.5, 3.0])
+def test_query_uses_its_share(share: float) -> None:
+    completed = run_saturated(QueryLimit(ThrottleRule.EXPENSIVE, 0, cpus=4, share=share), 200)
+    assert completed * 200 / 100_000 == pytest.approx(share, rel=0.1)
+
+
+def test_long_query_progresses_with_the_smallest_share() -> None:
+    completed = run_saturated(QueryLimit(ThrottleRule.EXPENSIVE, 0, cpus=2, share=0.01), 5000)
+    assert completed >= 100_000 // (5000 + MAX_PAUSE_MS + 10)
+
+
+def test_execution_that_waits_for_a_lock_lets_the_lock_holder_run() -> None:
+    limit, blocked, holder = (
+        QueryLimit(ThrottleRule.EXPENSIVE, 0, 1, 1),
+        ThrottlePermit(),
+        ThrottlePermit(has_locks=True),
+    )
+    assert limit.try_start(blocked, 0)
+    assert not limit.try_start(ThrottlePermit(), 0)
+    assert not limit.try_start(holder, 0)
+    limit.observe(blocked, 0.0)
+    assert list(limit.start_waiting(150)) == [holder]
+
+
+def test_limit_is_lifted_when_nothing_waits_or_the_query_has_become_cheap() -> None:
+    limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, 1, 1)
+    assert [limit.is_obsolete(now_ms) for now_ms in (UNNEEDED_MS - 1, UNNEEDED_MS)] == [False, True]
+    for _ in range(20):
+        limit.record_duration(0.3)
+    assert limit.is_obsolete(0)
+
+
+def settle(*, loss_per_cpu: float, is_open_loop: bool, changed_per_s: float = 200) -> tuple[float, float]:
+    """Return the mean budget and relative throughput of the last 30 s of 120, on a noisy server with two CPUs."""
+    monitor, noise, budget, history = ServiceMonitor(), random.Random(1), 2.0, []
+    for _ in range(7):
+        monitor.add(200, 400, 1, is_quiet=True, is_blocked=False)
+    for _ in range(120):
+        slowdown = 1 + loss_per_cpu * budget
+        count = round(changed_per_s * noise.gauss(1, 0.04) / (1 if is_open_loop else slowdown))
+        monitor.add(
+            count, count * 2 * slowdown * 200 / changed_per_s, 1, is_quiet=budget <= 2 * QUIET_SHARE, is_blocked=False
+        )
+        budget = adjust_budget(budget, monitor.ratio, 2 * MIN_BUDGET_SHARE, 4)
+        history.append((budget, count / changed_per_s))
+    budgets, throughputs = zip(*history[-30:], strict=True)
+    return sum(budgets) / 30, sum(throughputs) / 30
+
+
+def test_budget_shrinks_until_closed_loop_clients_keep_their_throughput() -> None:
+    assert settle(loss_per_cpu=0.5, is_open_loop=False)[1] >= 0.9
+
+
+def test_budget_uses_the_capacity_that_open_loop_clients_leave() -> None:
+    assert 1.5 < settle(loss_per_cpu=0.5, is_open_loop=True)[0] < 2.5
+
+
+def test_unreachable_baseline_replaces_itself() -> None:
+    assert settle(loss_per_cpu=0.2, is_open_loop=True, changed_per_s=100)[0] > 0.5
+
+
+@pytest.mark.parametrize(("is_blocked", "ratio"), [(True, 0.0), (False, TARGET_RATIO)])
+def test_class_without_completions_suffers_only_if_transactions_are_waiting(is_blocked: bool, ratio: float) -> None:
+    monitor = ServiceMonitor()
+    for _ in range(3):
+        monitor.add(200, 400, 1, is_quiet=True, is_blocked=False)
+    monitor.add(0, 0, 1, is_quiet=False, is_blocked=is_blocked)
+    assert monitor.ratio == ratio
+
+
+def test_stored_policy_with_replaced_settings_is_read() -> None:
+    policy = DEFAULT_POLICY.with_changes({"classes": {"critical": {"weight": 70}}})
+    raw = policy.to_json().replace(b',"throttling":"on"', b',"adaptive_concurrency":true')
+    assert Policy.from_json(raw.replace(b'"weight":70', b'"weight":70,"max_yield_ms":1000')) == policy
