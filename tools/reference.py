@@ -43,6 +43,7 @@ ENVIRONMENT = {
     "HOLDFAST_PG_BINDIR": "Directory of `postgres` and `initdb`. Default: the newest installed or downloaded version.",
     "HOLDFAST_ETCD": "Path of `etcd`. Default: the installed or downloaded program.",
     "HOLDFAST_PATRONI": "Path of `patroni` for the drill `adopt-patroni`. Default: a temporary installation.",
+    "HOLDFAST_PGJDBC_JAR": "File of the JDBC driver for the drill `transaction-replay`. Default: that of Debian.",
     "HOLDFAST_COMMAND": "Name of the command in messages; set by `./holdfast`.",
     "HOLDFAST_CONFIG": "Configuration file of the cluster commands, unless `--config` or `--dir` is given.",
     "HOLDFAST_PORTS": "Port range (`first-last`) of a new local cluster. Default: below 32000, and 6432 for writes.",

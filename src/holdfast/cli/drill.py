@@ -26,12 +26,14 @@ if TYPE_CHECKING:
     from holdfast.drill.adoption.scenario import AdoptionDrill, AdoptionResult
     from holdfast.drill.backup.context import BackupDrill, BackupDrillResult, RepositoryKind
     from holdfast.drill.cdc.scenario import CdcDrill, CdcResult
+    from holdfast.drill.replay.scenario import ReplayDrill, ReplayResult
     from holdfast.drill.results.archive import ArchiveEntry
     from holdfast.drill.scenario import Drill
 
 ALL = "all"
 LOOPBACK_DRILL = "primary-crash"
 """The only drill of the catalogue that runs without network namespaces."""
+REPLAY_DRILL = "transaction-replay"
 HISTORY_FILE = "history.jsonl"
 
 
@@ -46,13 +48,14 @@ def _load_catalogue() -> dict[str, Drill]:
     return CATALOGUE
 
 
-def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill]:
+def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill | ReplayDrill]:
     """Return the drills that build their own servers."""
     from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
     from holdfast.drill.cdc.scenario import CDC_FAILOVER
+    from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
 
-    return {**ADOPTION_DRILLS, **BACKUP_DRILLS, CDC_FAILOVER.name: CDC_FAILOVER}
+    return {**ADOPTION_DRILLS, **BACKUP_DRILLS, CDC_FAILOVER.name: CDC_FAILOVER, REPLAY_DRILL: TRANSACTION_REPLAY}
 
 
 def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
@@ -116,6 +119,12 @@ def list_drills(as_json: bool) -> None:
 )
 @click.option("--offender", metavar="NAME", default=None, help="Run only this offender of unannounced-overload.")
 @click.option("--no-control", is_flag=True, help="Run only the protected trials of an overload drill.")
+@click.option(
+    "--crashes",
+    type=click.IntRange(1, 1000),
+    default=None,
+    help="Number of crashes in transaction-replay.  [default: 30]",
+)
 @click.pass_context
 def run_drill(
     ctx: click.Context,
@@ -130,19 +139,22 @@ def run_drill(
     pool_mode: PoolMode | None,
     offender: str | None,
     no_control: bool,
+    crashes: int | None,
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes."""
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
 
     if repository is not None and name not in BACKUP_DRILLS:
         raise click.UsageError(f"--repository is for the backup drills: {', '.join(BACKUP_DRILLS)}.")
+    if crashes is not None and name != REPLAY_DRILL:
+        raise click.UsageError(f"--crashes is for {REPLAY_DRILL}.")
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
     if (pool_mode or offender or no_control) and (on_loopback or directory or name not in _load_catalogue()):
         raise click.UsageError("--pool-mode, --offender and --no-control are for a single drill on simulated hosts.")
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
-        ctx.exit(_run_scenario(name, drill_args, repository or "directory"))
+        ctx.exit(_run_scenario(name, drill_args, repository or "directory", crashes))
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")
@@ -162,21 +174,24 @@ def run_drill(
     ctx.exit(0 if passed else EXIT_FAILED)
 
 
-def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryKind) -> int:
+def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryKind, crashes: int | None) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.drill.adoption.scenario import run_adoption_drill
     from holdfast.drill.backup.context import BackupDrill, run_backup_drill
     from holdfast.drill.cdc.scenario import CdcDrill, run_cdc_drill
+    from holdfast.drill.replay.scenario import DEFAULT_CRASHES, ReplayDrill, run_replay_drill
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
     scenario = _load_scenarios()[name]
-    result: AdoptionResult | BackupDrillResult | CdcResult
+    result: AdoptionResult | BackupDrillResult | CdcResult | ReplayResult
     if isinstance(scenario, BackupDrill):
         result = run_async(run_backup_drill(scenario, repository, drill_args.seed, steps, drill_args.report_dir))
     elif isinstance(scenario, CdcDrill):
         result = run_async(run_cdc_drill(steps))
+    elif isinstance(scenario, ReplayDrill):
+        result = run_async(run_replay_drill(steps, crashes or DEFAULT_CRASHES))
     else:
         result = run_async(run_adoption_drill(scenario, steps))
     for problem in result.problems:

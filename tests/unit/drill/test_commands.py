@@ -19,6 +19,7 @@ from tests.support.cli.runner import holdfast
         (("all", "--dir", "somewhere"), "requires simulated hosts"),
         (("primary-crash", "--runs", "2", "--on", "loopback"), "--runs requires simulated hosts"),
         (("primary-crash", "--runs", "0"), "--runs"),
+        (("host-loss", "--crashes", "2"), "--crashes is for transaction-replay"),
         (("flood",), "choose from primary-crash, host-loss"),
     ],
 )

@@ -78,7 +78,7 @@ async def run_cdc_drill(report: Callable[[str], None]) -> CdcResult:
     """Run the drill once on a temporary cluster. Raises `HoldfastError` if a step fails or times out."""
     async with temporary_cluster(nodes=3, progress=report, parameters={"wal_level": "logical"}) as cluster:
         await send_request(cluster, "/policy", {"capture_timeout_s": 0})  # other drills cover captures
-        await fetch(await cluster.direct_dsn(await _wait_for_primary(cluster)), "ALTER ROLE app REPLICATION")
+        await fetch(await cluster.direct_dsn(await wait_for_primary(cluster)), "ALTER ROLE app REPLICATION")
         await fetch(cluster.write_dsn, "CREATE TABLE changes (writer int, number int, PRIMARY KEY (writer, number))")
         await fetch(cluster.write_dsn, "CREATE PUBLICATION changes FOR TABLE changes")
         report("starting pg_recvlogical and a subscriber, both through the proxy")
@@ -89,11 +89,18 @@ async def run_cdc_drill(report: Callable[[str], None]) -> CdcResult:
                 raise FaultInjectionError(f"{error}. The consumers logged: {consumers.read_logs()}") from error
 
 
-async def _wait_for_primary(cluster: LocalCluster) -> str:
+async def wait_for_primary(cluster: LocalCluster) -> str:
     """Return the primary once all standbys stream from it."""
     if not await cluster.wait_until_healthy(_HEALTHY_TIMEOUT_S) or not (node := await cluster.find_serving_primary()):
         raise FaultInjectionError(f"the cluster was not healthy within {_HEALTHY_TIMEOUT_S} s")
     return node
+
+
+async def wait_for_successor(cluster: LocalCluster, primary: str) -> None:
+    async def has_successor() -> bool:
+        return await cluster.find_serving_primary() not in (None, primary)
+
+    await wait_for(has_successor, f"a successor of {primary}")
 
 
 class _Scenario:
@@ -117,7 +124,7 @@ class _Scenario:
                 (description, inject), primary = faults[fault], await self._wait_until_ready()
                 self._report(f"failover {number} of {len(_FAULTS)}: {description} {primary}")
                 await inject(primary)
-                await self._wait_for_successor(primary)
+                await wait_for_successor(self._cluster, primary)
                 self._result.failovers += 1
             await self._wait_until_ready()
         finally:
@@ -150,18 +157,12 @@ class _Scenario:
                 return is_streaming and not report.list_not_ready() and not report.gaps
             return False
 
-        await _wait_for_primary(self._cluster)
+        await wait_for_primary(self._cluster)
         try:
             await wait_for(is_ready, "the slots to be ready")
         except FaultInjectionError as error:
             raise FaultInjectionError(f"{error} ({last})") from None
-        return await _wait_for_primary(self._cluster)
-
-    async def _wait_for_successor(self, primary: str) -> None:
-        async def has_successor() -> bool:
-            return await self._cluster.find_serving_primary() not in (None, primary)
-
-        await wait_for(has_successor, f"a successor of {primary}")
+        return await wait_for_primary(self._cluster)
 
     async def _switch_over(self, primary: str) -> None:
         async def is_possible() -> bool:

@@ -1,0 +1,1 @@
+"""The drill ``transaction-replay``: unmodified clients across crashes of the primary."""
