@@ -85,7 +85,8 @@ async def pending_commit(connection: Connection, pause: Pause) -> None:
 
 
 async def autocommit_extended(connection: Connection, pause: Pause) -> None:
-    assert await fetch(connection, INSERT + " returning id", 8) == 8
+    port = await fetch(connection, INSERT + " returning inet_server_port()", 8)
+    assert port == await fetch(connection, "select inet_server_port()")
 
 
 async def autocommit_simple(connection: Connection, pause: Pause) -> None:
@@ -102,8 +103,9 @@ async def different_row(connection: Connection, pause: Pause) -> None:
 
 
 async def autocommit_different_row(connection: Connection, pause: Pause) -> None:
+    """Return a row that is too large to be delayed until the commit."""
     with pytest.raises(psycopg.errors.SerializationFailure):
-        await connection.execute("insert into orders values (101) returning inet_server_port()")
+        await connection.execute("insert into orders values (101) returning inet_server_port(), repeat('x', 9000)")
     assert await fetch(connection, "select 1") == 1
 
 

@@ -308,6 +308,30 @@ async def test_different_error_code_is_a_mismatch() -> None:
         assert harness.results == {"mismatched": 1}
 
 
+@pytest.mark.parametrize("fast", [True, False])
+@pytest.mark.parametrize("is_simple", [True, False])
+@pytest.mark.parametrize(
+    ("outcome", "row", "errors"),
+    [
+        (TransactionOutcome.ABORTED, b"y", []),
+        (TransactionOutcome.COMMITTED, b"x", []),
+        (TransactionOutcome.UNKNOWN, b"x", ["08007"]),
+    ],
+)
+async def test_write_outside_a_block_returns_the_rows_of_the_attempt_that_commits(
+    fast: bool, is_simple: bool, outcome: TransactionOutcome, row: bytes, errors: list[str]
+) -> None:
+    async with ReplayHarness(fast=fast) as harness:
+        await harness.run("select 1")
+        start, sql = len(harness.sink.written), INSERT + " returning id"
+        harness.start(sql if is_simple else extended(sql), 99)
+        harness.outcome, harness.alter_output = outcome, change_row
+        await harness.fail_over()
+        output = bytes(harness.sink.written[start:])
+        assert [output[end - 1 : end] for kind, _, end in iter_messages(output) if kind == m.DATA_ROW] == [row]
+        assert sqlstates(output) == errors
+
+
 async def test_commit_sent_while_held_waits_for_the_comparison() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT, "select 1")

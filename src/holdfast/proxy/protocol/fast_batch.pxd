@@ -60,7 +60,7 @@ cdef class FastBatch:
     cdef public bytes tag
     cdef public object token
     cdef public bytes token_row
-    cdef bytes _withheld
+    cdef public bytes withheld
     cdef bytes _request_states
     cdef bytes _parsed_name
     cdef bytes _parsed_sql

@@ -152,7 +152,6 @@ class FastBatch:
         "_plain_sql",
         "_request_index",
         "_request_states",
-        "_withheld",
         "bind_end",
         "bind_start",
         "data",
@@ -170,6 +169,7 @@ class FastBatch:
         "tag",
         "token",
         "token_row",
+        "withheld",
     )
 
     def __init__(self) -> None:
@@ -201,7 +201,7 @@ class FastBatch:
         self._request_states = b""
         self._request_index = 0
         self._forwarded: list[bytes] = []
-        self._partial_message = self._withheld = b""
+        self._partial_message = self.withheld = b""
         self.tag = b""
         """The last command tag; only `SELECT` for one that begins so, or for a suspended portal."""
         self.token: CommitToken | None = None
@@ -326,7 +326,7 @@ class FastBatch:
     def reset(self) -> None:
         self.data = b""
         if self.token is not None:
-            self.token, self.token_row, self._withheld = None, b"", b""
+            self.token, self.token_row, self.withheld = None, b"", b""
         if self._forwarded:
             self._forwarded = []
         self._partial_message = b""
@@ -362,7 +362,7 @@ class FastBatch:
                 if step == _READY:
                     if not self._handle_ready(data, position, size):
                         return None
-                    return data if self.token is None else out + data[begin:position] + self._withheld + data[position:]
+                    return data if self.token is None else out + data[begin:position] + self.withheld + data[position:]
                 if step >= _COMPLETE:
                     if headers.has_prefix_at(data, _SELECT, position + _HEADER_BYTES):
                         self.tag = _SELECT
@@ -381,7 +381,7 @@ class FastBatch:
     def _take_dropped(self, state: int, kind: int, data: bytes, start: int, end: int) -> bool:
         """Keep what is needed of a message that is not forwarded now; return False if it is unexpected."""
         if state == _WITHHELD_STATE:
-            self._withheld = data[start:end]
+            self.withheld = data[start:end]
         elif kind in (_DATA_ROW, _FUNCTION_RESULT):
             self.token_row = data[start + _HEADER_BYTES : end]
         return kind != _READY_FOR_QUERY or data[end - 1] == _IN_TRANSACTION

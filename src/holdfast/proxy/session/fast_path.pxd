@@ -62,6 +62,7 @@ cdef class FastPath(QueuedSession):
     cdef public FastBatch fast_batch
     cdef public bytes retryable_batch
     cdef public TransactionRecord record
+    cdef public bytes delayed_output
     cdef public PoolWaiter _waiter
     cdef public PoolWaiter _reusable_waiter
     cdef public object _admission_future
@@ -87,6 +88,8 @@ cdef class FastPath(QueuedSession):
     cpdef bint resume_after_admission(self) except -1
 
     cpdef record_for_replay(self, bytes data)
+
+    cpdef bytes delay_output(self, bytes data, bint is_committing)
 
     cdef bint _needs_general_path(self) except -1
 

@@ -21,6 +21,7 @@ from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequire
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import hold_in_pool_queue, release_hold
 from holdfast.proxy.net import syscalls
+from holdfast.proxy.net.limits import DELAYED_BYTES_MAX
 from holdfast.proxy.net.reactor import Socket
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import PoolWaiter, QueuedSession
@@ -97,7 +98,7 @@ class FastPath(QueuedSession):
         *("activity", "catalog", "client", "client_parser", "endpoint", "fast_batch", "is_client_backlogged"),
         *("is_fast_path_allowed", "login", "permit", "permit_version", "phase", "pool_handle", "read_router"),
         *("rejection", "replies", "requests", "retryable_batch", "sent_s", "server", "socket", "state"),
-        *("record", "statement_started_ms"),
+        *("delayed_output", "record", "statement_started_ms"),
     )
 
     def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
@@ -134,6 +135,8 @@ class FastPath(QueuedSession):
         """General path: a batch that was sent on its own, until the client receives any of its response."""
         self.record: TransactionRecord | None = None
         """The open transaction, if the policy enables replay for the session."""
+        self.delayed_output = b""
+        """The result of a write outside a transaction block, until its commit ends (see `delay_output`)."""
         self.is_client_backlogged = False
         self.is_fast_path_allowed = True
         self.statement_started_ms = 0.0  # monotonic start of the last statement inside a transaction
@@ -271,6 +274,8 @@ class FastPath(QueuedSession):
                 elif not self._record_batch(self.server, response, now_s):
                     response = None
             if response is not None:
+                if self.record is not None or self.delayed_output:
+                    response = self.delay_output(response, len(batch.withheld) > 0 and not batch.is_done)
                 if response:
                     if self.socket is not None:
                         self.socket.write(response)
@@ -494,6 +499,16 @@ class FastPath(QueuedSession):
         is_first = self.record is not None and self.record.add_request(data, self.replies.queue.status == _IDLE)
         if is_first and self.state.previous_prepared:
             self.state.previous_prepared.clear()
+
+    def delay_output(self, data: bytes, is_committing: bool) -> bytes:
+        """Return the output to send now. ``is_committing`` tells whether a statement's completion is withheld.
+
+        Rows that the client has not received need not match in a replay, so they may hold generated values.
+        """
+        data, self.delayed_output = self.delayed_output + data, b""
+        if is_committing and self.record is not None and self.record.requests and len(data) <= DELAYED_BYTES_MAX:
+            data, self.delayed_output = b"", data
+        return data
 
     def _acquire_server_fast(self, pool_handle: PoolHandle, now_s: float) -> ServerConnection | None:
         """Acquire an idle connection that needs no state replay and no ParameterStatus for the client."""

@@ -998,10 +998,6 @@ class Session(FastPath):
     def _track_response(self, data: bytes) -> None:
         replies, is_pending = self.replies, self.response_queue.head is not None
         out = replies.feed(data)
-        if self.record is not None and replies.became_idle:
-            self.record.clear()
-        elif self.record is not None and out and is_pending:
-            self.record.add_response(out, self.sent_s, time.monotonic())
         if out:
             if self.retryable_batch:
                 record_response(self, out)
@@ -1009,6 +1005,11 @@ class Session(FastPath):
                 out = self._retry.filter_response(out)
                 if self._retry.is_finished:
                     self._retry = None
+        out = self.delay_output(out, bool(replies.withheld))
+        if self.record is not None and replies.became_idle:
+            self.record.clear()
+        elif self.record is not None and out and is_pending:
+            self.record.add_response(out, self.sent_s, time.monotonic())
         is_deferred = (
             replies.became_idle and replies.abandon_reason is None and self._state_check.begin(out, self.terminate)
         )
@@ -1125,6 +1126,7 @@ class Session(FastPath):
     def _announce_loss(
         self, server: ServerConnection, reason: str, loss: ConnectionLoss, idle_in_transaction: bool
     ) -> None:
+        self.client.write(self.delay_output(b"", False))
         self.state.on_connection_lost()
         self.endpoint.record_server_loss(
             self.client.build_identity(self.login),
@@ -1164,6 +1166,7 @@ class Session(FastPath):
         outcome = await self.endpoint.commit_tracker.resolve_outcome(loss.token, timeout_ms)
 
         def announce() -> None:
+            self.client.write(self.delay_output(b"", False))
             self._is_discarding = send_outcome(self, server, reason, loss, outcome, success_response)
 
         self._end_wait()
