@@ -479,7 +479,7 @@ async def test_failure_during_the_replay_reports_the_first_loss(pooling: str) ->
         assert (harness.results, harness.new_backends) == ({"abandoned": 1}, [])
 
 
-async def test_replayed_commit_that_is_lost_again_is_resolved_anew() -> None:
+async def test_replayed_commit_that_is_lost_again_is_resolved_again() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT)
         harness.start("commit")
