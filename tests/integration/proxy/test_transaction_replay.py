@@ -141,7 +141,7 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
     await until(lambda: pair.n2.query("select to_regclass('counter') is not null", "app") == [(True,)])
     await asyncio.to_thread(pair.n2.promote)  # so that it receives none of the commits
     await asyncio.to_thread(pair.n1.set_standby_names, "absent")
-    is_lost, paused = asyncio.Event(), []
+    is_lost, paused = asyncio.Event(), list[None]()
 
     async def pause() -> None:
         paused.append(None)

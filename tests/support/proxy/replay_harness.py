@@ -53,7 +53,7 @@ class ReplayHarness(SessionHarness):
         self.alter_output: Callable[[bytes], bytes] = lambda data: data
         """Applied to the output of the servers."""
         self.endpoint.commit_tracker.resolve_outcome = self._resolve  # type: ignore[method-assign,assignment]
-        self.endpoint.commit_verifier.choose_requirement = lambda *arguments: None  # type: ignore[method-assign,assignment]
+        self.endpoint.commit_verifier.choose_requirement = lambda *arguments: None  # type: ignore[method-assign]
         self.endpoint.routing.policy = Policy(transaction_replay=entries)
         self.set_epoch(1)
         apply_replay_policy(self.session)
