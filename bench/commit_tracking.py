@@ -1,12 +1,12 @@
 """Benchmark of the cost and correctness of commit tracking.
 
-    python bench/commit_tracking.py [--rounds 5] [--seconds 5] [--clients 8] [--output FILE]
-    python bench/commit_tracking.py --crashes 200 [--clients 8] [--output FILE]
+    python bench/commit_tracking.py [--cases PATTERN] [--rounds 10] [--seconds 0.5] [--clients 16] [--output FILE]
+    python bench/commit_tracking.py --crashes 200 [--clients 16] [--output FILE]
 
-Creates a temporary cluster. The first form measures write throughput through the proxy with commit_tracking off and on,
-in alternating order, for three kinds of transaction: an explicit block ("block"), INSERT ... RETURNING ("row") and a
-single INSERT ("plain"). The second form repeatedly kills the primary under load and compares the outcome reported to
-each client with the final data. It exits with status 1 if any outcome is wrong or unknown.
+Creates a temporary cluster. The first form runs pgbench through the compiled proxy, and switches commit_tracking off
+and on while it runs. It reports the ratios of throughput and of the proxy's CPU time per transaction, as the mean over
+the rounds with its 95 % confidence interval. The second form repeatedly kills the primary under load and compares the
+outcome reported to each client with the final data. It exits with status 1 if any outcome is wrong or unknown.
 """
 
 from __future__ import annotations
@@ -14,13 +14,20 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import re
+import signal
 import statistics
 import sys
+import tempfile
 import time
+from bisect import bisect
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import psycopg
+from pgbench import Pgbench
+from poolers import Pooler, PoolerEnvironment, PoolerLauncher, copy_sources
+from results import COMPILED
 from rich.console import Console
 from rich.table import Table
 
@@ -28,11 +35,23 @@ from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 from holdfast.model.cluster_state import EpochPhase
-from holdfast.postgres.session import ClosableConnection
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.startup import temporary_cluster
 
-WRITE_MODES = ("block", "row", "plain")
+SCALE = 10
+SCRIPTS = {
+    "insert": "INSERT INTO pgbench_history (aid, delta) VALUES (:aid, 1);",
+    "read-block": "BEGIN;\nSELECT count(*) FROM pgbench_accounts WHERE aid = :aid;\nCOMMIT;",
+}
+"""Scripts in addition to those that are built into pgbench."""
+POOL_MODES = ("session", "transaction")
+CASES = (
+    *(f"tpcb-like/{mode}/{pool}" for pool in POOL_MODES for mode in ("simple", "extended", "prepared")),
+    *(f"{script}/{mode}/transaction" for script in ("select-only", *SCRIPTS) for mode in ("simple", "prepared")),
+)
+WARM_UP_S = 1.0
+SETTLE_S = 0.1
+"""Time for the proxies to apply a new policy, and for the agents to finish their own reaction to it."""
 HEALTHY_TIMEOUT_S = 300.0
 
 
@@ -52,64 +71,95 @@ async def set_commit_tracking(cluster: LocalCluster, on: bool) -> None:
         await asyncio.sleep(0.02)
 
 
-async def run_transaction(connection: psycopg.AsyncConnection, mode: str, number: int) -> None:
-    """Run one transaction that inserts one row."""
-    if mode == "row":
-        await connection.execute("INSERT INTO tracked (n) VALUES (%s) RETURNING n", (number,))
-        return
-    if mode == "plain":
-        await connection.execute("INSERT INTO tracked (n) VALUES (1)")
-        return
-    await connection.execute("BEGIN")
-    await connection.execute("INSERT INTO tracked (n) VALUES (1)")
-    await connection.execute("COMMIT")
+@dataclass(frozen=True, slots=True)
+class Interval:
+    """A period with one setting, in Unix time, and the CPU time that the proxy used in it."""
+
+    is_tracked: bool
+    start_s: float
+    end_s: float
+    cpu_s: float
 
 
-async def measure_throughput(connections: list[ClosableConnection], mode: str, seconds: float) -> float:
-    """Return transactions per second."""
-    done, until = 0, time.monotonic() + seconds
+async def alternate(cluster: LocalCluster, proxy: Pooler, rounds: int, seconds: float) -> list[Interval]:
+    """Switch tracking in the order off, on, on, off and so on, which cancels a steady drift."""
+    intervals: list[Interval] = []
+    for number in range(2 * rounds):
+        is_tracked = number % 4 in (1, 2)
+        if not intervals or intervals[-1].is_tracked is not is_tracked:
+            await set_commit_tracking(cluster, is_tracked)
+            await asyncio.sleep(SETTLE_S)
+        start_s, cpu_s = time.time(), proxy.main_thread_cpu_s()
+        await asyncio.sleep(seconds)
+        intervals.append(Interval(is_tracked, start_s, time.time(), proxy.main_thread_cpu_s() - cpu_s))
+    return intervals
 
-    async def client(connection: psycopg.AsyncConnection) -> None:
-        nonlocal done
-        while time.monotonic() < until:
-            await run_transaction(connection, mode, done)
-            done += 1
 
-    started = time.monotonic()
-    await asyncio.gather(*(client(connection) for connection in connections))
-    return done / (time.monotonic() - started)
-
-
-async def measure(cluster: LocalCluster, rounds: int, seconds: float, clients: int, console: Console) -> dict[str, Any]:
-    connections = [
-        await ClosableConnection.connect(cluster.write_dsn, autocommit=True, prepare_threshold=None)
-        for _ in range(clients)
-    ]
+async def measure_case(
+    cluster: LocalCluster, proxy: Pooler, case: str, scratch: Path, arguments: argparse.Namespace
+) -> dict[str, Any]:
+    script, mode, _ = case.split("/")
+    options = ["-n", "-M", mode, "-c", str(arguments.clients), "-T", "86400", "-l", f"--log-prefix={scratch}/log"]
+    if script in SCRIPTS:
+        (scratch / "script").write_text(f"\\set aid random(1, {SCALE * 100_000})\n{SCRIPTS[script]}\n")
+    options += ["-f", str(scratch / "script")] if script in SCRIPTS else ["-b", script]
+    pgbench = Pgbench(cluster)
+    process = await asyncio.create_subprocess_exec(
+        *pgbench.command(proxy.port, *options), env=pgbench.environment(), stdout=asyncio.subprocess.DEVNULL
+    )
     try:
-        await connections[0].execute("CREATE TABLE tracked (n int)")
-        results: dict[str, dict[str, list[float]]] = {mode: {"off": [], "on": []} for mode in WRITE_MODES}
-        for number in range(rounds):
-            for mode in WRITE_MODES:
-                for on in (False, True) if number % 2 == 0 else (True, False):
-                    await set_commit_tracking(cluster, on)
-                    await measure_throughput(connections, mode, 0.3)
-                    tps = await measure_throughput(connections, mode, seconds)
-                    results[mode]["on" if on else "off"].append(tps)
-            console.print(f"round {number + 1} of {rounds}", style="dim")
+        await asyncio.sleep(WARM_UP_S)
+        intervals = await alternate(cluster, proxy, arguments.rounds, arguments.seconds)
     finally:
-        for connection in connections:
-            await connection.close()
-    return {mode: _compare_tps(runs["off"], runs["on"]) for mode, runs in results.items()}
+        process.send_signal(signal.SIGALRM)  # ends the run as -T does, so that the log is complete
+        if await process.wait():
+            raise SystemExit(f"pgbench failed in {case}")
+    log = scratch / f"log.{process.pid}"
+    ends_s = sorted(int(fields[4]) + int(fields[5]) / 1e6 for fields in map(str.split, log.read_text().splitlines()))
+    log.unlink()
+    return compare_intervals(intervals, ends_s)
 
 
-def _compare_tps(off: list[float], on: list[float]) -> dict[str, Any]:
-    ratios = [b / a for a, b in zip(off, on, strict=True)]
+def compare_intervals(intervals: list[Interval], ends_s: list[float]) -> dict[str, Any]:
+    """Summarize the intervals, given the sorted times at which transactions ended."""
+    tps: dict[bool, list[float]] = {False: [], True: []}
+    cpu_us: dict[bool, list[float]] = {False: [], True: []}
+    for interval in intervals:
+        count = max(1, bisect(ends_s, interval.end_s) - bisect(ends_s, interval.start_s))
+        tps[interval.is_tracked].append(count / (interval.end_s - interval.start_s))
+        cpu_us[interval.is_tracked].append(interval.cpu_s * 1e6 / count)
     return {
-        "off_tps": round(statistics.median(off), 1),
-        "on_tps": round(statistics.median(on), 1),
-        "ratio": round(statistics.median(ratios), 3),
-        "ratios": [round(ratio, 3) for ratio in ratios],
+        "off_tps": round(statistics.mean(tps[False])),
+        "tps_ratio": format_ratio(tps[False], tps[True]),
+        "off_cpu_us": round(statistics.mean(cpu_us[False])),
+        "cpu_ratio": format_ratio(cpu_us[False], cpu_us[True]),
     }
+
+
+def format_ratio(off: list[float], on: list[float]) -> str:
+    differences = [(b - a) / statistics.mean(off) for a, b in zip(off, on, strict=True)]
+    margin = 2 * statistics.stdev(differences) / len(differences) ** 0.5
+    return f"{1 + statistics.mean(differences):.2f} ± {margin:.2f}"
+
+
+async def measure(cluster: LocalCluster, arguments: argparse.Namespace, console: Console) -> dict[str, Any]:
+    results = {}
+    with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as directory:
+        scratch = Path(directory)
+        sources = copy_sources(COMPILED, scratch)
+        if sources is None:
+            raise SystemExit("could not compile the proxy")
+        sizes = arguments.clients, arguments.clients, 10 * arguments.clients
+        launcher = PoolerLauncher(PoolerEnvironment(cluster, 0, scratch, None, *sizes), {}, {COMPILED: sources})
+        try:
+            proxies = {pool: await asyncio.to_thread(launcher.start, COMPILED, pool) for pool in POOL_MODES}
+            await asyncio.to_thread(Pgbench(cluster).run, cluster.file.ports.write, "-i", "-q", "-s", str(SCALE))
+            for case in (case for case in CASES if re.search(arguments.cases, case)):
+                results[case] = await measure_case(cluster, proxies[case.split("/")[2]], case, scratch, arguments)
+                console.print(case, *results[case].values(), style="dim")
+        finally:
+            launcher.stop()
+    return results
 
 
 async def crash_primary(cluster: LocalCluster, checker: CommitOutcomeChecker) -> None:
@@ -166,10 +216,9 @@ async def run_crashes(
 
 
 def _print_throughput(results: dict[str, Any], console: Console) -> None:
-    table = Table("transaction", "off, tps", "on, tps", "on/off", "per round")
-    for mode, figures in results.items():
-        rounds = " ".join(f"{ratio:.2f}" for ratio in figures["ratios"])
-        table.add_row(mode, str(figures["off_tps"]), str(figures["on_tps"]), str(figures["ratio"]), rounds)
+    table = Table("case", "off, tps", "on/off", "off, CPU µs", "on/off")
+    for case, figures in results.items():
+        table.add_row(case, *map(str, figures.values()))
     console.print(table)
 
 
@@ -187,21 +236,22 @@ async def run(arguments: argparse.Namespace, console: Console) -> dict[str, Any]
             results = await run_crashes(cluster, arguments.crashes, arguments.clients, arguments.limit, console)
             _print_crashes(results, console)
         else:
-            results = await measure(cluster, arguments.rounds, arguments.seconds, arguments.clients, console)
+            results = await measure(cluster, arguments, console)
             _print_throughput(results, console)
     return results
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each measurement")
-    parser.add_argument("--clients", type=int, default=8)
+    parser.add_argument("--cases", default="", help="regular expression for SCRIPT/PROTOCOL/POOL_MODE")
+    parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--seconds", type=float, default=0.5, help="duration of each measurement")
+    parser.add_argument("--clients", type=int, default=16)
     parser.add_argument("--crashes", type=int, default=0, help="number of crashes; selects the second form")
     parser.add_argument("--limit", type=float, default=86_400.0, help="stop crashing after this many seconds")
     parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     arguments = parser.parse_args()
-    console = Console(stderr=True)
+    console = Console(stderr=True, width=120)
     results = asyncio.run(run(arguments, console))
     if arguments.output is not None:
         arguments.output.write_text(json.dumps(results, indent=2) + "\n")
