@@ -27,6 +27,8 @@ MODULES = (
     "holdfast/admission/limiter",
     "holdfast/admission/linked_list",
     "holdfast/proxy/protocol/activity",
+    "holdfast/proxy/protocol/commit_tracking",
+    "holdfast/proxy/endpoint/token_source",
     "holdfast/proxy/protocol/fast_batch",
     "holdfast/proxy/protocol/state_base",
     "holdfast/proxy/protocol/transaction_record",

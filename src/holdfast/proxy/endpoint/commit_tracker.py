@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import secrets
-from typing import Final
 
 import aiohttp
 import structlog
@@ -25,38 +23,26 @@ from holdfast.model.commit_token import (
     serialize_token_queries,
 )
 from holdfast.model.errors import StoredStateError
-from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import TransactionOutcome
-from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.endpoint.token_source import TokenSource
 from holdfast.proxy.protocol.response_queue import CommitToken
-from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
-_TRACKED_EPOCHS_MAX: Final = 16
-"""Number of recent epochs whose latest token LSN is kept."""
-
-_LSN_LENGTH: Final = (8).to_bytes(4, "big")
-
 _PendingLookups = dict[str, tuple[TokenQuery, asyncio.Future[TransactionOutcome]]]
 
 
-class CommitTracker(OptionalFeature):
+class CommitTracker(TokenSource):
     """Commit tokens and pending outcome lookups of one endpoint. The policy enables the feature."""
 
     def __init__(self, routing: Routing) -> None:
         super().__init__()
         self.routing = routing
-        self.commits = 0
-        """Number of tokens that a server reported as written to the WAL."""
         self.resolved_committed = 0
         self.resolved_aborted = 0
-        self._token_prefix = secrets.token_hex(8)
-        self._token_counter = itertools.count()
-        self._lsn_by_epoch: dict[int, Lsn] = {}
         self._pending_lookups: _PendingLookups = {}
         self._lookup_task: asyncio.Task[None] | None = None
         self._http_session: aiohttp.ClientSession | None = None
@@ -64,26 +50,6 @@ class CommitTracker(OptionalFeature):
     def apply_policy(self) -> None:
         """Enable tracking if the policy asks for it and the proxy has the credential with which to resolve tokens."""
         self.is_enabled = self.routing.policy.commit_tracking and bool(self.routing.agent_token.headers)
-
-    def create_token(self, server: ServerConnection) -> CommitToken:
-        epoch = server.target.epoch
-        after_lsn = max(self._lsn_by_epoch.get(epoch, Lsn(0)), server.checked_lsn)
-        text = f"{self._token_prefix}-{next(self._token_counter)}-{server.process_id}"  # see `TokenQuery`
-        return CommitToken(text, epoch, after_lsn, server.process_id)
-
-    def record_token_row(self, epoch: int, row: bytes) -> None:
-        """Record the LSN of a written token, which is a lower bound for later tokens of the epoch.
-
-        ``row`` is the body of a DataRow or FunctionCallResponse, with the LSN in binary format or with NULL.
-        """
-        if row[-12:-8] != _LSN_LENGTH:
-            return
-        lsn = Lsn(int.from_bytes(row[-8:], "big"))
-        self.commits += 1
-        if lsn > self._lsn_by_epoch.get(epoch, Lsn(0)):
-            self._lsn_by_epoch[epoch] = lsn
-            while len(self._lsn_by_epoch) > _TRACKED_EPOCHS_MAX:
-                del self._lsn_by_epoch[min(self._lsn_by_epoch)]
 
     async def resolve_outcome(self, token: CommitToken, timeout_ms: int) -> TransactionOutcome:
         """Return COMMITTED or ABORTED, or UNKNOWN if the WAL is no longer available or the timeout expires."""

@@ -53,6 +53,7 @@ _COMMITS: Final = frozenset(
     for noise_word in ("", "work", "transaction")
     for chain in ("", "and no chain")
 )
+FLUSH: Final = (m.message(m.FLUSH), None)
 _COMMIT_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
 
 
@@ -120,11 +121,13 @@ def _has_inner_semicolon(text: bytes) -> bool:
 
 def classify_writes(text: bytes | None, tag: bytes) -> Writes:
     """Return the evidence of a write that a statement and its command tag, with the final zero byte, provide."""
-    if tag.startswith(_WRITE_TAGS) and not tag.endswith(b" 0\0") and text and not _has_inner_semicolon(text):
-        return Writes.CERTAIN
     if text is None or len(text) > TEXT_BYTES_MAX:
         return Writes.POSSIBLE
-    return _classify_writes_cached(text, b"SELECT" if tag.startswith(b"SELECT") else tag)
+    if tag.startswith(b"SELECT"):
+        return _classify_writes_cached(text.translate(None, b"0123456789"), b"SELECT")  # more cache hits
+    if tag.startswith(_WRITE_TAGS):
+        return Writes.POSSIBLE if tag.endswith(b" 0\0") or _has_inner_semicolon(text) else Writes.CERTAIN
+    return _classify_writes_cached(text, tag)
 
 
 @lru_cache(maxsize=512)
@@ -140,8 +143,10 @@ def _classify_writes_cached(text: bytes, tag: bytes) -> Writes:
 
 def has_parameters(text: bytes) -> bool:
     """Return whether a simple query contains `$n`, which would fail differently in the extended protocol."""
-    return _PARAMETER.search(text) is not None and any(
-        _has_parameter(statement) for statement in split_statements(text)
+    return (
+        b"$" in text
+        and _PARAMETER.search(text) is not None
+        and any(_has_parameter(statement) for statement in split_statements(text))
     )
 
 
@@ -161,17 +166,20 @@ def count_token_arguments(server_version: bytes | None) -> int:
 
 
 def build_token_call(content: bytes, argument_count: int) -> OutgoingMessages:
-    """Build the FunctionCall that writes the commit token. It would assign an XID to a transaction that has none."""
-    start, end = _build_call_parts(argument_count)
-    call = m.message(m.FUNCTION_CALL, start + len(content).to_bytes(4, "big") + content + end)
+    """Build the FunctionCall, in binary format, that writes the commit token. It assigns an XID if there is none."""
+    arguments = (b"\1", b"holdfast", content, b"\0")[:argument_count]  # transactional, prefix, content, flush
+    header = _EMIT_MESSAGE_OID.to_bytes(4, "big") + b"\0\1\0\1" + argument_count.to_bytes(2, "big")
+    call = m.message(m.FUNCTION_CALL, header + b"".join(map(encode_value, arguments)) + b"\0\1")
     return [(call, _hidden(ResponseState.CALL, is_token_statement=True))]
 
 
-@lru_cache(maxsize=2)
-def _build_call_parts(argument_count: int) -> tuple[bytes, bytes]:
-    """Return what precedes and what follows the content in a binary call with (true, 'holdfast', content[, false])."""
-    header = _EMIT_MESSAGE_OID.to_bytes(4, "big") + b"\0\1\0\1" + argument_count.to_bytes(2, "big")
-    return header + b"\0\0\0\1\1" + b"\0\0\0\x08holdfast", b"\0\0\0\1\0" * (argument_count - 3) + b"\0\1"
+def encode_value(value: bytes) -> bytes:
+    """Return a parameter or argument as it appears in a Bind or FunctionCall."""
+    return len(value).to_bytes(4, "big") + value
+
+
+def build_hidden_sync() -> tuple[bytes, PendingResponse]:
+    return m.SYNC_MESSAGE, _hidden(ResponseState.SYNC)
 
 
 def build_token_messages(content: bytes) -> OutgoingMessages:
@@ -180,7 +188,7 @@ def build_token_messages(content: bytes) -> OutgoingMessages:
     The statement is prepared each time, because an application function may have run DEALLOCATE ALL, and a missing
     statement would abort the transaction.
     """
-    value = len(content).to_bytes(4, "big") + content
+    value = encode_value(content)
     bind = m.message(m.BIND, (_TOKEN_STATEMENT + b"\0") * 2 + b"\0\0" + b"\0\1" + value + b"\0\1\0\1")
     return [
         *_build_prepare(_TOKEN_STATEMENT, EMIT_TOKEN_SQL, b"\0\1" + _TEXT_OID, is_token_statement=True),
@@ -257,19 +265,19 @@ def build_committed_response(pending: Sequence[PendingResponse], withheld: bytes
         if response.is_hidden:
             continue
         is_commit = response.sql is not None and classify_statement(response.sql) is StatementKind.COMMIT
-        match response.state:
-            case ResponseState.PARSE:
-                out.append(m.message(m.PARSE_COMPLETE))
-            case ResponseState.BIND:
-                out.append(m.message(m.BIND_COMPLETE))
-            case ResponseState.DESCRIBE if response.is_converted_query is False and response.body == b"P":
-                out.append(m.message(m.NO_DATA))
-            case ResponseState.EXECUTE if is_commit:
-                out.append(_COMMIT_COMPLETE)
-            case ResponseState.QUERY if is_commit:
-                out += [*([] if response.completed_count else [_COMMIT_COMPLETE]), m.ready_for_query(m.IDLE)]
-            case ResponseState.SYNC:
-                out.append(m.ready_for_query(m.IDLE))
-            case _:
-                return None
+        state = response.state
+        if state is ResponseState.PARSE:
+            out.append(m.message(m.PARSE_COMPLETE))
+        elif state is ResponseState.BIND:
+            out.append(m.message(m.BIND_COMPLETE))
+        elif state is ResponseState.DESCRIBE and not response.is_converted_query and response.body == b"P":
+            out.append(m.message(m.NO_DATA))
+        elif state is ResponseState.EXECUTE and is_commit:
+            out.append(_COMMIT_COMPLETE)
+        elif state is ResponseState.QUERY and is_commit:
+            out += [*([] if response.completed_count else [_COMMIT_COMPLETE]), m.ready_for_query(m.IDLE)]
+        elif state is ResponseState.SYNC:
+            out.append(m.ready_for_query(m.IDLE))
+        else:
+            return None
     return b"".join(out)

@@ -26,6 +26,11 @@ cdef int _SUSPENDED
 cdef int _FUNCTION_RESULT
 cdef int _READY_FOR_QUERY
 cdef int _WITHHELD_STATE
+cdef int _EXECUTE_STATE
+cdef bytes _WITHHELD_ONLY
+cdef bytes _SYNC_ONLY
+cdef object _WRITE
+cdef object _COMMIT
 cdef int _SPACE
 cdef bytes _NO_COMMIT_INITIALS
 cdef bytes _NO_WRITE_INITIALS
@@ -39,6 +44,24 @@ cdef int _PORTAL
 
 @cython.locals(lowered=bytes)
 cpdef bint is_plain(bytes text) except -1
+
+
+@cython.final
+cdef class _Template:
+    cdef bytes _data
+    cdef Py_ssize_t _message_start
+    cdef Py_ssize_t _start
+    cdef Py_ssize_t _end
+    cdef bytes states
+
+    cdef bytes fill(self, bytes value)
+
+
+cdef dict _TOKEN_CALLS
+cdef _Template _TOKEN_BEFORE_QUERY
+cdef _Template _TOKEN_BEFORE_EXECUTE
+cdef _Template _TOKEN_AFTER_WRITE
+cdef _Template _CONVERTED_QUERY
 
 
 @cython.final
@@ -58,7 +81,7 @@ cdef class FastBatch:
     cdef public bytes shared_name
     cdef public bytes sql
     cdef public bytes tag
-    cdef public object token
+    cdef public tuple token
     cdef public bytes token_row
     cdef public bytes withheld
     cdef bytes _request_states
@@ -81,6 +104,14 @@ cdef class FastBatch:
 
     @cython.locals(text=bytes, position=Py_ssize_t, excluded=bytes)
     cpdef bint may_commit(self, bint is_idle) except -1
+
+    cdef bytes get_text(self)
+
+    @cython.locals(text=bytes)
+    cdef bint needs_token(self, bint is_idle, bint has_written) except -1
+
+    @cython.locals(states=bytes, value=bytes, template=_Template, tail=bytes, position=Py_ssize_t)
+    cdef bytes add_token(self, bytes data, bytes content, bint is_idle, int call_argument_count)
 
     cpdef reset(self)
 

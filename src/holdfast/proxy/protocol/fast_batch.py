@@ -15,9 +15,20 @@ from typing import Final
 from holdfast.pgwire import headers
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
-from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
+from holdfast.proxy.protocol.commit_tracking import (
+    FLUSH,
+    OutgoingMessages,
+    StatementKind,
+    build_extended_query,
+    build_hidden_sync,
+    build_token_call,
+    build_token_messages,
+    classify_statement,
+    encode_value,
+    has_parameters,
+)
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
-from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse
+from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.sql.session_effects import PLAIN_TAGS, mentions_execute, mentions_temp
 
 BATCH_BYTES_MAX: Final = 16 * 1024
@@ -117,6 +128,11 @@ _SIMPLE = bytes((_STATES[m.QUERY] >> 8,))
 _SELECT = b"SELECT"
 """The most frequent of `PLAIN_TAGS`."""
 _WITHHELD_STATE = _STATES[_WITHHELD_EXECUTE]
+_EXECUTE_STATE = _STATES[m.EXECUTE]
+_WITHHELD_ONLY = bytes((_WITHHELD_STATE >> 8,))
+_SYNC_ONLY = bytes((_STATES[m.SYNC] >> 8,))
+_WRITE = StatementKind.WRITE
+_COMMIT = StatementKind.COMMIT
 _SPACE = ord(" ")
 _NO_COMMIT_INITIALS = bytes(chr(byte).lower() in "abdfghijklmnopqrstuvwxyz" for byte in range(256))
 _NO_WRITE_INITIALS = bytes(chr(byte).lower() in "abcefghjklnopqrstvxyz" for byte in range(256))
@@ -138,6 +154,37 @@ def is_plain(text: bytes) -> bool:
 
 
 _is_plain_cached = lru_cache(maxsize=512)(is_plain)
+
+
+class _Template:
+    """Injected messages with one variable part, and the states in which their responses are scanned."""
+
+    def __init__(self, messages: OutgoingMessages, placeholder: bytes) -> None:
+        parts = [message for message, _ in messages]
+        self._data = b"".join(parts)
+        self._message_start = self._data.index(next(part for part in parts if placeholder in part))
+        self._start = self._data.index(placeholder)
+        self._end = self._start + len(placeholder)
+        self.states = bytes(_get_state(message[0], response) >> 8 for message, response in messages if response)
+
+    def fill(self, value: bytes) -> bytes:
+        return headers.replace_name(self._data, self._message_start, self._start, self._end, value)
+
+
+def _get_state(kind: int, response: PendingResponse) -> int:
+    """Return the `_STATES` value for an injected request."""
+    if response.is_hidden:
+        return _STATES[_HIDDEN + kind]
+    return _STATES[_WITHHELD_EXECUTE if response.is_withheld else _CONVERTED_DESCRIBE]
+
+
+_BLANK: Final = b"<blank>"
+_BLANK_VALUE: Final = encode_value(_BLANK)
+_TOKEN_CALLS = {count: _Template(build_token_call(_BLANK, count), _BLANK_VALUE) for count in (3, 4)}
+_TOKEN_BEFORE_QUERY = _Template([*build_token_messages(_BLANK), build_hidden_sync()], _BLANK_VALUE)
+_TOKEN_BEFORE_EXECUTE = _Template(build_token_messages(_BLANK), _BLANK_VALUE)
+_TOKEN_AFTER_WRITE = _Template([FLUSH, *build_token_messages(_BLANK)], _BLANK_VALUE)
+_CONVERTED_QUERY = _Template(build_extended_query(_BLANK), _BLANK)
 
 
 class FastBatch:
@@ -204,7 +251,8 @@ class FastBatch:
         self._partial_message = self.withheld = b""
         self.tag = b""
         """The last command tag; only `SELECT` for one that begins so, or for a suspended portal."""
-        self.token: CommitToken | None = None
+        self.token: tuple[bytes, int, int] | None = None
+        """The `IssuedToken` that was sent with the batch."""
         self.token_row = b""
         """As in `ResponseTracker`."""
 
@@ -289,15 +337,14 @@ class FastBatch:
 
     @property
     def text(self) -> bytes:
+        return self.get_text()
+
+    def get_text(self) -> bytes:
         return self.data[_HEADER_BYTES:-1] if self.is_simple else self.sql
 
     @property
     def is_response_unsent(self) -> bool:
         return self._request_index == 0 and not self._forwarded
-
-    @property
-    def has_execute(self) -> bool:
-        return self.is_simple or self._request_states[-2] << 8 == _STATES[m.EXECUTE]
 
     def may_commit(self, is_idle: bool) -> bool:
         """Return False for most statements that need no commit token, judging by their first letter."""
@@ -307,21 +354,37 @@ class FastBatch:
         excluded = _NO_WRITE_INITIALS if is_idle else _NO_COMMIT_INITIALS
         return position < len(text) and not excluded[text[position]]
 
-    def inject(self, data: bytes, index: int, messages: OutgoingMessages) -> bytes:
-        """Insert ``messages`` before message ``index`` of ``data``, the batch as the server receives it."""
-        position = list(iter_messages(data))[index][1] if index else 0
-        states = bytes([_get_state(message[0], response) >> 8 for message, response in messages if response])
-        self._request_states = self._request_states[:index] + states + self._request_states[index:]
-        return data[:position] + b"".join([message for message, _ in messages]) + data[position:]
+    def needs_token(self, is_idle: bool, has_written: bool) -> bool:
+        """Return whether the general path would add a commit token to the batch."""
+        if not self.may_commit(is_idle):
+            return False
+        text = self.get_text()
+        if classify_statement(text) is not (_WRITE if is_idle else _COMMIT):
+            return False
+        if self.is_simple:
+            return not (is_idle and has_parameters(text))
+        return has_written or self._request_states[len(self._request_states) - 2] == _EXECUTE_STATE >> 8
 
-    def withhold_completion(self) -> None:
-        """Delay the completion message of the batch's Execute until ReadyForQuery."""
-        self._request_states = self._request_states[:-2] + bytes((_WITHHELD_STATE >> 8, _STATES[m.SYNC] >> 8))
+    def add_token(self, data: bytes, content: bytes, is_idle: bool, call_argument_count: int) -> bytes:
+        """Return ``data``, the batch as the server receives it, with the messages that the general path would inject.
 
-    def replace_with_sync(self) -> bytes:
-        """Expect only the response to a Sync, and return that message."""
-        self._request_states = bytes((_STATES[m.SYNC] >> 8,))
-        return m.SYNC_MESSAGE
+        ``call_argument_count`` is 0 unless the token is written by a FunctionCall.
+        """
+        states, value = self._request_states, encode_value(content)
+        if call_argument_count or (self.is_simple and not is_idle):
+            template = _TOKEN_CALLS[call_argument_count] if call_argument_count else _TOKEN_BEFORE_QUERY
+            self._request_states = template.states + states
+            return template.fill(value) + data
+        if self.is_simple:
+            self._request_states = _CONVERTED_QUERY.states + _TOKEN_AFTER_WRITE.states + _SYNC_ONLY
+            return _CONVERTED_QUERY.fill(self.get_text()) + _TOKEN_AFTER_WRITE.fill(value) + m.SYNC_MESSAGE
+        template = _TOKEN_AFTER_WRITE if is_idle else _TOKEN_BEFORE_EXECUTE
+        tail = _WITHHELD_ONLY + template.states + _SYNC_ONLY if is_idle else template.states + states[-2:]
+        self._request_states = states[:-2] + tail
+        position = 0
+        for _ in range(len(states) - (1 if is_idle else 2)):
+            position += 1 + headers.read_header(data, position)[1]
+        return data[:position] + template.fill(value) + data[position:]
 
     def reset(self) -> None:
         self.data = b""
@@ -432,13 +495,6 @@ class FastBatch:
         The bodies of `_HEADER_ONLY` messages are omitted.
         """
         return iter_messages(self.data), b"".join(self._forwarded), self._partial_message
-
-
-def _get_state(kind: int, response: PendingResponse) -> int:
-    """Return the `_STATES` value for an injected request."""
-    if response.is_hidden:
-        return _STATES[_HIDDEN + kind]
-    return _STATES[_WITHHELD_EXECUTE if response.is_withheld else _CONVERTED_DESCRIBE]
 
 
 def iter_messages(data: bytes) -> Iterator[tuple[int, int, int]]:

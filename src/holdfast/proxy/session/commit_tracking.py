@@ -8,16 +8,19 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.model.commit_token import TokenMessage
+from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
+from holdfast.proxy.endpoint.token_source import IssuedToken
 from holdfast.proxy.errors import build_loss_response
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
+    FLUSH,
     OutgoingMessages,
     StatementKind,
     Writes,
     build_extended_query,
+    build_hidden_sync,
     build_token_call,
     build_token_messages,
     classify_statement,
@@ -50,49 +53,22 @@ class _ExecutedBatch:
 class CommitTracking:
     """Injection of commit tokens into a session's transactions. It is created when the session first needs it."""
 
-    __slots__ = ("_batch", "_client_text", "_sent_token", "_session")
+    __slots__ = ("_batch", "_sent_token", "_session")
 
     def __init__(self, session: FastPath) -> None:
         self._session = session
         self._batch = _ExecutedBatch()
-        self._client_text = b""  # what follows the token in its WAL message
-        self._sent_token: CommitToken | None = None
+        self._sent_token: IssuedToken | None = None
 
     def on_server_lost(self) -> None:
         self._batch = _ExecutedBatch()
 
-    def track_fast(self, server: ServerConnection, data: bytes) -> bytes:
-        """Return ``data``, which is the fast batch for the server, with the messages that `track` would inject."""
-        batch, queue = self._session.fast_batch, self._session.response_queue
-        text, is_idle = batch.text, queue.status == m.IDLE
-        argument_count = server.backend_state.token_argument_count
-        if not argument_count or classify_statement(text) is not (
-            StatementKind.WRITE if is_idle else StatementKind.COMMIT
-        ):
-            return data
-        is_call = not is_idle and queue.writes == Writes.CERTAIN
-        if not (is_call or batch.has_execute) or (is_idle and batch.is_simple and has_parameters(text)):
-            return data
-        self._sent_token = None
-        batch.token, content = self._create_token(server)
-        if is_call:
-            return batch.inject(data, 0, build_token_call(content, argument_count))
-        messages = build_token_messages(content)
-        if is_idle and batch.is_simple:
-            return batch.inject(batch.replace_with_sync(), 0, [*build_extended_query(text), _FLUSH, *messages])
-        if is_idle:
-            batch.withhold_completion()
-            return batch.inject(data, -1, [_FLUSH, *messages])
-        if batch.is_simple:
-            return batch.inject(data, 0, [*messages, _build_hidden_sync()])
-        return batch.inject(data, -2, messages)
-
     def track(
-        self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: CommitToken | None = None
+        self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: IssuedToken | None = None
     ) -> InjectedMessages | None:
         """Return the messages to inject if the client's message at ``start`` commits a transaction.
 
-        ``token`` is the one that `track_fast` has already sent, if the batch comes from the fast path.
+        ``token`` is the one that was already sent, if the batch comes from the fast path.
         """
         session, batch = self._session, self._batch
         if kind in (m.QUERY, m.SYNC):
@@ -128,7 +104,7 @@ class CommitTracking:
         if kind != m.QUERY:
             return None
         if is_commit and queue.writes != Writes.NONE:
-            return self._inject([*self._attach_token(server, response), _build_hidden_sync()], response)
+            return self._inject([*self._attach_token(server, response), build_hidden_sync()], response)
         if (
             statement_kind is StatementKind.WRITE
             and queue.status == m.IDLE
@@ -136,7 +112,7 @@ class CommitTracking:
             and not has_parameters(sql)
         ):
             sync = PendingResponse(ResponseState.SYNC, is_converted_query=True)
-            messages = [*build_extended_query(sql), _FLUSH, *self._attach_token(server, sync), (m.SYNC_MESSAGE, sync)]
+            messages = [*build_extended_query(sql), FLUSH, *self._attach_token(server, sync), (m.SYNC_MESSAGE, sync)]
             self._session.state.remove_prepared(b"")  # a simple Query destroys the unnamed statement
             return InjectedMessages(register_injected(queue, messages), None, replaces_message=True)
         return None
@@ -168,7 +144,7 @@ class CommitTracking:
             return None
         batch.last.is_withheld = True
         sync = PendingResponse(ResponseState.SYNC)
-        return self._inject([_FLUSH, *self._attach_token(server, sync)], sync)
+        return self._inject([FLUSH, *self._attach_token(server, sync)], sync)
 
     def _is_first_batch(self) -> bool:
         """Return whether no earlier batch is pending and nothing in the current batch has failed."""
@@ -192,15 +168,10 @@ class CommitTracking:
     def _create_token(self, server: ServerConnection) -> tuple[CommitToken, bytes]:
         """Return a token and the content of its WAL message."""
         session = self._session
-        token = self._sent_token or session.endpoint.commit_tracker.create_token(server)
-        if not self._client_text:
-            text = TokenMessage("", session.client.build_identity(session.login)).to_text()
-            self._client_text = text.removeprefix('["').encode()
-        return token, b'["' + token.text.encode() + self._client_text
-
-
-def _build_hidden_sync() -> tuple[bytes, PendingResponse]:
-    return m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)
+        tracker, pid = session.endpoint.commit_tracker, server.process_id
+        text, epoch, lsn = self._sent_token or tracker.issue_token(server.target.epoch, pid)
+        token = CommitToken(text.decode(), epoch, max(Lsn(lsn), server.checked_lsn), pid)
+        return token, session.build_token_content(text)
 
 
 def is_committing(session: FastPath) -> bool:
@@ -243,7 +214,6 @@ def _is_commit(sql: bytes | None) -> bool:
     return sql is not None and classify_controls(sql) == [TransactionControl.COMMIT]
 
 
-_FLUSH: Final = (m.message(m.FLUSH), None)
 _TRANSACTION_ENDS: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
 _EXECUTING_REPLIES: Final = frozenset(
     (

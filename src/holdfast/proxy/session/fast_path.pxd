@@ -3,6 +3,7 @@
 cimport cython
 
 from holdfast.admission.limiter cimport Permit, DatabaseStats
+from holdfast.proxy.endpoint.token_source cimport TokenSource
 from holdfast.proxy.net cimport syscalls
 from holdfast.proxy.throttle.admission_base cimport AdmissionBase, StatementCounter
 from holdfast.proxy.routing.route_cache cimport RouteCache, OptionalFeature
@@ -37,7 +38,8 @@ cdef class FastPath(QueuedSession):
     cdef AdmissionBase _admission
     cdef StatementCounter _throttle
     cdef OptionalFeature _quarantine
-    cdef OptionalFeature _commit_tracker
+    cdef TokenSource _commit_tracker
+    cdef bytes _token_suffix
     cdef OptionalFeature _stale_cache
     cdef public PoolHandle pool_handle
     cdef public RequestTracker requests
@@ -99,6 +101,11 @@ cdef class FastPath(QueuedSession):
     @cython.locals(server=ServerConnectionBase)
     cdef ServerConnectionBase _acquire_server_fast(self, PoolHandle pool_handle, double now_s)
 
+    @cython.locals(batch=FastBatch, argument_count=int, has_written=bint, content=bytes)
+    cdef bytes _add_token(self, ServerConnectionBase server, bytes data, bint is_idle)
+
+    cpdef bytes build_token_content(self, bytes token)
+
     cdef _attach_server_fast(self, PoolHandle pool_handle, ServerConnectionBase server)
 
     @cython.locals(pool_handle=PoolHandle, replies=ResponseTracker, batch=FastBatch, is_ready=bint, data=bytes)
@@ -107,7 +114,7 @@ cdef class FastPath(QueuedSession):
     @cython.locals(pool_handle=PoolHandle, state=SessionStateBase, is_new=bint, response_queue=ResponseQueue, previous_status=int)
     cdef _complete_batch(self, FastBatch batch, double now_s)
 
-    @cython.locals(response_queue=ResponseQueue)
+    @cython.locals(response_queue=ResponseQueue, writes=int)
     cdef _record_writes(self, FastBatch batch)
 
     @cython.locals(server=ServerConnectionBase)

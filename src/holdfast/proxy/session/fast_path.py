@@ -13,6 +13,7 @@ from enum import Enum, auto
 from typing import Protocol
 
 from holdfast.admission.limiter import Permit
+from holdfast.model.commit_token import TokenMessage
 from holdfast.pgwire import headers
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
@@ -20,6 +21,7 @@ from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import hold_in_pool_queue, release_hold
+from holdfast.proxy.endpoint.token_source import IssuedToken, TokenSource
 from holdfast.proxy.net import syscalls
 from holdfast.proxy.net.limits import DELAYED_BYTES_MAX
 from holdfast.proxy.net.reactor import Socket
@@ -31,7 +33,7 @@ from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.message_actions import STREAMED_CLIENT_MESSAGES
 from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
-from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue
+from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import SessionState
 from holdfast.proxy.protocol.state_base import EMPTY_SET
@@ -79,10 +81,8 @@ class BatchRouter(Protocol):
 class TokenInjector(Protocol):
     """Source of the messages that write a session's commit tokens."""
 
-    def track_fast(self, server: ServerConnection, data: bytes) -> bytes: ...
-
     def track(
-        self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: CommitToken | None = None
+        self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: IssuedToken | None = None
     ) -> InjectedMessages | None: ...
 
 
@@ -98,7 +98,7 @@ class FastPath(QueuedSession):
         *("activity", "catalog", "client", "client_parser", "endpoint", "fast_batch", "is_client_backlogged"),
         *("is_fast_path_allowed", "login", "permit", "permit_version", "phase", "pool_handle", "read_router"),
         *("rejection", "replies", "requests", "retryable_batch", "sent_s", "server", "socket", "state"),
-        *("delayed_output", "record", "statement_started_ms"),
+        *("_token_suffix", "delayed_output", "record", "statement_started_ms"),
     )
 
     def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
@@ -113,7 +113,7 @@ class FastPath(QueuedSession):
         self._admission: AdmissionBase = endpoint.admission
         self._quarantine: OptionalFeature = endpoint.quarantine
         self._throttle: StatementCounter = endpoint.throttle
-        self._commit_tracker: OptionalFeature = endpoint.commit_tracker
+        self._commit_tracker: TokenSource = endpoint.commit_tracker
         self._stale_cache: OptionalFeature = endpoint.stale_cache
         self._stats = endpoint.databases.get(login.database).stats
         self.permit = self._create_permit()
@@ -142,6 +142,7 @@ class FastPath(QueuedSession):
         self.statement_started_ms = 0.0  # monotonic start of the last statement inside a transaction
         self.sent_s = 0.0  # monotonic time of the last request to a server with no pending response
         self._is_fast_path_ready = False  # cached result of `_check_fast_path_ready`
+        self._token_suffix = b""  # what follows the token in its WAL message
         self._is_unused = False  # no client input since `mark_unused`
         self._result_recorder: ResultRecorder | None = None
         self._waiter: PoolWaiter | None = None  # set while the fast batch waits for a pooled connection
@@ -481,8 +482,8 @@ class FastPath(QueuedSession):
         self.sent_s = now_s
         if self._throttle.is_counting:
             self._throttle.count(permit, batch.data if batch.is_simple else batch.sql, 5 * batch.is_simple, is_idle)
-        if self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES and batch.may_commit(is_idle):
-            data = self._get_commit_tracking().track_fast(server, data)
+        if self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES:
+            data = self._add_token(server, data, is_idle)
         if self.record is not None:
             self.record_for_replay(batch.data)
         batch.has_uncommitted_effects = not is_idle and self.state.has_uncommitted
@@ -509,6 +510,23 @@ class FastPath(QueuedSession):
         if is_committing and self.record is not None and self.record.requests and len(data) <= DELAYED_BYTES_MAX:
             data, self.delayed_output = b"", data
         return data
+
+    def _add_token(self, server: ServerConnection, data: bytes, is_idle: bool) -> bytes:
+        """Return ``data`` with a commit token, if the fast batch needs one."""
+        batch, argument_count = self.fast_batch, server.backend_state.token_argument_count
+        has_written = not is_idle and self.replies.queue.writes == _CERTAIN_WRITES
+        if not (argument_count and batch.needs_token(is_idle, has_written)):
+            return data
+        batch.token = self._commit_tracker.issue_token(server.target.epoch, server.process_id)
+        content = self.build_token_content(batch.token[0])
+        return batch.add_token(data, content, is_idle, argument_count if has_written else 0)
+
+    def build_token_content(self, token: bytes) -> bytes:
+        """Return the `TokenMessage` of a token in this session."""
+        if not self._token_suffix:
+            text = TokenMessage("", self.client.build_identity(self.login)).to_text()
+            self._token_suffix = text.removeprefix('["').encode()
+        return b'["' + token + self._token_suffix
 
     def _acquire_server_fast(self, pool_handle: PoolHandle, now_s: float) -> ServerConnection | None:
         """Acquire an idle connection that needs no state replay and no ParameterStatus for the client."""
@@ -620,11 +638,12 @@ class FastPath(QueuedSession):
     def _record_writes(self, batch: FastBatch) -> None:
         response_queue = self.replies.queue
         if batch.token is not None:
-            self.endpoint.commit_tracker.record_token_row(batch.token.epoch, batch.token_row)
+            self._commit_tracker.record_token_row(batch.token[1], batch.token_row)
         if batch.status == _IDLE:
             response_queue.writes = 0
         elif self._commit_tracker.is_enabled and batch.tag and response_queue.writes != _CERTAIN_WRITES:
-            response_queue.writes = max(response_queue.writes, classify_writes(batch.text, batch.tag))
+            writes = classify_writes(batch.get_text(), batch.tag)
+            response_queue.writes = max(response_queue.writes, writes)
 
     def _release_server_fast(self, pool_handle: PoolHandle, now_s: float) -> None:
         """Do the work of `release_pooled_server` for a session that is known to be idle."""
@@ -702,5 +721,5 @@ class FastPath(QueuedSession):
             self.replies.feed(received)
         if token is not None and self.replies.token_row is not None:  # `received` lacks the content of rows
             self.replies.token_row = None
-            self.endpoint.commit_tracker.record_token_row(token.epoch, token_row)
+            self._commit_tracker.record_token_row(token[1], token_row)
         self.replies.buffer_partial(rest)

@@ -1,0 +1,22 @@
+# Cython declarations for the module of the same name (see tools/compile.py).
+
+cimport cython
+
+from holdfast.proxy.routing.route_cache cimport OptionalFeature
+
+
+cdef bytes _LSN_LENGTH
+
+
+cdef class TokenSource(OptionalFeature):
+    cdef public long long commits
+    cdef public str _token_prefix
+    cdef long long _issued_count
+    cdef long long _epoch
+    cdef unsigned long long _lsn
+
+    @cython.locals(text=str)
+    cpdef tuple issue_token(self, long long epoch, long long pid)
+
+    @cython.locals(lsn="unsigned long long")
+    cpdef record_token_row(self, long long epoch, bytes row)
