@@ -29,15 +29,8 @@ async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
     return status
 
 
-async def enable_tracking(cluster: LocalCluster) -> None:
-    await send_request(cluster, "/policy", {"commit_tracking": True, "capture_timeout_s": 0})
-    async with asyncio.timeout(30):
-        while not (await read_tracking_status(cluster))["enabled"]:  # noqa: ASYNC110  # polling
-            await asyncio.sleep(0.05)
-
-
 async def test_reported_commit_outcomes_match_rows_after_crashes(policy_cluster: LocalCluster) -> None:
-    await enable_tracking(policy_cluster)
+    await send_request(policy_cluster, "/policy", {"capture_timeout_s": 0})
     checker = CommitOutcomeChecker(policy_cluster.write_dsn, 8)
     await checker.start()
     for _ in range(CRASHES):
