@@ -101,9 +101,7 @@ class SessionAdmission:
         if replies.became_idle:
             session.endpoint.admission.release(session.permit)
         if self.throttling is not None:
-            self.throttling.on_batch_end()
-            if replies.became_idle:
-                self.throttling.release()
+            self.throttling.on_batch_end(is_idle=replies.became_idle)
 
     def detect_deadlock(self, data: bytes) -> None:
         """Tell the throttle if the server ``data`` reports a deadlock of a statement outside a transaction block."""

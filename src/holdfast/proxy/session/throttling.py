@@ -19,23 +19,34 @@ from holdfast.model.errors import ProtocolViolationError
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerHandler, ServerUnavailableError
-from holdfast.proxy.protocol.fast_batch import FastBatch
+from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.message_actions import WORK_STARTING_MESSAGES
-from holdfast.proxy.protocol.prerequisites import begins_transaction, is_preamble, list_executed
+from holdfast.proxy.protocol.prerequisites import (
+    begins_transaction,
+    is_lone_begin,
+    is_preamble,
+    list_executed,
+    list_upcoming,
+)
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.response_queue import ResponseQueue
 from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.sql.readonly import is_read_only
+from holdfast.sql.session_effects import PinReason
 
-_BEFORE_RESULT: Final = frozenset((m.PARSE_COMPLETE, m.BIND_COMPLETE, m.ROW_DESCRIPTION, m.NO_DATA))
+_BEFORE_RESULT: Final = frozenset(
+    (m.PARSE_COMPLETE, m.BIND_COMPLETE, m.CLOSE_COMPLETE, m.PARAMETER_DESCRIPTION, m.ROW_DESCRIPTION, m.NO_DATA)
+)
+_BEGIN_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"BEGIN\0")
+_BATCH_ENDS: Final = frozenset((m.QUERY, m.SYNC))
 _QUERY_CANCELED: Final = "57014"
 
 
 class SessionThrottling:
     """A session's interface to `Throttle`. It is created when the session first meets a throttled query."""
 
-    __slots__ = ("_interruption", "_is_timed", "_resume", "_session", "_waiter", "preamble", "throttle_permit")
+    __slots__ = ("_interruption", "_is_query_running", "_resume", "_session", "_waiter", "preamble", "throttle_permit")
 
     def __init__(self, session: FastPath, resume: Callable[[], object]) -> None:
         """``resume`` makes the session process its buffered input."""
@@ -44,30 +55,32 @@ class SessionThrottling:
         self.preamble: tuple[bytes, ...] = ()
         """Set while the open transaction has no server connection."""
         self._waiter: asyncio.Future[m.ErrorReport | None] | None = None
-        self._is_timed = False  # the duration of the next batch is that of the throttled query
+        self._is_query_running = False  # the batch has the query itself, not just a statement that leads to it
         self._interruption: _Interruption | None = None
 
     def must_wait(self, kind: int, buffer: bytes, start: int) -> bool:
         """Return whether the session must call `wait` before it forwards the message at ``start``."""
         session, throttle_permit = self._session, self.throttle_permit
-        throttle, permit, status = session.endpoint.throttle, session.permit, session.response_queue.status
-        if throttle_permit.limit is not None:
-            permit.is_throttled = True  # a class comment replaces the permit
+        throttle, permit, queue = session.endpoint.throttle, session.permit, session.response_queue
+        permit.is_throttled |= throttle_permit.limit is not None  # a class comment replaces the permit
+        if kind not in WORK_STARTING_MESSAGES or not queue.is_between_statements:
             return False
-        if kind not in WORK_STARTING_MESSAGES or not session.response_queue.is_between_statements:
+        if queue.status == m.IN_FAILED_TRANSACTION or not (session.server is None or session.server.target.is_primary):
             return False
-        if status == m.IN_FAILED_TRANSACTION or not (session.server is None or session.server.target.is_primary):
+        texts = list_upcoming(buffer, start, session.requests.texts)
+        if (held := throttle_permit.limit) is not None:
+            self._is_query_running = any(throttle.is_query_of(held, sql) for sql in texts)
             return False
-        limits = (
-            (throttle.find_limit(permit, sql), sql) for sql in list_executed(buffer, start, session.requests.texts)
-        )
+        limits = ((throttle.find_limit(permit, sql), sql) for sql in texts)
         limit, sql = next((pair for pair in limits if pair[0] is not None), (None, b""))
-        preamble = self._find_preamble()
-        if limit is None or (limit.rule is ThrottleRule.DEADLOCKS and preamble is None):
+        if limit is None:
             return False
-        throttle_permit.has_locks, self._is_timed = preamble is None, throttle.is_measured(limit, sql)
+        preamble, throttle_permit.has_locks = self._find_preamble(), self._may_block_others()
+        if limit.rule is ThrottleRule.DEADLOCKS and throttle_permit.has_locks:
+            return False
+        self._is_query_running = throttle.is_query_of(limit, sql)
         result = throttle.request(limit, throttle_permit, permit)
-        permit.is_throttled = throttle_permit.limit is not None
+        permit.is_throttled |= throttle_permit.limit is not None
         if result is True:
             return False
         self._waiter = asyncio.get_running_loop().create_future()
@@ -78,6 +91,16 @@ class SessionThrottling:
             session.release_pooled_server()
         return True
 
+    def _may_block_others(self) -> bool:
+        """Return whether the session may hold locks beyond those of a read, or cannot give up a pooled connection."""
+        session = self._session
+        if PinReason.ADVISORY_LOCK in session.state.pins:
+            return True
+        if session.response_queue.status == m.IDLE or self._find_preamble():
+            return False
+        may_have_written = session.response_queue.writes or not session.endpoint.commit_tracker.is_enabled
+        return bool(may_have_written) or session.pool_handle is not None
+
     def _find_preamble(self, *, is_running: bool = False) -> tuple[bytes, ...] | None:
         """Return the statements that repeat the open transaction; None if the session may hold locks or other state."""
         session = self._session
@@ -86,7 +109,8 @@ class SessionThrottling:
         if session.response_queue.status == m.IDLE or self.preamble:
             return self.preamble
         texts = tuple(filter(None, session.activity.list_all_texts() or ()))[: -1 if is_running else None]
-        if not texts or session.state.has_uncommitted or not begins_transaction(texts[0]):
+        has_cursor = any(session.requests.portals) and not is_running
+        if not texts or has_cursor or session.state.has_uncommitted or not begins_transaction(texts[0]):
             return None
         return texts if all(map(is_preamble, texts)) else None
 
@@ -94,19 +118,23 @@ class SessionThrottling:
         """Wait until the statement may run, or return the error with which it is rejected."""
         session, waiter, preamble = self._session, self._waiter, self._find_preamble()
         assert waiter is not None
-        server = session.server if session.pool_handle is not None else None
+        if preamble and session.pool_handle is None:  # a longer wait could run into an idle-in-transaction timeout
+            await asyncio.wait((waiter,), timeout=ProxyTimeouts().throttled_idle_timeout_ms / 1000)
+        server, preamble = session.server, self._find_preamble()
         if preamble and server is not None and server.is_settled and not waiter.done():
-            await self._return_to_pool(server, preamble)
+            await self._give_up_server(server, preamble)
         if (error := await waiter) is not None:
             self._fail_transaction()
         self._waiter = None
         return error
 
-    async def _return_to_pool(self, server: ServerConnection, preamble: tuple[bytes, ...]) -> None:
+    async def _give_up_server(self, server: ServerConnection, preamble: tuple[bytes, ...]) -> None:
         session = self._session
-        assert session.pool_handle is not None
         session.server, self.preamble = None, preamble
         session.requests.clear_portals()
+        if session.pool_handle is None:
+            server.close()
+            return
         server.detach()
         try:
             async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
@@ -144,24 +172,26 @@ class SessionThrottling:
         session.endpoint.admission.release_unused(session.permit)
 
     def on_wait_ended(self, error: m.ErrorReport | None) -> None:
-        self._session.permit.is_throttled = self.throttle_permit.limit is not None
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(error)
 
     def on_adopted(self) -> None:
-        self._session.permit.is_throttled = True
+        self._session.permit.is_throttled = self._is_query_running = True
         self._session.fall_back()  # only the general path releases the permit
 
-    def on_batch_end(self) -> None:
-        """Report the duration of the throttled query."""
-        limit, is_timed, self._is_timed = self.throttle_permit.limit, self._is_timed, False
-        if limit is not None and is_timed:
-            duration_ms = (time.monotonic() - self._session.sent_s) * 1000
-            limit.record_duration(duration_ms)
-            self._session.permit.is_suspect &= duration_ms >= EXPENSIVE_MS
+    def on_batch_end(self, *, is_idle: bool) -> None:
+        """Release the permit after the throttled query, or at the end of a transaction that never reached it."""
+        session, limit = self._session, self.throttle_permit.limit
+        if limit is not None and (self._is_query_running or is_idle):
+            if self._is_query_running:
+                duration_ms = (time.monotonic() - session.sent_s) * 1000
+                limit.record_duration(duration_ms)
+                session.permit.is_suspect &= duration_ms >= EXPENSIVE_MS
+            session.endpoint.throttle.complete(limit, self.throttle_permit, has_run=self._is_query_running)
+            self._is_query_running = False
 
     def release(self) -> None:
-        """Release the permit at the end of a transaction, or give up the wait for it."""
+        """Release the permit of a statement that will not complete, or give up the wait for it."""
         session = self._session
         session.permit.is_throttled = False
         session.endpoint.throttle.release(self.throttle_permit)
@@ -175,14 +205,19 @@ class SessionThrottling:
 
     def find_interruptible(self) -> ServerConnection | None:
         """Return the connection if it runs a read that opened its transaction and has returned nothing yet."""
-        session, batch, data = self._session, FastBatch(), self._session.retryable_batch
+        session, data = self._session, self._session.retryable_batch
         if self.is_interrupted or self.throttle_permit.limit is None or not session.is_unblocked():
             return None
         if session.response_queue.head is None or self._find_preamble(is_running=True) is None:
             return None
         if not (data and session.client_parser.is_empty and session.replies.is_between_messages):
             return None
-        return session.server if batch.try_begin(data, session.requests.texts) and is_read_only(batch.text) else None
+        kinds = [kind for kind, _, _ in iter_messages(data)]
+        if kinds.count(m.BIND) != kinds.count(m.EXECUTE) or kinds[-1] not in _BATCH_ENDS:
+            return None
+        *before, last = list(list_executed(data, 0, session.requests.texts)) or [b""]
+        is_single = _BATCH_ENDS.isdisjoint(kinds[:-1]) and (not before or session.response_queue.status == m.IDLE)
+        return session.server if is_single and all(map(is_lone_begin, before)) and is_read_only(last) else None
 
     def interrupt(self) -> Callable[[bool], None]:
         session = self._session
@@ -244,7 +279,7 @@ class _Interruption:
         try:
             buffer, frames = self._decoder.feed(data)
             for kind, start, end in frames:
-                if self._is_cancelled is None and kind not in _BEFORE_RESULT:
+                if self._is_cancelled is None and kind not in _BEFORE_RESULT and buffer[start:end] != _BEGIN_COMPLETE:
                     report = m.read_error_report(buffer[start + HEADER_BYTES : end]) if kind == m.ERROR else None
                     self._is_cancelled = report is not None and report.sqlstate == _QUERY_CANCELED
         except ProtocolViolationError:
