@@ -22,7 +22,7 @@ from holdfast.drill.load.client_group import (
 from holdfast.drill.overload import ramp_check
 from holdfast.drill.overload.cold_cache import clear_standby_caches
 from holdfast.drill.overload.cpu_affinity import get_available_cpus, isolate_server_cpu, read_idle_time_s
-from holdfast.drill.overload.dataset import PAYMENT_SQL, create_shop_tables
+from holdfast.drill.overload.dataset import PAYMENT_SQL, SALE_SQL, create_shop_tables
 from holdfast.drill.overload.generator_process import GeneratorProcess, spawn_generator
 from holdfast.drill.overload.server_load import compute_peak_load, sample_server_load, terminate_leftovers
 from holdfast.drill.results.result import PeakServerLoad, RampResult
@@ -251,7 +251,8 @@ class OverloadMeasurement:
             await asyncio.sleep(CAPACITY_S)
             idle_s, to_ms = read_idle_time_s(core) - idle_s, _now_ms()
             results = (await clients.read_results())[group.name]
-        if (idle_share := 1000 * idle_s / (to_ms - from_ms)) > MAX_IDLE_FRACTION:
+        idle_share = 1000 * idle_s / (to_ms - from_ms)
+        if idle_share > MAX_IDLE_FRACTION and scenario.critical_statement != SALE_SQL:  # sales wait for row locks
             raise FaultInjectionError(
                 f"the server's CPU was idle {idle_share:.0%} of the time, so the server is not the bottleneck"
             )
