@@ -5,6 +5,7 @@ cimport cython
 from holdfast.admission.linked_list cimport ListNode, LinkedList
 
 cdef double _RECENT_MS
+cdef double _EXCLUDED_MS
 
 
 @cython.final
@@ -34,6 +35,7 @@ cdef class Permit(ListNode):
     cdef public double idle_ms
     cdef public double idle_since_ms
     cdef public bint is_throttled
+    cdef public double excluded_until_ms
     cdef public bint is_suspect
     cdef public Py_ssize_t statement_count
     cdef public Py_ssize_t opening_hash

@@ -24,6 +24,9 @@ LONG_RUNNING_MS: Final = 1000
 _RECENT_MS = 250.0
 """Only younger transactions count against a `ClassQueue.throttle_limit`; older ones are idle, blocked or expensive."""
 
+_EXCLUDED_MS = 10_000.0
+"""Time after a throttled query in which a session's transactions do not count as protected: it would only wait more."""
+
 TENANT_SWEEP_THRESHOLD: Final = 1000
 """Number of tenants in a class at which idle ones are discarded."""
 
@@ -56,8 +59,8 @@ class Permit(ListNode):
     """A session's permission to run one statement or transaction."""
 
     __slots__ = (
-        "charged_tenant", "holder", "idle_ms", "idle_since_ms", "is_admitted", "is_suspect", "is_throttled",
-        "opening_hash", "queue", "since_ms", "statement_count", "stats", "tenant", "traffic_class",
+        "charged_tenant", "excluded_until_ms", "holder", "idle_ms", "idle_since_ms", "is_admitted", "is_suspect",
+        "is_throttled", "opening_hash", "queue", "since_ms", "statement_count", "stats", "tenant", "traffic_class",
     )  # fmt: skip
 
     def __init__(self, traffic_class: str = DEFAULT_CLASS, *, tenant: str = "") -> None:
@@ -78,6 +81,7 @@ class Permit(ListNode):
         self.idle_since_ms = 0.0
         self.is_throttled = False
         """True if the transaction runs a throttled query."""
+        self.excluded_until_ms = 0.0
         self.is_suspect = False
         """True if the session's last infrequent statement was expensive."""
         self.statement_count = 0
@@ -330,7 +334,9 @@ class ConcurrencyLimiter:
         duration_ms = now_ms - permit.since_ms
         self.durations_ms.add(duration_ms)
         queue = permit.queue
-        if queue is not None and not permit.is_throttled:
+        if permit.is_throttled:
+            permit.is_throttled, permit.excluded_until_ms = False, now_ms + _EXCLUDED_MS
+        elif queue is not None and now_ms >= permit.excluded_until_ms:
             queue.completed += 1
             queue.completed_ms += duration_ms if duration_ms < _RECENT_MS else _RECENT_MS
         stats = permit.stats

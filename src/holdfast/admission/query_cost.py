@@ -8,16 +8,16 @@ sampled recently are remembered, so memory is bounded by the number of server co
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 EXPENSIVE_MS: Final = 5.0
 """CPU time per execution from which a query may be throttled: about the time slice of a scheduler."""
-SIGNIFICANT_SHARE: Final = 0.1
+SIGNIFICANT_SHARE: Final = 0.02
 """Share of the sampled CPU time below which throttling a query would not help."""
 _MEMORY_MS: Final = 1500.0
-_EVIDENCE_MS: Final = 150.0
+_EVIDENCE_MS: Final = 75.0
 """CPU time that a query needs before it is assessed, so that one unlucky sample cannot make it expensive."""
 _FORGOTTEN_MS: Final = 0.1
 
@@ -78,13 +78,23 @@ class CostEstimator:
         for key, usage in self.usages.items():
             usage.executions += count_executions(key.statement_hash)
 
-    def find_expensive(self) -> list[QueryKey]:
-        """Return the expensive queries that several sessions are running and that use a significant share."""
-        threshold_ms = max(_EVIDENCE_MS, SIGNIFICANT_SHARE * sum(usage.cpu_ms for usage in self.usages.values()))
+    def find_expensive(self, degraded_classes: Container[str] = ()) -> list[QueryKey]:
+        """Return the expensive queries that several sessions are running and that use a significant share.
+
+        In ``degraded_classes``, whose service has collapsed, a lower cost is enough for a query that dominates.
+        """
+        total_ms = sum(usage.cpu_ms for usage in self.usages.values())
+        heaviest = max(self.usages.values(), key=lambda usage: usage.load, default=QueryUsage())
         return [
             key
             for key, usage in self.usages.items()
-            if usage.running > 1 and usage.cost_ms >= EXPENSIVE_MS and usage.cpu_ms >= threshold_ms
+            if usage.running > 1
+            and usage.cpu_ms >= max(_EVIDENCE_MS, SIGNIFICANT_SHARE * total_ms)
+            and (
+                # A cheap statement waits a whole round for its CPU, and so seems to cost about one time slice.
+                usage.cost_ms >= max(EXPENSIVE_MS, heaviest.cost_ms / 3)
+                or (key.traffic_class in degraded_classes and usage.cost_ms >= 1 and usage.cpu_ms >= 0.7 * total_ms)
+            )
         ]
 
     def find_other_expensive(self) -> list[QueryKey]:

@@ -14,7 +14,7 @@ from typing import Any, Final
 from holdfast.admission.query_cost import EXPENSIVE_MS
 
 MAX_PAUSE_MS: Final = 6000.0
-"""Longest pause after an execution, however long that took."""
+"""Longest pause after an execution of up to two seconds. A longer one may be followed by three times its duration."""
 UNNEEDED_MS: Final = 5000.0
 """Time without a waiting statement after which a limit is lifted."""
 SERIAL_MAX_MS: Final = 300_000.0
@@ -37,7 +37,7 @@ class ThrottleRule(StrEnum):
 
 @dataclass(slots=True, eq=False)
 class ThrottlePermit:
-    """A session's permission to run a throttled query until its transaction ends, or its wait for that."""
+    """A session's permission to run a throttled query once, or its wait for that."""
 
     holder: Any = None
     """The owning session; opaque to the limit."""
@@ -56,6 +56,8 @@ class QueryLimit:
     cpus: float
     share: float
     cost_ms: float = 0.0
+    cheap_ms: float = EXPENSIVE_MS / 2
+    """Duration below which an execution shows that the query has become cheap."""
     load_per_execution: float = 1.0
     running: set[ThrottlePermit] = field(default_factory=set)
     waiting: dict[ThrottlePermit, None] = field(default_factory=dict)
@@ -84,7 +86,8 @@ class QueryLimit:
         load = min(self._load, self.cpus)
         self._used_ms += load * elapsed_ms
         credit_ms = self._credit_ms + (self.share - load) * elapsed_ms
-        self._credit_ms = min(max(credit_ms, -MAX_PAUSE_MS * self.share), _BURST_MS * self.share)
+        max_pause_ms = MAX_PAUSE_MS * min(max(1, self.cost_ms / max(1, self.load_per_execution) / 2000), 10)
+        self._credit_ms = min(max(credit_ms, -max_pause_ms * self.share), _BURST_MS * self.share)
         if self.waiting_count:
             self.needed_ms = now_ms
 
@@ -160,7 +163,7 @@ class QueryLimit:
     def record_duration(self, duration_ms: float) -> None:
         """Record how long one execution took."""
         self.cost_ms += (duration_ms * self.load_per_execution - self.cost_ms) / 4
-        self._cheap_streak = self._cheap_streak + 1 if duration_ms < EXPENSIVE_MS / 2 else 0
+        self._cheap_streak = self._cheap_streak + 1 if duration_ms < self.cheap_ms else 0
 
     def is_obsolete(self, now_ms: float) -> bool:
         """Return whether the query no longer fills its limit, or has become cheap."""

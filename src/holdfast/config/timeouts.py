@@ -371,6 +371,8 @@ class ProxyTimeouts(BaseModel):
     """Time without such a sample after which the limits that depend on samples are lifted."""
     throttle_wait_timeout_ms: int = Field(120_000, ge=1, le=86_400_000)
     """Time after which a throttled statement is rejected; the default of PgBouncer's query_wait_timeout."""
+    throttled_idle_timeout_ms: int = Field(1000, ge=0, le=600_000)
+    """Wait after which a throttled transaction that has only begun gives up its connection in session pooling."""
     interrupt_timeout_ms: int = Field(30_000, ge=100, le=600_000)
     """Time for a saturated server to cancel a read that is to be queued again."""
     max_reconnect_delay_ms: int = Field(200, ge=10, le=10_000)

@@ -91,6 +91,7 @@ async def overload(
 ) -> AsyncIterator[Overload]:
     # A slow machine must not lift a limit, and pauses would only slow down the tests.
     monkeypatch.setattr(query_limit, "UNNEEDED_MS", math.inf)
+    monkeypatch.setattr(query_limit, "_CHEAP_STREAK", math.inf)
     monkeypatch.setattr(query_limit, "MAX_PAUSE_MS", 0.0)
     monkeypatch.setattr(throttle_module, "_TIMEOUTS", ProxyTimeouts(activity_timeout_ms=600_000))
     monkeypatch.setattr(throttle_module, "_CONTROL_INTERVAL_MS", 200)
@@ -136,7 +137,7 @@ async def test_waiting_executions_leave_the_pool_to_other_statements(
     await until(lambda: overload.count("running") == 0)
 
 
-async def test_transaction_with_locks_runs_first_and_keeps_its_writes(overload: Overload) -> None:
+async def test_transaction_with_locks_waits_and_keeps_its_writes(overload: Overload) -> None:
     await overload.begin()
     _, earlier = await overload.start(SLOW.format("earlier"))
     await overload.wait_until_queued(1)
@@ -144,7 +145,6 @@ async def test_transaction_with_locks_runs_first_and_keeps_its_writes(overload: 
     await overload.wait_until_queued(2)
     await overload.blocker.execute("commit")
     assert await later == 1
-    assert not earlier.done()
     await writer.execute("commit")
     assert await earlier == await fetch(writer, "select count(*) from written") == 1
 
@@ -235,3 +235,38 @@ async def test_statement_that_keeps_deadlocking_runs_one_at_a_time(overload: Ove
     await overload.wait_until_queued(2)
     await overload.wait_until_blocked(1)
     assert all(isinstance(result, psycopg.errors.DeadlockDetected) for result in await overload.finish())
+
+
+async def test_open_transaction_needs_a_permit_for_each_execution(overload: Overload) -> None:
+    await overload.begin("begin")
+    assert await overload.finish() == [1, 1, 1]
+    await until(lambda: overload.count("running") == 0)
+
+
+async def test_query_in_one_batch_with_its_begin_is_recognized(overload: Overload) -> None:
+    async def run_batch(connection: Connection) -> object:
+        async with connection.pipeline():
+            await connection.execute("begin")
+            cursor = await connection.execute(SLOW.format("pipelined").encode())
+        await connection.execute("commit")
+        return await cursor.fetchone()
+
+    overload.tasks = [asyncio.create_task(run_batch(await overload.connect())) for _ in range(3)]
+    await overload.wait_until_blocked(3)
+    await overload.sample_until(lambda: overload.count("running") == 3)
+    assert await overload.finish() == [(1,)] * 3
+
+
+async def test_cheap_transactions_with_the_same_first_statement_stop_waiting(overload: Overload) -> None:
+    opening = "insert into written values (1)"
+    await overload.begin()
+    await overload.finish()
+    connection = await overload.connect()
+    for statement in [SLOW.format("x")] * 6 + ["select 1"] * 2:
+        for sql in ("begin", opening, statement, "commit"):
+            await connection.execute(sql.encode())
+    await overload.blocker.execute("begin; lock table throttled")
+    await overload.start(SLOW.format("running"))
+    await overload.wait_until_blocked(1)
+    for sql in ("begin", opening, "commit"):
+        await connection.execute(sql.encode())

@@ -130,3 +130,17 @@ def test_stored_policy_with_replaced_settings_is_read() -> None:
     policy = DEFAULT_POLICY.with_changes({"classes": {"critical": {"weight": 70}}})
     raw = policy.to_json().replace(b',"throttling":"on"', b',"adaptive_concurrency":true')
     assert Policy.from_json(raw.replace(b'"weight":70', b'"weight":70,"max_yield_ms":1000')) == policy
+
+
+def test_many_expensive_queries_with_small_shares_are_all_found() -> None:
+    estimator, keys = CostEstimator(), [QueryKey("normal", number) for number in range(20)]
+    for _ in range(15):
+        estimator.add_sample([(key, 1.0) for key in keys * 4], lambda _: 0, 150, 2 / 80)
+    assert estimator.find_expensive() == keys
+
+
+def test_moderate_cost_is_enough_if_the_query_has_degraded_its_class() -> None:
+    estimator = CostEstimator()
+    for _ in range(5):
+        estimator.add_sample([(SCAN, 1.0)] * 80, lambda _: 100, 150, 2 / 80)
+    assert (estimator.find_expensive(), estimator.find_expensive(["normal"])) == ([], [SCAN])

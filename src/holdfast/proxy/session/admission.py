@@ -33,7 +33,7 @@ class SessionAdmission:
         self.quarantine_permit = QuarantinePermit()
         self.throttling: SessionThrottling | None = None
 
-    def release_quarantine_permit(self) -> None:
+    def release_query_permits(self) -> None:
         """Release the permits for particular queries without counting the statement as a success or a failure."""
         if self.throttling is not None:
             self.throttling.release()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from enum import Enum, auto
+from itertools import filterfalse
 from typing import Protocol
 
 from holdfast.admission.limiter import Permit
@@ -32,6 +33,7 @@ from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.message_actions import STREAMED_CLIENT_MESSAGES
+from holdfast.proxy.protocol.prerequisites import is_lone_begin
 from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue
 from holdfast.proxy.protocol.responses import ResponseTracker
@@ -214,7 +216,9 @@ class FastPath(QueuedSession):
         if self.fast_batch.data:
             sql: bytes | None = self.fast_batch.text
         else:
-            sql = next((response.sql for response in self.response_queue.pending() if response.sql is not None), None)
+            texts = [response.sql for response in self.response_queue.pending() if response.sql is not None]
+            # The server sends the response to a BEGIN only at the end of its batch.
+            sql = next(filterfalse(is_lone_begin, texts), texts[0] if texts else None)
         return None if sql is None else (sql, max(self.permit.since_ms, self.statement_started_ms))
 
     def attach_socket(self, sock: Socket) -> None:

@@ -282,11 +282,11 @@ class Session(FastPath):
                 server.write(m.message(m.FLUSH))
             is_between = self.replies.is_between_messages
             self.endpoint.orphans.adopt(
-                server, self.permit, self._admission_control.release_quarantine_permit, is_between_messages=is_between
+                server, self.permit, self._admission_control.release_query_permits, is_between_messages=is_between
             )
             return
         self.endpoint.admission.release_unused(self.permit)
-        self._admission_control.release_quarantine_permit()
+        self._admission_control.release_query_permits()
         if server is not None:
             server.close()
 
@@ -566,7 +566,7 @@ class Session(FastPath):
             report, self._retry = self._retry.adjust_error(report), None
         if self.permit.is_admitted and self.response_queue.is_idle:
             self.endpoint.admission.release_unused(self.permit)
-        self._admission_control.release_quarantine_permit()  # the statement will not run
+        self._admission_control.release_query_permits()  # the statement will not run
         if self._placement is not None and self._placement.has_requirement:  # it may have waited on a pooled connection
             self.release_pooled_server()
             self._reset_placement()
@@ -643,7 +643,7 @@ class Session(FastPath):
         task.cancel()
         if self.response_queue.head is None:  # otherwise the permit belongs to a running statement
             self.endpoint.admission.withdraw(self.permit)
-        self._admission_control.release_quarantine_permit()
+        self._admission_control.release_query_permits()
 
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         record_request(self, data)
@@ -685,6 +685,7 @@ class Session(FastPath):
                 self._terminate_refused(error)
                 return
             self.rejection = error.report
+            self._admission_control.release_query_permits()
         except ServerRefusedError as error:
             self._terminate_refused(error)
             return
@@ -743,7 +744,7 @@ class Session(FastPath):
         if self._wait_task is not None:
             self._cancel_wait(self._wait_task)
             self._end_wait()
-        self._admission_control.release_quarantine_permit()
+        self._admission_control.release_query_permits()
         self._preflight, self._commit_tracking, self._state_check.inspection = Preflight(self), None, None
         self._withheld_data = self._state_check.deferred_response = b""
 
@@ -1089,7 +1090,7 @@ class Session(FastPath):
         self.endpoint.record_lost_statement(server, self.permit)
         may_retry = self._may_retry(server) and not commit_unconfirmed
         if self._wait_task is None:  # otherwise the permits belong to the waiting statement
-            self._admission_control.release_quarantine_permit()
+            self._admission_control.release_query_permits()
             self.endpoint.admission.release_lost(self.permit)
         self.endpoint.counters.servers_lost += 1
         if self.replay is not None and self.replay.interrupt():

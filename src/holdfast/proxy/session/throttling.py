@@ -19,6 +19,7 @@ from holdfast.model.errors import ProtocolViolationError
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerHandler, ServerUnavailableError
+from holdfast.proxy.protocol.commit_tracking import Writes
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.message_actions import WORK_STARTING_MESSAGES
 from holdfast.proxy.protocol.prerequisites import (
@@ -98,8 +99,8 @@ class SessionThrottling:
             return True
         if session.response_queue.status == m.IDLE or self._find_preamble():
             return False
-        may_have_written = session.response_queue.writes or not session.endpoint.commit_tracker.is_enabled
-        return bool(may_have_written) or session.pool_handle is not None
+        may_have_written = session.response_queue.writes != Writes.NONE
+        return may_have_written or session.pool_handle is not None
 
     def _find_preamble(self, *, is_running: bool = False) -> tuple[bytes, ...] | None:
         """Return the statements that repeat the open transaction; None if the session may hold locks or other state."""

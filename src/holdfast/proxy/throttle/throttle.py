@@ -46,6 +46,7 @@ _DRAINING_SHARE: Final = 0.15
 """Smallest budget while executions from before the limit are running: the damage that they do says nothing about it."""
 _PACED_PER_S: Final = 5
 """Protected transactions per second below which no capacity is left idle for them; health checks stay below it."""
+_MISSES_MAX: Final = 2
 _DEADLOCKS_MIN, _EXECUTIONS_PER_DEADLOCK = 3, 20
 _DIVERSE: Final = Fingerprint("infrequent", "expensive statements that differ from each other")
 
@@ -82,6 +83,8 @@ class _ThrottledQuery:
     timer: asyncio.TimerHandle | None = None
     openers: dict[int, tuple[int, int]] = field(default_factory=dict)
     """By the hash of a transaction's first statement: how often this query followed, and that hash's first count."""
+    misses: int = 0
+    has_shared_opener: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,14 +153,19 @@ class Throttle(StatementCounter):
                 return None
         return None if query is None else query.limit
 
-    def is_measured(self, limit: QueryLimit, sql: bytes) -> bool:
+    def is_query_of(self, limit: QueryLimit, sql: bytes) -> bool:
         """Return whether a statement is the limit's query, and not one that merely opens its transactions."""
         return self._queries[limit].key.statement_hash in (-1, self.hash_statement(sql, 0))
 
     def request(self, limit: QueryLimit, throttle_permit: ThrottlePermit, permit: Permit) -> m.ErrorReport | bool:
         """Return True if the statement may run, False if it must wait for `on_wait_ended`, or an error."""
         query, queue = self._queries[limit], self._admission.limiter.queues.get(permit.traffic_class)
-        if throttle_permit.has_locks and permit.opening_hash and limit.rule is ThrottleRule.EXPENSIVE:
+        if (
+            throttle_permit.has_locks
+            and permit.opening_hash
+            and limit.rule is ThrottleRule.EXPENSIVE
+            and not query.has_shared_opener
+        ):
             self._record_opener(query, permit.opening_hash)
         if limit.try_start(throttle_permit, _now_ms()):
             return True
@@ -177,6 +185,15 @@ class Throttle(StatementCounter):
         if limit is not None:
             limit.remove(throttle_permit, _now_ms())
             self._start_waiting(self._queries[limit])
+
+    def complete(self, limit: QueryLimit, throttle_permit: ThrottlePermit, *, has_run: bool) -> None:
+        """Release a permit after its query, or after a transaction that waited for the query and did not run it."""
+        query = self._queries[limit]
+        query.misses = 0 if has_run else query.misses + 1
+        if query.misses >= _MISSES_MAX:  # cheap transactions begin with the same statement
+            self._by_key = {key: other for key, other in self._by_key.items() if other is not query or key == query.key}
+            query.has_shared_opener = True
+        self.release(throttle_permit)
 
     def record_deadlock(self, permit: Permit, sql: bytes) -> None:
         """Count the deadlock of a statement outside a transaction block, and serialize one that deadlocks often."""
@@ -277,7 +294,8 @@ class Throttle(StatementCounter):
 
     def _limit_expensive(self, statements: Sequence[_RunningStatement], *, is_saturated: bool) -> None:
         estimator, texts = self._estimator, {statement.key: statement.sql for statement in statements}
-        for key in estimator.find_expensive() if is_saturated else ():
+        degraded = [name for name, monitor in self._monitors.items() if monitor.ratio < _REQUEUE_RATIO]
+        for key in estimator.find_expensive(degraded) if is_saturated else ():
             if key not in self._by_key and has_data_statement(texts[key]):
                 self._add_query(key, fingerprint(texts[key]), ThrottleRule.EXPENSIVE)
         diverse = {
@@ -300,13 +318,14 @@ class Throttle(StatementCounter):
         limit = QueryLimit(rule, _now_ms(), cpus, share=self._budget)
         if usage is not None and usage.running:
             limit.cost_ms, limit.load_per_execution = usage.cost_ms, usage.load / usage.running
+            limit.cheap_ms = min(limit.cheap_ms, usage.cost_ms / 3)
         self._queries[limit] = self._by_key[key] = _ThrottledQuery(key, query, limit)
         self._record("throttle.started", rule, key.traffic_class, query)
 
     def _adopt(self, statements: Sequence[_RunningStatement]) -> None:
         """Count the statements that began before their query was throttled."""
         for statement in statements if self._queries and self.mode is ThrottlingMode.ON else ():
-            limit = None if statement.permit.is_throttled else self.find_limit(statement.permit, statement.sql)
+            limit = self.find_limit(statement.permit, statement.sql)
             session: ThrottledSession = statement.permit.holder
             if limit is not None and (client := session.get_throttling()).throttle_permit.limit is None:
                 limit.start(client.throttle_permit, _now_ms())
@@ -393,7 +412,7 @@ class Throttle(StatementCounter):
         )
 
     def _is_blocked(self, name: str, queue: ClassQueue) -> bool:
-        is_running = any(not permit.is_throttled for permit in queue.short_running)
+        is_running = any(not p.is_throttled and p.excluded_until_ms < _now_ms() for p in queue.short_running)
         return bool(self._queries) and (is_running or bool(queue.waiting) or self._has_pool_waiters(name))
 
     def _share_budget(self, reports: Sequence[ThrottleReport], weight: int, ratio: float, minimum: float) -> None:
