@@ -1,10 +1,14 @@
-"""Benchmark of the write stall during a switchover, compared with a manual switchover of plain PostgreSQL.
+"""Benchmark of switchovers and crashes of a primary that is saturated by pgbench.
 
-    python bench/switchover.py [--rounds 10] [--output FILE]
+    python bench/switchover.py [--rounds 3] [--faults switchover,crash] [--scale 100] [--dir DIR] [--output FILE]
 
-Creates a temporary cluster with writers and idle sessions on the proxy, and switches over repeatedly. Reports how long
-no write was acknowledged, divided into phases according to the event log. Each round also measures a baseline: `pg_ctl
-stop -m fast` on an idle primary followed by `pg_ctl promote -w` on its standby, with no safety checks.
+Runs TPC-B through the proxy of a three-node cluster. Each round switches over once, and kills the primary's PostgreSQL
+processes once. The *stall* is the longest time without a completed transaction, up to two seconds after the new primary
+serves. The cluster is *healthy* when the former primary is a synchronous standby again. Both times are divided into
+phases according to the event log. The policy is the default one with transaction replay. A client that aborts
+nevertheless is counted and replaced, so the load continues.
+
+With --dir, the cluster is stopped at the end but kept, and the next run uses its tables.
 """
 
 from __future__ import annotations
@@ -14,210 +18,226 @@ import asyncio
 import contextlib
 import json
 import os
-import shutil
+import signal
 import statistics
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import asdict, dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
-import psycopg
+from pgbench import Pgbench
 from rich.console import Console
 from rich.table import Table
 
+from holdfast.api.requests import send_request
 from holdfast.model.event import Event
 from holdfast.ops.switchover import switch_over
+from holdfast.postgres.session import connect
 from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.ports import iter_free_ports
-from holdfast.sandbox.startup import temporary_cluster
-from holdfast.system.account import resolve_os_user
+from holdfast.sandbox.layout import APP_USER, ClusterLayout
+from holdfast.sandbox.startup import bring_up
+from holdfast.system.logging_setup import configure_quiet_logs
 
 PHASE_END_EVENTS = {
-    "drain and stop": "postgres.stopped",
-    "open epoch": "epoch.opened",
-    "election": "candidate.chosen",
-    "promote": "primary.promoted",
-    "barrier": "epoch.serving",
+    "switchover": {
+        "prepare (clients continue)": "switchover.started",
+        "drain and stop": "epoch.opened",
+        "promote": "primary.promoted",
+        "barrier": "epoch.serving",
+        "start as a standby": "postgres.started",
+    },
+    "crash": {
+        "detect": "epoch.opened",
+        "elect": "candidate.chosen",
+        "promote": "primary.promoted",
+        "barrier": "epoch.serving",
+        "capture": "capture.done",
+        "rewind": "rewind.done",
+        "start as a standby": "postgres.started",
+    },
 }
-"""Phases of a switchover in order, each with the event that ends it."""
-LAST_PHASE = "first write"
-START_EVENT = "switchover.started"
+"""The phases of each fault in order, each with the event that ends it."""
+LAST_PHASE = "catch up"
+STALL_WINDOW_MS = 2000
+HEALTHY_TIMEOUT_S = 180
 
-SwitchoverRound = dict[str, Any]
+console = Console(stderr=True, highlight=False, soft_wrap=True)
 
 
-class SwitchoverLoad:
-    """Rate-limited writers and idle sessions. Records the time of each acknowledged write."""
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """The result of one fault. ``tps`` is the throughput before it."""
 
-    def __init__(self, cluster: LocalCluster, writers: int, idle: int, rate: float) -> None:
-        self._dsn = cluster.write_dsn
-        self._writers, self._idle = writers, idle
-        self._pause_s = writers / rate
-        self.acknowledged_ms: list[float] = []
+    fault: str
+    tps: float
+    stall_ms: float
+    healthy_ms: float
+    aborted_clients: int
+    phases_ms: dict[str, float]
+
+
+class Load:
+    """TPC-B clients, each in a pgbench process of its own that is restarted if it aborts."""
+
+    def __init__(self, cluster: LocalCluster, clients: int) -> None:
+        self._cluster, self._clients = cluster, clients
+        self._processes: list[asyncio.subprocess.Process] = []
+        self._is_stopping = False
         self.errors: list[str] = []
+        self.completed_ms: list[float] = []
+        """Unix time of each completed transaction, in order; available after the load has stopped."""
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        async with contextlib.AsyncExitStack() as stack:
-            sessions = [await self._open_session(stack) for _ in range(self._writers + self._idle)]
-            await sessions[0].execute("CREATE TABLE IF NOT EXISTS written (at timestamptz DEFAULT now())")
-            tasks = [asyncio.create_task(self._write(session)) for session in sessions[: self._writers]]
+        with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as logs:
+            tasks = [asyncio.create_task(self._run_client(logs)) for _ in range(self._clients)]
             try:
                 yield
             finally:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.gather(*tasks, return_exceptions=True)
+                self._is_stopping = True
+                while not all(task.done() for task in tasks):
+                    for process in self._processes:
+                        with contextlib.suppress(ProcessLookupError):
+                            process.send_signal(signal.SIGALRM)  # ends the run as --time would, with a complete log
+                    await asyncio.wait(tasks, timeout=1)
+            self.completed_ms = read_completion_times(Path(logs))
 
-    async def _open_session(self, stack: contextlib.AsyncExitStack) -> psycopg.AsyncConnection:
-        return await stack.enter_async_context(await psycopg.AsyncConnection.connect(self._dsn, autocommit=True))
+    async def _run_client(self, logs: str) -> None:
+        pgbench = Pgbench(self._cluster)
+        command = pgbench.command(self._cluster.file.ports.write, "--no-vacuum", "--time=86400", "--log")
+        while not self._is_stopping:
+            process = await asyncio.create_subprocess_exec(
+                *command, env=pgbench.environment(), cwd=logs,
+                stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
+            )  # fmt: skip
+            self._processes.append(process)
+            _, stderr = await process.communicate()
+            if not self._is_stopping:
+                self.errors.append(stderr.decode().partition("\n")[0])
 
-    async def _write(self, session: psycopg.AsyncConnection) -> None:
+
+def read_completion_times(logs: Path) -> list[float]:
+    """Return the sorted times in pgbench's transaction logs (PostgreSQL manual, "Per-Transaction Logging")."""
+    rows = (line.split() for path in logs.iterdir() for line in path.read_text().splitlines())
+    return sorted(int(row[4]) * 1000 + int(row[5]) / 1000 for row in rows if row[2].isdigit())
+
+
+def compute_phases(fault: str, events: Sequence[Event], began_ms: float, healthy_ms: float) -> dict[str, float]:
+    """Return the milliseconds spent in each phase; 0 if its event is missing."""
+    reached_ms, phases = began_ms, {}
+    for phase, kind in PHASE_END_EVENTS[fault].items():
+        ended_ms = max(reached_ms, min((e.at_ms for e in events if e.kind == kind), default=reached_ms))
+        phases[phase], reached_ms = ended_ms - reached_ms, ended_ms
+    return phases | {LAST_PHASE: healthy_ms - reached_ms}
+
+
+async def wait_until_healthy(cluster: LocalCluster, min_epoch: int = 0) -> None:
+    """Poll slowly, because the benchmark shares the CPUs with the cluster."""
+    async with asyncio.timeout(HEALTHY_TIMEOUT_S):
         while True:
-            try:
-                await session.execute("INSERT INTO written DEFAULT VALUES")
-                self.acknowledged_ms.append(time.time() * 1000)
-            except psycopg.Error as error:
-                self.errors.append(str(error).strip())
+            state = await cluster.read_cluster_state()
+            if state is not None and state.epoch >= min_epoch and await cluster.wait_until_healthy(0):
                 return
-            await asyncio.sleep(self._pause_s)
+            await asyncio.sleep(0.25)
 
 
-def compute_phases(events: Sequence[Event], acknowledged_ms: Sequence[float], epoch: int) -> dict[str, float]:
-    """Return the milliseconds spent in each phase of the switchover to ``epoch``; 0 if its event is missing."""
-    started = max(e.at_ms for e in events if e.kind == START_EVENT)
-    reached, phases = started, {}
-    for phase, kind in PHASE_END_EVENTS.items():
-        times_ms = [e.at_ms for e in events if e.kind == kind and e.at_ms >= started and e.epoch in (epoch - 1, epoch)]
-        ended = max(reached, min(times_ms, default=reached))
-        phases[phase], reached = ended - reached, ended
-    phases[LAST_PHASE] = max(0.0, min((ms for ms in acknowledged_ms if ms > reached), default=reached) - reached)
-    return phases
-
-
-def longest_gap_ms(acknowledged_ms: Sequence[float], since_ms: float) -> float:
-    """Return the longest interval between acknowledged writes."""
-    seen = sorted(ms for ms in acknowledged_ms if ms >= since_ms)
-    return max((b - a for a, b in pairwise(seen)), default=0.0)
-
-
-class BareSwitchover:
-    """The baseline: a primary and a standby that are managed with pg_ctl only."""
-
-    def __init__(self, programs: Path, scratch: Path) -> None:
-        self._programs, self._scratch = programs, scratch
-        self._primary, self._standby = scratch / "primary", scratch / "standby"
-        self._user = resolve_os_user(None)
-        if self._user is not None:
-            os.chown(scratch, self._user.uid, self._user.gid)
-
-    def measure_ms(self) -> float:
-        """Create both servers, then time the shutdown and the promotion."""
-        for directory in (self._primary, self._standby):
-            shutil.rmtree(directory, ignore_errors=True)
-        spare = iter_free_ports(os.getpid())
-        ports = next(spare), next(spare)
-        self._run("initdb", "-D", str(self._primary), "-U", "postgres", "-A", "trust", "-N")
-        self._start(self._primary, ports[0])
-        address = ("-h", "127.0.0.1", "-p", str(ports[0]), "-U", "postgres")
-        self._run("pg_basebackup", "-D", str(self._standby), *address, "-R", "-X", "stream", "-c", "fast")
-        self._start(self._standby, ports[1])
-        try:
-            began = time.monotonic()
-            self._run("pg_ctl", "stop", "-m", "fast", "-w", "-D", str(self._primary))
-            self._run("pg_ctl", "promote", "-w", "-D", str(self._standby))
-            return (time.monotonic() - began) * 1000
-        finally:
-            self._run("pg_ctl", "stop", "-m", "immediate", "-D", str(self._standby))
-
-    def _start(self, directory: Path, port: int) -> None:
-        options = f"-p {port} -c listen_addresses=127.0.0.1 -c unix_socket_directories={self._scratch}"
-        log = str(self._scratch / f"{directory.name}.log")
-        self._run("pg_ctl", "start", "-w", "-D", str(directory), "-o", options, "-l", log)
-
-    def _run(self, program: str, *arguments: str) -> None:
-        account: dict[str, Any] = {}
-        if self._user is not None:
-            account = {"user": self._user.uid, "group": self._user.gid, "extra_groups": []}
-        result = subprocess.run(
-            [str(self._programs / program), *arguments],
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
-            text=True,
-            check=False,
-            cwd=self._scratch,
-            **account,
-        )
-        if result.returncode != 0:
-            raise SystemExit(f"{program} failed: {result.stderr.strip()}")
-
-
-async def measure(
-    cluster: LocalCluster, load: SwitchoverLoad, baseline: BareSwitchover, rounds: int, console: Console
-) -> list[dict[str, Any]]:
-    results: list[dict[str, Any]] = []
-    for number in range(1, rounds + 1):
-        if not await cluster.wait_until_healthy(60):
-            raise SystemExit("the cluster was not healthy within 60 s")
-        baseline_ms = await asyncio.to_thread(baseline.measure_ms)
-        async with load.running():
-            await asyncio.sleep(2)
-            since_ms = time.time() * 1000
-            await switch_over(cluster, None)
-            await asyncio.sleep(1)
-        cluster_state = await cluster.read_cluster_state()
-        if cluster_state is None:
+async def measure(cluster: LocalCluster, fault: str, options: argparse.Namespace) -> Measurement:
+    load = Load(cluster, options.clients)
+    async with load.running():
+        await asyncio.sleep(options.warmup_s)
+        if (state := await cluster.read_cluster_state()) is None:
             raise SystemExit("the DCS has no cluster state")
-        phases = compute_phases(await cluster.events(), load.acknowledged_ms, cluster_state.epoch)
-        stall_ms = longest_gap_ms(load.acknowledged_ms, since_ms)
-        results.append(
-            {"stall_ms": stall_ms, "baseline_ms": baseline_ms, "ratio": stall_ms / baseline_ms, "phases_ms": phases}
-        )
-        console.print(f"  round {number} of {rounds}: {stall_ms:.0f} ms, baseline {baseline_ms:.0f} ms")
-    return results
+        began_ms = time.time() * 1000
+        if fault == "crash":
+            began_ms = await cluster.kill_postgres(state.committed.leader.node)
+        else:
+            await switch_over(cluster, None)
+        await asyncio.sleep(STALL_WINDOW_MS / 1000)
+        await wait_until_healthy(cluster, state.epoch + 1)
+        healthy_ms = time.time() * 1000
+    events = [event for event in await cluster.events() if event.at_ms >= began_ms]
+    until_ms = min(event.at_ms for event in events if event.kind == "epoch.serving") + STALL_WINDOW_MS
+    gaps = ((b - a, a) for a, b in pairwise(load.completed_ms) if b >= began_ms and a <= until_ms)
+    stall_ms, stalled_at_ms = max(gaps)
+    if options.events:
+        console.print(f"    stall from {stalled_at_ms - began_ms:.0f} to {stalled_at_ms + stall_ms - began_ms:.0f} ms")
+        for event in events:
+            text = f"{event.at_ms - began_ms:9.0f} {event.source} {event.kind} {event.detail}"
+            console.print(text[:160], markup=False)
+    tps = sum(ms < began_ms for ms in load.completed_ms) / options.warmup_s
+    console.print(
+        f"  {fault}: {tps:.0f} tps, stall {stall_ms:.0f} ms, healthy after {(healthy_ms - began_ms) / 1000:.1f} s, "
+        f"{len(load.errors)} clients aborted {load.errors[:1] or ''}",
+        markup=False,
+    )
+    phases = compute_phases(fault, events, began_ms, healthy_ms)
+    return Measurement(fault, tps, stall_ms, healthy_ms - began_ms, len(load.errors), phases)
 
 
-def print_results(results: Sequence[SwitchoverRound], errors: Sequence[str], console: Console) -> None:
-    table = Table(title=f"{len(results)} switchovers", caption="milliseconds")
-    for heading in ("", "median", "min", "max"):
-        table.add_column(heading, justify="left" if not heading else "right")
+@contextlib.asynccontextmanager
+async def open_cluster(directory: Path, options: argparse.Namespace) -> AsyncIterator[LocalCluster]:
+    """Start the cluster in ``directory``. Create it and pgbench's tables unless they exist."""
+    if not ClusterLayout.from_directory(directory).exists():
+        parameters = {"shared_buffers": options.shared_buffers}
+        LocalCluster.create(directory, nodes=3, temporary=True, parameters=parameters)
+    cluster, _ = await bring_up(directory, nodes=None, port=None, progress=lambda step: None)
+    try:
+        async with await connect(cluster.write_dsn) as connection:
+            cursor = await connection.execute("SELECT FROM pg_class WHERE relname = 'pgbench_accounts_pkey'")
+            has_tables = bool(await cursor.fetchall())
+        if not has_tables:
+            console.print(f"  creating the tables at scale {options.scale}")
+            arguments = ("--initialize", "--init-steps=dtGvp", f"--scale={options.scale}")
+            await asyncio.to_thread(Pgbench(cluster).run, cluster.file.ports.write, *arguments)
+        await send_request(cluster, "/policy", {"transaction_replay": [APP_USER]})
+        await wait_until_healthy(cluster)
+        yield cluster
+    finally:
+        await cluster.stop()
+        await cluster.close()
 
-    def row(name: str, values: Sequence[float], digits: int = 0) -> None:
-        figures = (statistics.median(values), min(values), max(values))
-        table.add_row(name, *(f"{figure:.{digits}f}" for figure in figures))
 
-    row("no write acknowledged", [r["stall_ms"] for r in results])
-    for phase in (*PHASE_END_EVENTS, LAST_PHASE):
-        row(f"  {phase}", [r["phases_ms"][phase] for r in results])
-    row("baseline: pg_ctl stop and promote", [r["baseline_ms"] for r in results])
-    row("ratio to the baseline", [r["ratio"] for r in results], 2)
-    console.print(table)
-    console.print(f"client errors: {len(errors)}" + (f" ({errors[0]})" if errors else ""))
+def print_results(fault: str, results: Sequence[Measurement]) -> None:
+    table = Table("", "median", "min", "max", title=f"{fault}, {len(results)} rounds")
+    rows = {
+        "transactions per second": [r.tps for r in results],
+        "aborted clients": [r.aborted_clients for r in results],
+        "stall (ms)": [r.stall_ms for r in results],
+        "healthy after (ms)": [r.healthy_ms for r in results],
+        **{f"  {phase}": [r.phases_ms[phase] for r in results] for phase in results[0].phases_ms},
+    }
+    for name, values in rows.items():
+        table.add_row(name, *(f"{figure:.0f}" for figure in (statistics.median(values), min(values), max(values))))
+    Console().print(table)
 
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=10, help="[10]")
-    parser.add_argument("--writers", type=int, default=8, help="[8]")
-    parser.add_argument("--idle", type=int, default=100, help="idle sessions [100]")
-    parser.add_argument("--rate", type=float, default=400.0, help="total writes per second [400]")
+    parser.add_argument("--rounds", type=int, default=3, help="[3]")
+    parser.add_argument("--faults", default="switchover,crash", help="the faults of each round [switchover,crash]")
+    parser.add_argument("--clients", type=int, default=16, help="[16]")
+    parser.add_argument("--warmup-s", type=float, default=10.0, help="duration of the load before each fault [10]")
+    parser.add_argument("--scale", type=int, default=100, help="pgbench scale of a new cluster [100]")
+    parser.add_argument("--shared-buffers", default="2GB", help="shared_buffers of a new cluster [2GB]")
+    parser.add_argument("--dir", type=Path, help="keep the cluster in this directory [a temporary one]")
+    parser.add_argument("--events", action="store_true", help="print the events of each fault")
     parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     options = parser.parse_args()
-    console = Console(stderr=True)
+    faults = options.faults.split(",")
+    if not set(faults) <= PHASE_END_EVENTS.keys():
+        parser.error(f"--faults {options.faults}: use {' or '.join(PHASE_END_EVENTS)}, separated by commas")
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as scratch:
-        async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
-            load = SwitchoverLoad(cluster, options.writers, options.idle, options.rate)
-            baseline = BareSwitchover(Path(cluster.file.postgresql.path), Path(scratch))
-            results = await measure(cluster, load, baseline, options.rounds, console)
-    print_results(results, load.errors, Console())
+        os.chmod(scratch, 0o711)  # the servers may run as another user
+        async with open_cluster(options.dir or Path(scratch, "cluster"), options) as cluster:
+            results = [await measure(cluster, fault, options) for fault in faults * options.rounds]
+    for fault in dict.fromkeys(result.fault for result in results):
+        print_results(fault, [result for result in results if result.fault == fault])
     if options.output:
-        options.output.write_text(json.dumps({"rounds": results, "errors": load.errors}, indent=2))
-    sys.exit(1 if load.errors else 0)
+        options.output.write_text(json.dumps([asdict(result) for result in results], indent=2) + "\n")
 
 
 if __name__ == "__main__":
+    configure_quiet_logs()
     asyncio.run(main())
