@@ -177,8 +177,8 @@ class PostgresSettings(SecuredSection):
     """Extract the rows of lost transactions from a copy of the data directory before a rewind. The transactions are
     always listed."""
     salvage_dir: Path | None = None
-    """Directory for that temporary copy. Default: next to the data directory, which needs no space with reflinks (XFS,
-    Btrfs)."""
+    """Directory for that temporary copy. Default: next to the data directory, where it can share the tables' files or
+    blocks."""
 
     @field_validator("wal_segment_mib")
     @classmethod

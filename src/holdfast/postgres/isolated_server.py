@@ -71,7 +71,7 @@ class IsolatedServer:
         return self.postmaster
 
     async def wait_until_ready(self) -> None:
-        """Wait until recovery has ended and the server accepts writes. Raises `PostgresError` if it exits."""
+        """Wait until recovery has ended or, with ``hot_standby``, is consistent. Raises `PostgresError` if it exits."""
         while (pid_file := PidFile.read(self.data_dir)) is None or pid_file.status != "ready":
             self.require_alive()
             await asyncio.sleep(_POLL_S)

@@ -12,10 +12,11 @@ import pytest
 
 from holdfast.config.timeouts import Timeouts
 from holdfast.forensics.lost.operations import drop_duplicate_reports
-from holdfast.forensics.lost.salvage import run
+from holdfast.forensics.lost.salvage import isolated_server, run
+from holdfast.model.cluster_state import Member
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
 from holdfast.postgres.wal import waldump
-from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress
+from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress, new_incarnation
 
 pytestmark = pytest.mark.live
 
@@ -212,6 +213,31 @@ async def test_wal_segments_are_chowned_before_entering_pg_wal(lab: Lab, monkeyp
     lost = await lose_transactions(lab, lost=many)
     assert get_notes(lost) == ""
     assert chowned_in_place == []
+
+
+@pytest.mark.parametrize("is_prepared", [False, pytest.param(True, marks=pytest.mark.extended)])
+async def test_tables_of_crashed_primary_are_shared_unless_copy_is_promoted(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, is_prepared: bool
+) -> None:
+    """Replay in the copy then modifies the original's files, which must not affect the rewound node."""
+    original_start = isolated_server.IsolatedCopy.start
+    link_counts: set[int] = set()
+
+    async def start(copy: isolated_server.IsolatedCopy) -> None:
+        link_counts.update(path.stat().st_nlink for path in lab.data_dir("a").glob("base/*/1259"))
+        await original_start(copy)
+
+    monkeypatch.setattr(isolated_server.IsolatedCopy, "start", start)
+    monkeypatch.setattr(isolated_server, "supports_reflink", lambda source, probe: False)
+    monkeypatch.setitem(isolated_server._STANDBY_SETTINGS, "shared_buffers", "1MB")  # writes pages during replay
+    shared = f"{SMALL}; CREATE TABLE u AS SELECT generate_series(1, 50000) AS i; CHECKPOINT"
+    prepare = "; BEGIN; INSERT INTO t VALUES (4, 'four'); PREPARE TRANSACTION 'p'" if is_prepared else ""
+    lost = await lose_transactions(lab, shared=shared, lost=f"VACUUM FREEZE u; TRUNCATE u; {LOSSES}{prepare}")
+    assert (link_counts, len(rows_in(lost))) == (({1}, 4) if is_prepared else ({2}, 3))
+    old = next(server for server in lab.servers if server.instance.node == "a")
+    await lab.join(old, "b", Member("a", new_incarnation()))
+    query = "SELECT (SELECT sum(i) FROM u), * FROM t ORDER BY id"
+    assert await lab.execute("a", query) == await lab.execute("b", query)
 
 
 async def lose_and_vacuum(lab: Lab, lost: str) -> LostTransactionReport:

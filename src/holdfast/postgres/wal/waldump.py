@@ -36,6 +36,7 @@ _MESSAGE = re.compile(
     rf'{RECORD_HEADER_PATTERN}MESSAGE (?P<non>non-)?transactional, prefix "{MESSAGE_PREFIX}"; '
     r"payload \(\d+ bytes\): ?(?P<bytes>[0-9A-F ]*)\Z"
 )
+_MAX_DEFERRED_TRANSACTIONS, _MAX_DEFERRED_RECORDS = 1000, 50
 _ZERO_LSN = Lsn(0)
 _XID_MODULUS = 1 << 32
 """Transaction IDs wrap around, and are compared modulo 2^32."""
@@ -73,6 +74,8 @@ class DivergentWalParser:
     _writes: dict[int, PackedWrites] = field(default_factory=dict)
     _names: RelationInterner = field(default_factory=RelationInterner)
     _tuple_counts: dict[int, dict[str, _TupleCounter]] = field(default_factory=lambda: defaultdict(dict))
+    _deferred: dict[int, list[tuple[int, str]]] = field(default_factory=dict)
+    """Unparsed heap records before the divergence point, with their sequence numbers. Most are never needed."""
     _prepared: dict[int, LostTransaction] = field(default_factory=dict)
     _prepared_before_divergence: dict[int, str] = field(default_factory=dict)
     _clients: dict[int, ClientIdentity] = field(default_factory=dict)
@@ -90,10 +93,15 @@ class DivergentWalParser:
         xid_match = _NEXT_XID.search(desc) if match["rmgr"] in ("Standby", "XLOG") else None
         if lsn >= self.divergence_lsn:
             self._observe_xid(int(xid_match[1] or xid_match[2]) - 1 if xid_match else xid)
+            while self._deferred:
+                writer, records = self._deferred.popitem()
+                for sequence, text in records:
+                    self._handle_heap_record(writer, sequence, text)
         if match["rmgr"] == "Standby" and desc.startswith("LOCK "):
             self.lock_lsns.append(lsn)
         if match["rmgr"] in ("Heap", "Heap2"):
-            self._handle_heap_record(xid, desc)
+            if lsn >= self.divergence_lsn or not self._defer(xid, desc):
+                self._handle_heap_record(xid, self._sequence, desc)
         elif self.first_seen_xid is None and xid_match:
             self.first_seen_xid = int(xid_match[1] or xid_match[2])
         elif match["rmgr"] == "Transaction":
@@ -129,7 +137,15 @@ class DivergentWalParser:
     def _may_have_begun_earlier(self, transaction: LostTransaction) -> bool:
         return self.first_seen_xid is None or transaction.xid < self.first_seen_xid
 
-    def _handle_heap_record(self, xid: int, desc: str) -> None:
+    def _defer(self, xid: int, desc: str) -> bool:
+        """Keep a heap record unparsed in case its transaction ends before the divergence point, if there is room."""
+        count = len(self._deferred.get(xid, ()))
+        if len(self._deferred) >= _MAX_DEFERRED_TRANSACTIONS or count >= _MAX_DEFERRED_RECORDS:
+            return False
+        self._deferred.setdefault(xid, []).append((self._sequence, desc))
+        return True
+
+    def _handle_heap_record(self, xid: int, sequence: int, desc: str) -> None:
         relation = _RELATION.search(desc)
         operation, _, rest = desc.partition(" ")
         operation = operation.removesuffix("+INIT")
@@ -139,15 +155,15 @@ class DivergentWalParser:
             return
         counts = self._tuple_counts[xid].setdefault(relation[1], _TupleCounter())
         setattr(counts, kind, getattr(counts, kind) + (int(count_match[1]) if count_match is not None else 1))
-        self._track_writes(xid, operation, desc)
+        self._track_writes(xid, sequence, operation, desc)
 
-    def _track_writes(self, xid: int, operation: str, desc: str) -> None:
+    def _track_writes(self, xid: int, sequence: int, operation: str, desc: str) -> None:
         if self.overflowed:
             return
         for old, new in parse_tuple_locations(operation, desc):
             if xid not in self._writes:
                 self._writes[xid] = PackedWrites(self._names)
-            self._writes[xid].append(RowWrite(self._sequence, xid, old, new))
+            self._writes[xid].append(RowWrite(sequence, xid, old, new))
             self._tracked_count += 1
         if self._tracked_count > MAX_TRACKED_WRITES:
             self.overflowed = True
@@ -155,6 +171,7 @@ class DivergentWalParser:
 
     def _discard(self, xids: tuple[int, ...]) -> None:
         for xid in xids:
+            self._deferred.pop(xid, None)
             self._clients.pop(xid, None)
             self._tokens.pop(xid, None)
             self._tuple_counts.pop(xid, None)

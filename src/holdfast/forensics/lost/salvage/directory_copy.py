@@ -12,19 +12,24 @@ from pathlib import Path
 from holdfast.system.files import try_reflink
 
 _CHUNK_BYTES = 8 * 1024 * 1024
+PathPredicate = Callable[[Path], bool]
 
 
 async def copy_tree(
-    source: Path, target: Path, excluded: Iterable[str] = (), is_zeroed: Callable[[Path], bool] = lambda _: False
+    source: Path,
+    target: Path,
+    excluded: Iterable[str] = (),
+    is_zeroed: PathPredicate = lambda _: False,
+    is_linked: PathPredicate = lambda _: False,
 ) -> None:
     """Copy ``source`` into the existing directory ``target``, using reflinks if possible. Raises `OSError`.
 
-    ``excluded`` names top-level entries. A file for which ``is_zeroed`` is true becomes a sparse file of the same size.
-    Cancellation waits until the thread has stopped writing.
+    ``excluded`` names top-level entries. A file for which ``is_zeroed`` is true becomes a sparse file of the same size,
+    and one for which ``is_linked`` is true a hard link. Cancellation waits until the thread has stopped writing.
     """
     cancelled = threading.Event()
     task = asyncio.ensure_future(
-        asyncio.to_thread(_copy_directory, source, target, frozenset(excluded), is_zeroed, cancelled)
+        asyncio.to_thread(_copy_directory, source, target, frozenset(excluded), is_zeroed, is_linked, cancelled)
     )
     try:
         await asyncio.shield(task)
@@ -35,7 +40,12 @@ async def copy_tree(
 
 
 def _copy_directory(
-    source: Path, target: Path, excluded: frozenset[str], is_zeroed: Callable[[Path], bool], cancelled: threading.Event
+    source: Path,
+    target: Path,
+    excluded: frozenset[str],
+    is_zeroed: PathPredicate,
+    is_linked: PathPredicate,
+    cancelled: threading.Event,
 ) -> None:
     pending = [(source, target)]
     while pending:
@@ -52,6 +62,8 @@ def _copy_directory(
                 copy.mkdir(mode=0o700)
                 _copy_ownership(copy, file_stat)
                 pending.append((Path(entry.path), copy))
+            elif stat.S_ISREG(file_stat.st_mode) and is_linked(Path(entry.path)):
+                os.link(entry.path, copy)
             elif stat.S_ISREG(file_stat.st_mode):
                 if is_zeroed(Path(entry.path)):
                     copy.touch(0o600, exist_ok=False)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 from pathlib import Path
 
 import psycopg
 
-from holdfast.forensics.lost.salvage.directory_copy import copy_tree
+from holdfast.forensics.lost.salvage.directory_copy import PathPredicate, copy_tree
 from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.config import MAX_SOCKET_PATH_BYTES
@@ -30,6 +31,8 @@ RESERVED_SPACE_BYTES = 256 * 1024 * 1024
 _EXCLUDED_ENTRIES = frozenset(
     {"pg_wal", "pg_replslot", "pg_stat_tmp", "postmaster.pid", "postmaster.opts", "standby.signal", "recovery.signal"}
 )
+_RELATION_FILE = re.compile(r"base/\d+/\d+(\.\d+)?")
+"""A segment of a table's or index's main fork in the default tablespace."""
 _POLL_S = 0.005
 _SESSION_SETTINGS = {"lock_timeout": "100ms", "constraint_exclusion": "off"}
 """Only replay holds locks, and it is paused. Constraint exclusion would run the functions in CHECK constraints."""
@@ -56,10 +59,12 @@ class IsolatedCopy:
         )  # fmt: skip
         self._copied_lsn = Lsn(0)
 
-    async def create(self, redo: Lsn, limit: Lsn) -> None:
-        """Copy the data directory and the WAL from ``redo`` to ``limit``.
+    async def create(self, redo: Lsn, limit: Lsn, *, may_share: bool) -> None:
+        """Copy the data directory and the WAL from ``redo`` to ``limit``. Raises `HostEnvironmentError` or `OSError`.
 
-        Raises `HostEnvironmentError` or `OSError`.
+        With ``may_share``, tables and indexes may be hard links, so that replay modifies the original's. The original
+        must then be one that cannot start without replaying all of its WAL from ``redo``, which repeats every such
+        change, and the copy must not be promoted.
         """
         socket = self._socket_dir / f".s.PGSQL.{self._instance.settings.port}"
         if len(str(socket).encode()) > MAX_SOCKET_PATH_BYTES:
@@ -68,9 +73,16 @@ class IsolatedCopy:
             )
         await self.close()
         await run_in_thread(self._prepare)
-        await run_in_thread(self._require_free_space)
         source = self._instance.layout.data_dir
-        await copy_tree(source, self._data_dir, _EXCLUDED_ENTRIES)
+        has_reflinks = await run_in_thread(supports_reflink, source / "PG_VERSION", self._work_dir / "probe")
+        shares = may_share and not has_reflinks and await run_in_thread(self._supports_hard_links)
+
+        def is_linked(path: Path) -> bool:
+            return shares and _RELATION_FILE.fullmatch(str(path.relative_to(source))) is not None
+
+        if not has_reflinks:
+            await run_in_thread(self._require_free_space, is_linked)
+        await copy_tree(source, self._data_dir, _EXCLUDED_ENTRIES, is_linked=is_linked)
         for link in (self._data_dir / "pg_tblspc").iterdir():
             tablespace_dir = self._work_dir / f"tablespace-{link.name}"
             await run_in_thread(make_directory, tablespace_dir, self._instance.user)
@@ -84,13 +96,7 @@ class IsolatedCopy:
         """Start the server and wait until it accepts connections. Raises `PostgresError` or `HostEnvironmentError`."""
         options = await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
         self._server.spawn({**_STANDBY_SETTINGS, "recovery_target_timeline": str(self._timeline)}, options)
-        while True:
-            try:
-                await self.connect("postgres")
-                return
-            except psycopg.OperationalError:
-                self._server.require_alive()
-            await asyncio.sleep(_POLL_S)
+        await self._server.wait_until_ready()
 
     async def replay_to(self, limit: Lsn, past_lsn: Lsn) -> None:
         """Provide WAL up to ``limit`` and wait until replay has passed ``past_lsn``."""
@@ -146,11 +152,16 @@ class IsolatedCopy:
         if self._instance.user is not None:
             os.chown(path, self._instance.user.uid, self._instance.user.gid)
 
-    def _require_free_space(self) -> None:
-        if supports_reflink(self._instance.layout.data_dir / "PG_VERSION", self._work_dir / "probe"):
-            return
+    def _supports_hard_links(self) -> bool:
+        try:
+            os.link(self._instance.layout.data_dir / "base" / "1" / "PG_VERSION", self._work_dir / "link")
+        except OSError:
+            return False
+        return True
+
+    def _require_free_space(self, is_linked: PathPredicate) -> None:
         needed, free = (
-            _measure_copy_size(self._instance.layout.data_dir) + RESERVED_SPACE_BYTES,
+            _measure_copy_size(self._instance.layout.data_dir, is_linked) + RESERVED_SPACE_BYTES,
             get_free_bytes(self._work_dir),
         )
         if needed > free:
@@ -195,8 +206,8 @@ class IsolatedCopy:
         raise PostgresError(f"WAL at {lsn} is missing from {source}")
 
 
-def _measure_copy_size(directory: Path) -> int:
-    """Return the disk usage in bytes, including tablespaces and excluding WAL."""
+def _measure_copy_size(directory: Path, is_linked: PathPredicate) -> int:
+    """Return the disk usage in bytes, including tablespaces and excluding WAL and linked files."""
     total = 0
     pending = [directory]
     while pending:
@@ -206,6 +217,6 @@ def _measure_copy_size(directory: Path) -> int:
                 continue
             if entry.is_dir(follow_symlinks=is_tablespace):
                 pending.append(Path(entry.path))
-            else:
+            elif not is_linked(Path(entry.path)):
                 total += entry.stat(follow_symlinks=False).st_blocks * 512
     return total

@@ -29,6 +29,7 @@ from holdfast.model.formatting import pluralize
 from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransaction, LostTransactionReport, SalvageResult
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import quote_literal
+from holdfast.postgres.crashes import is_crashed_primary
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.session import DATABASE
@@ -116,7 +117,9 @@ class _SalvageJob:
         first = self._find_first_consistent_lsn(committed)
         await asyncio.to_thread(self._create_files)
         self.progress("copying the data directory to read lost rows", None)
-        await self.copy.create(self.control.redo, first)
+        # Reading prepared transactions promotes the copy, which then writes changes that are not in the original's WAL.
+        may_share = not prepared and await is_crashed_primary(self.instance)
+        await self.copy.create(self.control.redo, first, may_share=may_share)
         await self.copy.start()
         done = 0
         wal, end = self.wal, self.report.end_lsn
