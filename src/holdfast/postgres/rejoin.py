@@ -7,7 +7,6 @@ import contextlib
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,19 +21,19 @@ from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.model.server_view import Upstream
 from holdfast.model.session_options import build_options
 from holdfast.postgres import archive_slots, operator_files, volumes
-from holdfast.postgres.config import BARRIER, RuntimeConfig, build_upstream_conninfo
+from holdfast.postgres.config import build_upstream_conninfo
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import WORK_DIR, read_system_identifier
 from holdfast.postgres.programs import ProgramResult, run_program
-from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
-from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession, connect, is_rejection
-from holdfast.postgres.startup_errors import NO_SPACE, ParametersTooLowError, classify_log_error
+from holdfast.postgres.session import connect, is_rejection
+from holdfast.postgres.startup_errors import NO_SPACE, classify_log_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.volumes import Volumes
 from holdfast.postgres.wal.control_file import read_control
-from holdfast.postgres.wal.timelines import format_history_name, parse_history, read_history
-from holdfast.system.files import remove_durably, write_durably
+from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, parse_history, read_history
+from holdfast.system.files import open_atomically, remove_durably, sync_directory, sync_file, write_durably
+from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
 
 _log = structlog.get_logger(__name__)
@@ -44,6 +43,11 @@ ProgressCallback = Callable[[str, float | None], None]
 _PERCENT = re.compile(r"\((\d+)%\)")
 _ACCESS_DENIED = re.compile(r"permission denied|too many connections|connection slots are reserved")
 _BASEBACKUP_OPTIONS = ("--wal-method=stream", "--checkpoint=fast", "--no-password", "--progress")
+_RECOVERY_OPTIONS = ("--single", "-F", "-c", "shared_buffers=128MB")
+"""pg_rewind syncs the files afterwards. A large buffer cache takes longer to map and unmap than it saves."""
+_WAL_CHUNK_BYTES = 1024 * 1024
+"""The smallest segment size."""
+_READ_QUERY = "SELECT pg_read_binary_file(%s::text, %s::bigint, %s::bigint, false)"
 _SOURCE_STATE_QUERY = """
 SELECT pg_is_in_recovery(), (SELECT system_identifier::text FROM pg_control_system()),
        (SELECT timeline_id FROM pg_control_checkpoint()),
@@ -84,7 +88,6 @@ async def rewind(
     """Rewind the stopped data directory to ``source``. See `Server.rewind`."""
     instance.require_stopped()
     layout = instance.layout
-    progress("waiting for a checkpoint on the source", None)
     state = await inspect_source(instance, source)
     local_identifier = layout.read_system_identifier()
     if state.system_identifier != local_identifier:
@@ -104,17 +107,19 @@ async def rewind(
         return None
     await instance.kill_orphans()
     async with instance.prevent_postmaster_start() as killed_pids, _authorize_source(instance, source) as conninfo:
-        report = await before_rewind(instance, local_end, state, conninfo, progress) if before_rewind else None
+        checkpoint = asyncio.create_task(_update_source_control_file(instance, source, conninfo))
         try:
-            result = await _run_rewind(instance, source, conninfo, local_end, progress)
+            report = await before_rewind(instance, local_end, state, conninfo, progress) if before_rewind else None
+            progress("waiting for a checkpoint on the source", None)
+            await checkpoint
+        finally:
+            await cancel_and_wait(checkpoint)
+        try:
+            await _run_rewind(instance, source, conninfo, state, local_end, progress)
         except OSError as error:
-            raise PostgresError(f"could not protect files from pg_rewind, a clone is needed: {error}") from error
+            raise PostgresError(f"could not write the data directory, a clone is needed: {error}") from error
     if killed_pids:
         raise PostgresError("PostgreSQL was started outside Holdfast during the rewind: a clone is needed")
-    await verify_rewound(instance, result, state, local_end)
-    progress("streaming WAL to reach a consistent state", None)
-    while not await _reach_consistency(instance, source):
-        _log.info("restarting the rewound server with the parameters that its WAL requires", node=instance.node)
     layout.remove_incarnation()
     remove_durably(layout.incomplete_marker)
     progress("rewound", 1.0)
@@ -123,8 +128,13 @@ async def rewind(
 
 
 async def _run_rewind(
-    instance: Instance, source: Upstream, conninfo: str, local_end: WalPosition, progress: ProgressCallback
-) -> ProgramResult:
+    instance: Instance,
+    source: Upstream,
+    conninfo: str,
+    state: RewindSource,
+    local_end: WalPosition,
+    progress: ProgressCallback,
+) -> None:
     """Run pg_rewind on this node's own files. Raises PostgresError, HostEnvironmentError and OSError."""
     layout = instance.layout
     local_volumes = await run_in_thread(volumes.find_volumes, layout)
@@ -138,6 +148,8 @@ async def _run_rewind(
     write_durably(layout.incomplete_marker, b"rewind\n", instance.user)
     await _finish_recovery(instance, local_end, progress)
     progress("rewinding", 0.0)
+    async with _connect_to_source(instance, source, conninfo) as connection:
+        complete_lsn = (await _query_source(connection, source)).flush_lsn  # pg_rewind copies the WAL up to here
     try:
         await run_in_thread(operator_files.protect_from_rewind, layout, instance.installation.major)
         slot_states = await run_in_thread(archive_slots.read_slot_states, layout)
@@ -149,9 +161,11 @@ async def _run_rewind(
             working_dir=layout.agent_dir,
         )
         await run_in_thread(archive_slots.write_slot_states, layout, slot_states)
-        return result
     finally:
         await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
+    await verify_rewound(instance, result, state, local_end)
+    progress("copying the WAL that was written meanwhile", None)
+    await _fetch_missing_wal(instance, source, conninfo, complete_lsn)
 
 
 async def _finish_recovery(instance: Instance, local_end: WalPosition, progress: ProgressCallback) -> None:
@@ -169,7 +183,7 @@ async def _finish_recovery(instance: Instance, local_end: WalPosition, progress:
     if control.is_shut_down and control.timeline >= local_end.timeline:
         return
     progress("finishing recovery", None)
-    command = ["postgres", "--single", "-F", "-D", str(layout.data_dir), "template1"]
+    command = ["postgres", *_RECOVERY_OPTIONS, "-D", str(layout.data_dir), "template1"]
     result = await run_program(instance.installation, command, instance.user, stdin="", working_dir=layout.agent_dir)
     if result.status != 0:
         raise PostgresError(f"recovery before the rewind failed, a clone is needed: {result.last_error}")
@@ -208,49 +222,34 @@ async def verify_rewound(
         )
 
 
-async def _reach_consistency(instance: Instance, source: Upstream) -> bool:
-    """Run the rewound server until it accepts connections, then stop it.
+async def _fetch_missing_wal(instance: Instance, source: Upstream, conninfo: str, start: Lsn) -> None:
+    """Copy the WAL that the source has written since ``start``, up to the minimum recovery point of the rewound server.
 
-    It needs the WAL that the source wrote during the rewind to become consistent, and a normal start has no upstream.
-    It streams under a name that never counts toward the quorum, and does not listen on TCP. Return False if it must run
-    again because replay has raised a parameter in the control file.
+    The server needs that WAL to become consistent, and a normal start has no upstream. Only flushed WAL is copied,
+    because the source could lose the rest in a crash. Raises PostgresError and OSError.
     """
-    required = partial(read_required_parameters, instance.installation, instance.layout.data_dir, instance.user)
-    required_before = await required()
-    exited = asyncio.Event()
-    runtime = RuntimeConfig(BARRIER, source, "holdfast_rewind", cancel_conflicts=True)
-    postmaster = await instance.spawn(runtime, exited, standby=True, options=("-c", "listen_addresses="))
-    session = instance.new_session()
-    try:
-        async with asyncio.timeout(instance.timeouts.start_timeout_ms / 1000):
-            while not await _accepts_connections(session):
-                if not postmaster.is_alive():
-                    reason = instance.find_exit_error()
-                    if isinstance(reason, ParametersTooLowError) and await required() != required_before:
-                        return False
-                    raise PostgresError(f"the rewound server did not start, a clone is needed: {reason}")
-                await asyncio.sleep(instance.timeouts.busy_loop_interval_ms / 1000)
-        await postmaster.stop("fast", instance.timeouts.start_timeout_ms)
-    except TimeoutError as error:
-        raise PostgresError("the rewound server did not become consistent, a clone is needed") from error
-    finally:
-        await session.close()
-        await asyncio.shield(instance.kill_processes(instance.layout.data_dir, postmaster))
-    return True
-
-
-async def _accepts_connections(session: SuperuserSession) -> bool:
-    try:
-        await session.fetch("SELECT 1")
-    except AgentAuthenticationError:  # the server is up; the new primary may have changed the password
-        return True
-    except PostgresError:
-        return False
-    return True
+    control = await read_control(instance.installation, instance.layout.data_dir, instance.user)
+    timeline, segment_bytes = control.min_recovery_timeline, control.segment_bytes
+    async with _connect_to_source(instance, source, conninfo) as connection:
+        # The minimum recovery point is the source's insert LSN.
+        while (state := await _query_source(connection, source)).flush_lsn < control.min_recovery_lsn:  # noqa: ASYNC110
+            await asyncio.sleep(instance.timeouts.busy_loop_interval_ms / 1000)
+        if state.timeline != timeline:
+            raise PostgresError(f"{source.node} changed its timeline during the rewind: a clone is needed")
+        for first in range(start - start % segment_bytes, state.flush_lsn, segment_bytes):
+            name = format_segment_name(timeline, Lsn(first), segment_bytes)
+            with open_atomically(instance.layout.wal_dir / name, instance.user) as file:
+                for offset in range(0, segment_bytes, _WAL_CHUNK_BYTES):
+                    size_bytes = max(0, min(_WAL_CHUNK_BYTES, state.flush_lsn - first - offset))
+                    cursor = await connection.execute(_READ_QUERY, (f"pg_wal/{name}", offset, size_bytes), binary=True)
+                    ((chunk,),) = await cursor.fetchall()
+                    await run_in_thread(file.write, chunk.ljust(_WAL_CHUNK_BYTES, b"\0"))
+            await run_in_thread(sync_file, instance.layout.wal_dir / name)
+    await run_in_thread(sync_directory, instance.layout.wal_dir)
 
 
 async def inspect_source(instance: Instance, source: Upstream) -> RewindSource:
-    """Query the source, forcing a checkpoint if its control file, which pg_rewind reads, has an old timeline."""
+    """Query the source. Raises PostgresError."""
     async with (
         _authorize_source(instance, source) as conninfo,
         _connect_to_source(instance, source, conninfo) as connection,
@@ -297,19 +296,24 @@ async def _connect_to_source(
         raise PostgresError(f"could not query {source.node} at {source.host}:{source.port}: {error}") from error
 
 
+async def _update_source_control_file(instance: Instance, source: Upstream, conninfo: str) -> None:
+    """Force a checkpoint if the source's control file, which pg_rewind reads, has an old timeline."""
+    async with _connect_to_source(instance, source, conninfo) as connection:
+        timeline = (await _query_source(connection, source)).timeline
+        if (await _fetch_row(connection, _SOURCE_STATE_QUERY))[2] != timeline:
+            is_superuser = connection.info.parameter_status("is_superuser") == "on"
+            await connection.execute("CHECKPOINT" if is_superuser else "SELECT holdfast.request_checkpoint()")
+        if (control_timeline := (await _fetch_row(connection, _SOURCE_STATE_QUERY))[2]) != timeline:
+            raise PostgresError(
+                f"{source.node} is on timeline {timeline}, but its control file has timeline {control_timeline}"
+            )
+
+
 async def _query_source(connection: psycopg.AsyncConnection[tuple[Any, ...]], source: Upstream) -> RewindSource:
-    in_recovery, identifier, control_timeline, wal_file, flushed = await _fetch_row(connection, _SOURCE_STATE_QUERY)
+    in_recovery, identifier, _, wal_file, flushed = await _fetch_row(connection, _SOURCE_STATE_QUERY)
     if in_recovery:
         raise PostgresError(f"could not rewind to {source.node}: it is not a primary")
     timeline = int(wal_file[:8], 16)
-    if control_timeline != timeline:
-        is_superuser = connection.info.parameter_status("is_superuser") == "on"
-        await connection.execute("CHECKPOINT" if is_superuser else "SELECT holdfast.request_checkpoint()")
-        _, _, control_timeline, _, _ = await _fetch_row(connection, _SOURCE_STATE_QUERY)
-    if control_timeline != timeline:
-        raise PostgresError(
-            f"{source.node} is on timeline {timeline}, but its control file has timeline {control_timeline}"
-        )
     history: TimelineHistory = ()
     if timeline > 1:
         (raw,) = await _fetch_row(

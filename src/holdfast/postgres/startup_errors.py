@@ -23,10 +23,6 @@ _CLIENT_MESSAGE = re.compile(
 """A message of a client's session, with its continuation lines. RAISE can write any text, at any level below FATAL."""
 
 
-class ParametersTooLowError(PostgresError):
-    """Recovery met WAL that requires higher values of `holdfast.postgres.recovery_parameters`."""
-
-
 _WHERE = "with `holdfast config set` or `unset`, or in postgres.parameters"
 NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded")
 _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
@@ -84,7 +80,7 @@ _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     ),
     (
         re.compile(r"recovery aborted because of insufficient parameter settings"),
-        ParametersTooLowError,
+        PostgresError,
         "a parameter is lower here than on the primary; the next start uses the primary's value",
     ),
 )

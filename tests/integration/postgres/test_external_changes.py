@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -83,6 +84,10 @@ async def test_rewind_and_salvage_work_across_parameter_changes(lab: Lab) -> Non
     assert isinstance(lost, LostTransactionReport)
     assert lost.salvage is not None
     assert (lost.salvage.rows, lost.salvage.is_complete) == (1, True)
+    with contextlib.suppress(PostgresError):
+        await old.start(standby=True)
+    await lab.until(old, lambda view: view.status is ServerStatus.STOPPED)
+    assert "the next start uses the primary's value" in str(old.find_exit_error())
     await lab.join(old, "b", Member("a", new_incarnation()))
 
 

@@ -241,6 +241,7 @@ async def test_cancelled_clone_leaves_no_files_or_processes(lab: Lab) -> None:
     agent_dir = lab.data_dir("b").with_name("data.holdfast")
     assert not (agent_dir / "staging").exists()
     assert not [p for p in psutil.process_iter() if _works_in(p, str(agent_dir))]
+    server = lab.server("b")  # the cancelled call's thread may still occupy the first one's disk executor
     member = Member("b", new_incarnation())
     await server.clone(lab.upstream("a"), member, ignore_progress)
     assert server.read_incarnation() == member.incarnation
