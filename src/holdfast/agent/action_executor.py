@@ -123,6 +123,8 @@ class ActionExecutor(Coordinator):
         self._on_done()
 
     def _report_progress(self, step: str, fraction: float | None) -> None:
+        if not (self.progress or "").startswith(step):
+            log.info("job.step", step=step)
         self.progress = step if fraction is None else f"{step} {fraction:.0%}"
 
     async def _initialize(self, action: a.Initialize, rule: str, o: Observation) -> bool:
@@ -280,6 +282,11 @@ class ActionExecutor(Coordinator):
         return True
 
     async def _stop_for_switchover(self, action: a.StopForSwitchover, rule: str, o: Observation) -> bool:
+        started_ms = monotonic_ms()
+
+        def report() -> None:  # the voters do not cancel the switchover while this text changes
+            self.progress = f"writing the shutdown checkpoint for {(monotonic_ms() - started_ms) // 1000} s"
+
         async def work() -> None:
             deadline_ms = monotonic_ms() + self._timeouts.switchover_drain_timeout_ms
             while monotonic_ms() < deadline_ms:
@@ -287,7 +294,7 @@ class ActionExecutor(Coordinator):
                     break
                 await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
             await self._server.terminate_logical_walsenders()
-            await self._server.stop("fast", self._timeouts.switchover_stop_timeout_ms)
+            await self._server.stop_writing(self._timeouts.switchover_stop_timeout_ms, report)
             self._event_log.record("postgres.stopped", o.promised_epoch, rule, immediate=False)
             self._observer.local_wal_end = await self._server.find_end_of_wal()
 

@@ -210,15 +210,18 @@ class Agent:
         await self._executor.cancel_job()
         self.event_log.record("agent.stopped", self.epoch)
         lease_task = asyncio.create_task(self._lease_keeper.run())  # a clean stop may take longer than a lease
+        watchdog_task = asyncio.create_task(self._watchdog.run())
         is_leaving = self._is_leaving
         try:
             # without a DCS snapshot, the cluster may be paused
             if not is_leaving and self._dcs_cache.synced.is_set() and not self._dcs_cache.policy.paused:
-                await self._server.stop("fast", self._timeouts.stop_timeout_ms)
+                keep_alive = self._watchdog.on_iteration_done
+                await self._server.stop("fast", self._timeouts.stop_timeout_ms, on_progress=keep_alive)
             if not is_leaving:
                 self._watchdog.close()
         finally:
             lease_task.cancel()
+            watchdog_task.cancel()
             await self._fencing.close()
             await self._isolation.close()
             await self._capture.close()
@@ -428,6 +431,7 @@ class Agent:
             leased_until_ms=self._leased_until_ms(),
             lease_granted_until_ms=self._lease_grant.expires_at_ms(),
             addressed_nodes=self._dcs_cache.addressed_nodes,
+            progress=self._executor.progress,
         )
 
     def _manage_lease(self, decision: NodeDecision, o: Observation) -> None:

@@ -59,6 +59,8 @@ class PollResult:
     leased_until_ms: int | None = None
     lease_granted_until_ms: int | None = None
     addressed_nodes: frozenset[str] = frozenset()
+    progress: str | None = None
+    """The step of this agent's background job."""
 
 
 @dataclass(slots=True)
@@ -225,6 +227,8 @@ class Observer:
         status, now_ms = poll.server.status, poll.now_ms
         stopped = status is ServerStatus.STOPPED
         self._stopped_ms = (self._stopped_ms or now_ms) if stopped else None
+        if poll.server.is_exiting:  # a switchover's target can still receive WAL
+            self._stopped_ms = now_ms
         self._track_responsiveness(status, now_ms)
         if not stopped:
             self.local_wal_end = None
@@ -265,6 +269,7 @@ class Observer:
         progress_key = (
             phase,
             switchover,
+            _shutdown_progress(poll),
             len(poll.participants),
             revoked,
             len(self._candidate_states),
@@ -374,6 +379,17 @@ def _find_leader_address(poll: PollResult) -> str | None:
     leader = find_leader_or_candidate(poll.cluster_state)
     record = poll.nodes.get(leader.node) if leader is not None else None
     return None if record is None else f"{record.postgres_host}:{record.postgres_port}"
+
+
+def _shutdown_progress(poll: PollResult) -> str | None:
+    """Return what the primary's agent last reported about a long shutdown checkpoint in a switchover."""
+    state = poll.cluster_state
+    if state is None or state.switchover_target is None or state.leader is None:
+        return None
+    if state.leader.node not in poll.peers:
+        return poll.progress
+    report = poll.peers[state.leader.node].report
+    return None if report is None else report.progress
 
 
 def _candidate_progress(poll: PollResult) -> tuple[str, Lsn | None] | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -33,6 +34,7 @@ from holdfast.model.requester import Requester
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.server_view import ServerStatus
 from holdfast.model.topology import ClusterTopology
+from holdfast.system.clock import monotonic_ms
 
 NOT_READY_MESSAGE = "the agent is still starting: try again"
 CONCURRENT_CHANGE_MESSAGE = "the cluster state changed during the request: check `holdfast status` and try again"
@@ -175,7 +177,15 @@ class ClusterControl:
         await self._server.checkpoint()
         await self._dcs.put(self._keys.announced_switchover, str(epoch).encode())
         await asyncio.sleep(self._timeouts.switchover_notice_ms / 1000)
-        await self._server.checkpoint()
+        # Each checkpoint leaves the buffers that clients dirtied while it ran, so repeat it while it gets much shorter.
+        previous_ms = math.inf
+        while True:
+            started_ms = monotonic_ms()
+            await self._server.checkpoint()
+            duration_ms = monotonic_ms() - started_ms
+            if not self._timeouts.short_checkpoint_ms < duration_ms < 0.75 * previous_ms:
+                return
+            previous_ms = duration_ms
 
     async def dry_run_switchover(self, to: str | None, *, force: bool = False) -> tuple[bool, str]:
         """Describe the steps of a switchover without changing anything."""

@@ -125,7 +125,7 @@ class Timeouts(Section):
     switchover_drain_timeout_ms: int = Field(1000, ge=0, le=60_000)
     """Time that running transactions have to finish before the primary stops for a switchover."""
     switchover_stop_timeout_ms: int = Field(5000, ge=100, le=600_000)
-    """Time that the primary has for its fast shutdown before the switchover is cancelled."""
+    """Time that the primary's fast shutdown in a switchover may go without progress before PostgreSQL is killed."""
     shutdown_switchover_timeout_ms: int = Field(60_000, ge=0, le=600_000)
     """Time for the switchover, including its checkpoint, after the primary's agent has received SIGTERM. With 0, the
     agent stops the primary without a switchover."""
@@ -163,7 +163,8 @@ class Timeouts(Section):
     max_retry_delay_ms: int = Field(10_000, ge=10, le=600_000)
     """Upper limit of the retry delay."""
     stop_timeout_ms: int = Field(10_000, ge=100, le=600_000)
-    """Time for a fast shutdown outside a switchover before PostgreSQL is killed."""
+    """Time for a fast shutdown outside a switchover before PostgreSQL is killed. When the agent itself stops, the time
+    counts only while the shutdown checkpoint makes no progress."""
     fence_timeout_ms: int = Field(1000, ge=10, le=60_000)
     """Time for an immediate shutdown before PostgreSQL is killed."""
     dcs_request_timeout_ms: int = Field(2000, ge=50, le=60_000)
@@ -187,6 +188,10 @@ class Timeouts(Section):
     """Time that a heartbeat commit may wait for synchronous standbys before replication is reported as stalled."""
     switchover_quiet_period_ms: ClassVar[int] = 20
     """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
+    short_checkpoint_ms: ClassVar[int] = 500
+    """Duration below which the checkpoint before a switchover is not repeated."""
+    spare_segment_release_delay_ms: ClassVar[int] = 2000
+    """Time after a promotion begins at which the space of its unused WAL segments is freed."""
     max_switchover_delay_ms: ClassVar[int] = 600_000
     """Delay after which a scheduled switchover that could not start is cancelled."""
     postmaster_listen_timeout_ms: ClassVar[int] = 10_000

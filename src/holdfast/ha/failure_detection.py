@@ -160,9 +160,11 @@ def _check_not_started(case: DetectionInput) -> str | None:
 
 def _check_switchover(case: DetectionInput) -> str | None:
     report = case.evidence.agent.report
-    if _is_reported_stopped(case) and report is not None and report.goal_state == SWITCHOVER_GOAL:
+    if not case.evidence.is_agent_report_fresh or report is None or report.goal_state != SWITCHOVER_GOAL:
+        return None
+    if _is_reported_stopped(case):
         return "its agent has stopped it for a switchover"
-    return None
+    return None if report.progress is None else "it is writing the shutdown checkpoint of a switchover"
 
 
 def _check_process_gone(case: DetectionInput) -> str | None:

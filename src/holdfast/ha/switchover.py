@@ -87,7 +87,7 @@ def describe_switchover_steps(o: Observation, target: str) -> tuple[str, ...]:
         f"1. {o.node} runs a checkpoint and proxies close idle server connections, to shorten the shutdown",
         "2. proxies hold new statements",
         f"3. running transactions have {t.switchover_drain_timeout_ms} ms to finish; the rest fail with an error",
-        f"4. {o.node} shuts down within {t.switchover_stop_timeout_ms} ms while {target} is still streaming",
+        f"4. {o.node} shuts down while {target} is still streaming",
         f"5. {target} is promoted in a new epoch once it has the shutdown checkpoint",
         f"6. {o.node} starts as a standby, without a rewind",
         f"If {target} does not catch up in time, {o.node} restarts and remains the primary.",

@@ -37,6 +37,7 @@ from holdfast.postgres.temporary_directories import remove_stale_staging, remove
 from holdfast.postgres.unexpected_promotion import clear_record, is_promoted_externally, record_standby
 from holdfast.postgres.wal.control_file import WalEndFinder, read_control
 from holdfast.postgres.wal.retention import CheckpointTracker
+from holdfast.postgres.wal.shutdown_checkpoint import read_clean_shutdown
 from holdfast.postgres.wal.timelines import list_timelines, remove_histories_above
 from holdfast.system.account import resolve_os_user
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
@@ -120,10 +121,16 @@ class Instance:
         self._peers_pending = False
         self._prune_after = 0.0
         self._cleanup_task: asyncio.Task[None] | None = None
+        self._exit_task: asyncio.Task[None] | None = None
 
     @property
     def running(self) -> bool:
-        return self.postmaster is not None and not self.exited.is_set()
+        return self.postmaster is not None and not self.exited.is_set() and not self.is_exiting
+
+    @property
+    def is_exiting(self) -> bool:
+        """True if the server counts as stopped after `stop_writing`, but its processes have not all exited."""
+        return self._exit_task is not None and not self._exit_task.done()
 
     def require_postmaster(self) -> Postmaster:
         if self.postmaster is None or self.exited.is_set():
@@ -160,8 +167,8 @@ class Instance:
 
     async def adopt(self) -> bool:
         """Take over a running postmaster, and return whether there is one."""
-        if self.running:
-            return True
+        if self.running or self.is_exiting:
+            return self.running
         try:
             state = await self.run_disk_io("adoption", self._inspect_postmaster)
         except (DiskTimeoutError, OSError):
@@ -225,15 +232,42 @@ class Instance:
         finally:
             await session.close()
 
-    async def stop(self, mode: StopMode, deadline_ms: int, *, escalate: bool) -> None:
+    async def stop(
+        self, mode: StopMode, deadline_ms: int, *, escalate: bool, on_progress: Callable[[], None] | None = None
+    ) -> None:
+        if mode == "fast":
+            await self._wait_for_exit()
         if self.running:
-            stopped = await self.require_postmaster().stop(mode, deadline_ms)
+            stopped = await self.require_postmaster().stop(mode, deadline_ms, on_progress)
             if not stopped and not escalate:
                 raise PostgresError(f"PostgreSQL did not stop within {deadline_ms} ms ({mode} shutdown)")
         if mode == "fast" and self.exited.is_set() and self.postmaster is not None and self.postmaster.exited_cleanly:
             await self.close_sessions()  # no process is left, and searching would prolong a switchover
         else:
             await self.kill()
+
+    async def stop_writing(self, deadline_ms: int, on_progress: Callable[[], None]) -> None:
+        """Shut a primary down, and return once its shutdown checkpoint is on disk. See `Server.stop_writing`."""
+
+        def report() -> None:
+            if not self.is_exiting:
+                on_progress()
+
+        task = asyncio.create_task(self.stop("fast", deadline_ms, escalate=True, on_progress=report))
+        try:
+            while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
+                with contextlib.suppress(DiskTimeoutError):
+                    if await self.run_disk_io("control", partial(read_clean_shutdown, self.layout.data_dir)):
+                        self._exit_task = task
+                        return
+        except asyncio.CancelledError:
+            task.cancel()
+            raise
+        task.result()
+
+    async def _wait_for_exit(self) -> None:
+        if self._exit_task is not None and self.is_exiting:
+            await asyncio.wait([self._exit_task])
 
     async def run_disk_io(self, purpose: str, function: Callable[[], T]) -> T:
         """Run ``function`` on a thread. Raises `DiskTimeoutError` after ``agent_statement_timeout_ms``."""
@@ -248,6 +282,7 @@ class Instance:
 
     async def kill_orphans(self) -> None:
         """Kill processes left by a dead postmaster or rewind. Raises `PostgresError` if a postmaster is running."""
+        await self._wait_for_exit()
         if (postmaster := Postmaster.find(self.layout.data_dir, asyncio.Event())) is not None:
             postmaster.stop_watching()
             raise PostgresError(
@@ -489,8 +524,9 @@ class Instance:
     async def close(self) -> None:
         """Close all sessions and stop watching the postmaster, which keeps running."""
         await self.close_sessions()
-        if self._cleanup_task is not None:
-            self._cleanup_task.cancel()
+        for task in (self._cleanup_task, self._exit_task):
+            if task is not None:
+                task.cancel()
         if self.postmaster is not None:
             self.postmaster.stop_watching()
 

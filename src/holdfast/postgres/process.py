@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,7 @@ from holdfast.postgres.programs import build_environment, build_user_arguments
 from holdfast.system.account import OsUser
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 from holdfast.system.priority import apply_priority
-from holdfast.system.procfs import read_kernel_file, read_process_state
+from holdfast.system.procfs import read_counters, read_kernel_file, read_process_state
 
 _log = structlog.get_logger(__name__)
 
@@ -31,6 +31,8 @@ _SIGNALS = {"fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 _POLL_S = 0.002
 _POLL_WITHOUT_PIDFD_S = 0.05
 _MAX_WATCHED_CHILDREN = 64
+_PROGRESS_SAMPLES = 10
+"""Samples of the checkpointer's activity within the timeout of a shutdown."""
 _PROCESS_NAMES = ("postgres", "postmaster")
 """Up to PostgreSQL 15, service files may start the server through the link ``postmaster``."""
 
@@ -129,10 +131,24 @@ class Postmaster:
             with contextlib.suppress(psutil.NoSuchProcess):
                 self.process.send_signal(number)
 
-    async def stop(self, mode: StopMode, deadline_ms: int) -> bool:
-        """Request a shutdown, and return whether it completed in time."""
+    async def stop(self, mode: StopMode, deadline_ms: int, on_progress: Callable[[], None] | None = None) -> bool:
+        """Request a shutdown, and return whether it completed in time.
+
+        With ``on_progress``, the time starts again whenever the checkpointer is seen to write, and it is then called.
+        """
         self.signal(_SIGNALS[mode])
-        return await self.wait(deadline_ms)
+        if on_progress is None:
+            return await self.wait(deadline_ms)
+        previous, idle_samples = None, 0
+        while not await self.wait(deadline_ms // _PROGRESS_SAMPLES):
+            activity = await asyncio.to_thread(read_checkpointer_activity, self.pid)
+            if previous is not None and activity not in (None, previous):
+                idle_samples = 0
+                on_progress()
+            elif (idle_samples := idle_samples + 1) == _PROGRESS_SAMPLES:
+                return False
+            previous = activity
+        return True
 
     async def wait(self, deadline_ms: int) -> bool:
         """Return whether the postmaster exited in time."""
@@ -296,6 +312,20 @@ def read_timeslice_counts(pid: int) -> dict[int, int] | None:
     except (OSError, ValueError, IndexError):
         return None
     return counts if any(counts.values()) else None  # all zero if scheduler statistics are disabled
+
+
+def read_checkpointer_activity(postmaster_pid: int) -> tuple[int, int] | None:
+    """Return a value that changes while the checkpointer writes or syncs files, or None if there is no such process.
+
+    It consists of the number of writes and, during a wait for storage, of timeslices: a long fsync wakes the process
+    whenever a request completes. Other timeslices are no progress, because it polls while it waits for walsenders.
+    """
+    for pid, title in read_child_titles(postmaster_pid).items():
+        if ": checkpointer" in title and (state := read_process_state(pid)) is not None:
+            with contextlib.suppress(OSError):
+                timeslices = int(read_kernel_file(f"/proc/{pid}/schedstat").split()[2]) if state[0] == "D" else 0
+                return read_counters(f"/proc/{pid}/io", b"syscw:")[0], timeslices
+    return None
 
 
 def read_runnable_ms(pid: int) -> float | None:

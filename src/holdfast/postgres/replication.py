@@ -29,6 +29,7 @@ from holdfast.postgres.schema import NO_LOCK_WAIT, commit_with_fallback
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT, REWIND_SLOT
+from holdfast.postgres.wal.spare_segments import remove_spare_segments
 from holdfast.postgres.wal.timelines import read_history, write_placeholders
 
 _log = structlog.get_logger(__name__)
@@ -222,6 +223,8 @@ async def promote(instance: Instance, epoch: int) -> None:
         await asyncio.to_thread(clear_record, instance.layout)
     except OSError as error:
         raise PostgresError(f"could not prepare the promotion to timeline {epoch}: {error}") from error
+    if poll.end_lsn is not None:
+        await asyncio.to_thread(remove_spare_segments, instance.layout.wal_dir, poll.end_lsn, poll.segment_bytes)
     _log.info("promoting", epoch=epoch, placeholders=written, node=instance.node)
     ((promoted,),) = await session.fetch("SELECT pg_promote(false)")
     if not promoted:

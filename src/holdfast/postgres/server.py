@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -105,12 +105,28 @@ class Server:
         """Take over the postmaster on the data directory, whatever started it; return False if there is none."""
         return await self.instance.adopt()
 
-    async def stop(self, mode: Literal["fast", "immediate"], deadline_ms: int, *, escalate: bool = True) -> None:
+    async def stop(
+        self,
+        mode: Literal["fast", "immediate"],
+        deadline_ms: int,
+        *,
+        escalate: bool = True,
+        on_progress: Callable[[], None] | None = None,
+    ) -> None:
         """Stop the server. After the deadline, kill it or, without ``escalate``, raise PostgresError.
 
-        In the latter case the shutdown continues, and can only be ended by `kill`.
+        In the latter case the shutdown continues, and can only be ended by `kill`. With ``on_progress``, the time
+        counts only while the checkpointer writes nothing; otherwise that function is called at intervals.
         """
-        await self.instance.stop(mode, deadline_ms, escalate=escalate)
+        await self.instance.stop(mode, deadline_ms, escalate=escalate, on_progress=on_progress)
+
+    async def stop_writing(self, deadline_ms: int, on_progress: Callable[[], None]) -> None:
+        """Perform a fast `stop` of a primary, but return as soon as the shutdown checkpoint has been written.
+
+        The server then has no sessions and its WAL is final, so it counts as stopped. Its processes may still send and
+        archive WAL, and take long to unmap a large buffer cache. The next start waits for them.
+        """
+        await self.instance.stop_writing(deadline_ms, on_progress)
 
     async def kill(self) -> None:
         """Send SIGKILL to the postmaster and its children, and wait until all have exited. Raises PostgresError."""
@@ -189,7 +205,8 @@ class Server:
     async def _poll(self, deadline_ms: int) -> ServerView:
         instance = self.instance
         if not instance.running:
-            return ServerView(ServerStatus.STOPPED) if await instance.inspect_data_dir() else ABSENT_SERVER
+            stopped = ServerView(ServerStatus.STOPPED, is_exiting=instance.is_exiting)
+            return stopped if await instance.inspect_data_dir() else ABSENT_SERVER
         try:
             async with asyncio.timeout(deadline_ms / 1000 + 0.1):
                 if await instance.is_unreachable():

@@ -78,12 +78,17 @@ class SimulatedServer:
     async def find_server_error(self) -> str | None:
         return None
 
-    async def stop(self, mode: Literal["fast", "immediate"], deadline_ms: int) -> None:
+    async def stop(
+        self, mode: Literal["fast", "immediate"], deadline_ms: int, *, on_progress: Callable[[], None] | None = None
+    ) -> None:
         postgres = self.postgres
         if mode == "fast" and postgres.running:
             deadline_s = postgres.loop.time() + deadline_ms / 1000
             await self._stop_fast(deadline_s)
         await self.kill()
+
+    async def stop_writing(self, deadline_ms: int, on_progress: Callable[[], None]) -> None:
+        await self.stop("fast", deadline_ms)
 
     async def _stop_fast(self, deadline_s: float) -> None:
         """Simulate a fast shutdown: end sessions, write a checkpoint, and wait for the walsenders to send all WAL."""

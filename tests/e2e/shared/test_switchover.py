@@ -48,7 +48,7 @@ async def test_dry_run_changes_nothing(cluster: LocalCluster) -> None:
     leader = await current_leader(cluster)
     target = other_node(cluster, leader)
     lines = await dry_run_switchover(cluster, target)
-    assert any(f"{leader} shuts down within 5000 ms while {target} is still streaming" in line for line in lines)
+    assert any(f"{leader} shuts down while {target} is still streaming" in line for line in lines)
     with pytest.raises(HoldfastError, match=f"{leader} is the primary already"):
         await dry_run_switchover(cluster, leader)
     done = await asyncio.to_thread(holdfast, "switchover", "--dir", cluster.layout.root, "--to", target, "--dry-run")

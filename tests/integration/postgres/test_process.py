@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import signal
 import sys
@@ -19,6 +20,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.server_view import ServerStatus
 from holdfast.outcome.queries import read_next_xid
+from holdfast.postgres import process
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.process import PidFile, Postmaster, find_server_processes, read_child_titles
 from holdfast.system.disk import DiskTimeoutError
@@ -81,6 +83,44 @@ async def test_start_kills_orphans_of_frozen_postmaster(lab: Lab) -> None:
     await primary.start(standby=False)  # kills the suspended orphan first
     await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
     assert backend.info.backend_pid not in [p.pid for p in find_server_processes(lab.data_dir("a"))]
+
+
+async def test_shutdown_timeout_counts_only_while_checkpointer_is_idle(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = await lab.primary("a")
+    assert primary.pid is not None
+    before = process.read_checkpointer_activity(primary.pid)
+    await primary.checkpoint()
+    assert process.read_checkpointer_activity(primary.pid) not in (None, before)
+    samples = itertools.chain(range(30), itertools.repeat(29))  # three times the timeout
+    monkeypatch.setattr(process, "read_checkpointer_activity", lambda pid: (next(samples), 0))
+    reports: list[None] = []
+    os.kill(primary.pid, signal.SIGSTOP)
+    await primary.stop("fast", 50, on_progress=lambda: reports.append(None))
+    assert (len(reports), find_server_processes(lab.data_dir("a"))) == (29, [])
+
+
+async def test_primary_counts_as_stopped_while_its_archiver_finishes(lab: Lab) -> None:
+    """The standby must get an asynchronous commit, and the next start must not cut the archiver short."""
+    release = lab.root / "release"
+    command = f"until test -e {release}; do sleep 0.02; done"
+    primary = await lab.primary("a", parameters={**PARAMETERS, "archive_mode": "on", "archive_command": command})
+    standby, _ = await lab.standby("b")
+    await lab.execute("a", "SET synchronous_commit = off; CREATE TABLE t AS SELECT 1 AS i")
+    await primary.stop_writing(600_000, lambda: None)
+    view = await primary.poll()
+    assert (view.status, view.is_exiting, await primary.adopt()) == (ServerStatus.STOPPED, True, False)
+    end = await primary.find_end_of_wal()
+    await lab.until(standby, lambda v: v.replay_lsn == end.lsn)
+    assert await lab.execute("b", "SELECT i FROM t") == [(1,)]
+    postmaster = primary.instance.postmaster
+    start = asyncio.create_task(primary.start(standby=True))
+    release.touch()
+    await start
+    assert postmaster is not None
+    assert postmaster.exited_cleanly
+    assert not list((lab.data_dir("a") / "pg_wal" / "archive_status").glob("*.ready"))
 
 
 async def test_frozen_server_is_unresponsive_until_resumed(lab: Lab) -> None:

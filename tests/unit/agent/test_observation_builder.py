@@ -198,3 +198,18 @@ def test_kill_timeout_of_unresponsive_standby_backs_off() -> None:
     now_ms += 32 * hang_timeout_ms
     observer.observe(poll(standby(1, 100, "n1:1"), now_ms))
     assert killed_after(unresponsive) == hang_timeout_ms
+
+
+def test_progress_of_shutdown_checkpoint_restarts_timeout_of_switchover() -> None:
+    own, other, state = Observer("n1", TIMEOUTS), Observer("n2", TIMEOUTS), make_state().with_switchover_target("n2")
+    for now_ms, text, expected_ms in ((0, "1 s", 0), (1000, "2 s", 1000), (2000, "2 s", 1000)):
+        result = replace(poll(ServerView(ServerStatus.UNRESPONSIVE), NOW_MS + now_ms), cluster_state=state)
+        assert own.observe(replace(result, progress=text)).progress_ms == NOW_MS + expected_ms
+        assert other.observe(replace(result, peers={"n1": peer(N1, progress=text)})).progress_ms == NOW_MS + expected_ms
+
+
+def test_wait_for_switchover_target_begins_when_walsenders_have_exited() -> None:
+    observer = Observer("n1", TIMEOUTS)
+    for now_ms, is_exiting, expected_ms in ((0, True, 0), (1000, True, 1000), (2000, False, 1000)):
+        view = ServerView(ServerStatus.STOPPED, is_exiting=is_exiting)
+        assert observer.observe(poll(view, NOW_MS + now_ms)).stopped_ms == NOW_MS + expected_ms

@@ -281,6 +281,14 @@ def test_local_assessment_follows_server_status() -> None:
     assert assess_own(ServerStatus.ABSENT, seen_alive=False).state is HealthState.DEAD
 
 
+def test_leader_in_switchover_is_hung_unless_its_shutdown_checkpoint_progresses() -> None:
+    sql = SqlProbeState(responded_ms=NOW_MS - 5000)
+    stopping = peer(N1, status=ServerStatus.UNRESPONSIVE, goal_state=GoalState.SWITCHOVER.value)
+    assert assess_state(stopping, sql) is HealthState.HUNG
+    writing = peer(N1, status=ServerStatus.UNRESPONSIVE, goal_state=GoalState.SWITCHOVER.value, progress="4 s")
+    assert assess_state(writing, sql) is HealthState.UNKNOWN
+
+
 def test_leader_stopped_for_switchover_is_not_dead() -> None:
     stopped = peer(N1, status=ServerStatus.STOPPED, goal_state=GoalState.SWITCHOVER.value)
     assert assess_state(stopped, SqlProbeState(refused_ms=NOW_MS)) is HealthState.UNKNOWN

@@ -29,7 +29,7 @@ def test_target_with_alarm_or_without_dcs_is_refused() -> None:
 
 def test_step_description_names_both_nodes_and_timeouts() -> None:
     steps = describe_switchover_steps(leading(), "n2")
-    assert "n1 shuts down within 5000 ms while n2 is still streaming" in steps[3]
+    assert "n1 shuts down while n2 is still streaming" in steps[3]
     assert "n1 restarts and remains the primary" in steps[-1]
 
 
