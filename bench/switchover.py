@@ -182,8 +182,9 @@ async def open_cluster(directory: Path, options: argparse.Namespace) -> AsyncIte
     if not ClusterLayout.from_directory(directory).exists():
         parameters = {"shared_buffers": options.shared_buffers}
         LocalCluster.create(directory, nodes=3, temporary=True, parameters=parameters)
-    cluster, _ = await bring_up(directory, nodes=None, port=None, progress=lambda step: None)
+    cluster = LocalCluster.open(directory)
     try:
+        cluster, _ = await bring_up(directory, nodes=None, port=None, progress=lambda step: None)
         async with await connect(cluster.write_dsn) as connection:
             cursor = await connection.execute("SELECT FROM pg_class WHERE relname = 'pgbench_accounts_pkey'")
             has_tables = bool(await cursor.fetchall())
