@@ -45,6 +45,7 @@ def test_demo_passes_and_keep_leaves_cluster_running(place: Path) -> None:
     assert result["passed"] is True
     assert result["cluster"]["nodes"] == 3
     assert (result["writes"]["lost"], result["writes"]["duplicated"]) == (0, 0)
+    assert (result["writes"]["errors"], result["writes"]["unknown"]) == (0, 0), result["writes"]
     assert result["rejoined"] is True
     assert Path(result["report"]).is_file()
     (root,) = clusters(place)
