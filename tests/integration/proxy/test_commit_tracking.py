@@ -10,6 +10,7 @@ import asyncpg
 import psycopg
 import pytest
 
+from holdfast.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.fixtures import with_oldest_and_newest
@@ -110,6 +111,9 @@ async def test_only_transactions_that_write_get_a_token(tracking_cluster: Cluste
                 (("begin", "update tracked set n = 1 where false", "commit"), 0),
                 (("delete from tracked where false",), 0),
                 (("begin", "select adds()", "commit"), 1),
+                (("begin", "notify jobs", "commit"), 1),
+                (("begin read only", "select pg_notify('jobs', '')", "commit"), 1),
+                (("with d as (delete from tracked where false) select pg_notify('jobs', '')",), 1),
                 (("begin", "savepoint s", "insert into tracked values (1)", "commit"), 1),
                 (("begin", "insert into tracked values (1)", "set transaction read only", "commit"), 1),
                 (("with i as (insert into tracked values (1) returning n) table i",), 1),
@@ -196,6 +200,55 @@ async def test_batch_with_two_commits_is_not_tracked(tracking_cluster: Cluster) 
                 await session.execute("insert into tracked values (2)")
                 await session.execute("commit")
             assert count_tokens(tracking_cluster) - before == is_tracked
+
+
+async def test_notification_in_the_batch_of_the_commit_gets_a_token(tracking_cluster: Cluster) -> None:
+    async with await tracking_cluster.connect() as session:
+        await session.execute("begin")
+        async with session.pipeline():
+            await session.execute("notify jobs")
+            await session.execute("commit")
+    assert count_tokens(tracking_cluster) == 1
+
+
+async def test_missing_token_does_not_prove_that_untracked_effects_were_undone(
+    tracking_cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def resolve_outcome(*arguments: object) -> TransactionOutcome:
+        return TransactionOutcome.ABORTED
+
+    assert tracking_cluster.proxy is not None
+    tracker = tracking_cluster.proxy.endpoints[EndpointKind.WRITE].commit_tracker
+    monkeypatch.setattr(tracker, "resolve_outcome", resolve_outcome)
+    shared_primary.query(
+        "create foreign data wrapper elsewhere; create server elsewhere foreign data wrapper elsewhere; "
+        "create foreign table remote (n int) server elsewhere; create schema effects; "
+        "grant usage on schema effects to app; "
+        "create function effects.sends() returns void language plpgsql as "
+        "$$ begin if false then insert into remote values (1); end if; end $$; "
+        "create function effects.wakes() returns void language plpgsql as $$ begin notify jobs; end $$; "
+        "create function effects.dies() returns trigger language plpgsql as "
+        "$$ begin perform pg_terminate_backend(pg_backend_pid()), pg_sleep(60); return null; end $$; "
+        "create constraint trigger dies after insert on tracked initially deferred "
+        "for each row execute function effects.dies(); "
+        "create function effects.adds() returns void as 'insert into tracked values (1)' language sql",
+        "app",
+    )
+    try:
+        for statements, sqlstate in (
+            (("select effects.adds()",), "40001"),
+            (("select effects.sends()", "insert into tracked values (1)"), "08007"),
+            (("select effects.wakes()", "select effects.adds()"), "08007"),
+            (("select effects.wakes()", "insert into tracked values (1)"), "40001"),
+        ):
+            async with await tracking_cluster.connect() as session:
+                for statement in ("select 1", "begin", *statements):  # the first makes the proxy read the catalog
+                    await session.execute(statement.encode())
+                with pytest.raises(psycopg.Error) as caught:
+                    await session.execute("commit")
+                assert caught.value.sqlstate == sqlstate, statements
+    finally:
+        shared_primary.query("drop schema effects cascade; drop foreign data wrapper elsewhere cascade", "app")
 
 
 async def test_partly_fetched_write_is_not_reported_as_rolled_back(pair: Pair) -> None:

@@ -11,6 +11,7 @@ import pytest
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
+from holdfast.proxy.endpoint.token_source import TokenSource
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.routing.router import Routing
 from tests.support.proxy.session_harness import SessionHarness
@@ -238,3 +239,63 @@ async def test_settings_of_a_lost_transaction_are_kept_only_if_it_committed() ->
     assert list(harness.session.state.settings) == ["x"]
     _, harness = await lose(session, 0, TransactionOutcome.ABORTED)
     assert not harness.session.state.settings
+
+
+async def test_statement_prepared_by_a_resolved_commit_is_kept() -> None:
+    commit = parsed(b"s1", b"commit") + executed(b"s1") + m.SYNC_MESSAGE
+    output, harness = await lose([*BLOCK[:-1], commit], 0, TransactionOutcome.COMMITTED)
+    assert output.startswith(m.message(m.PARSE_COMPLETE))
+    assert harness.session.state.prepared[b"s1"] == parsed(b"s1", b"commit")
+
+
+async def test_resolved_commit_that_pins_the_session_ends_it() -> None:
+    session = [*BLOCK[:-1], m.query("listen c"), m.query("commit")]
+    output, _ = await lose(session, 0, TransactionOutcome.COMMITTED)
+    assert output.startswith(COMMITTED + READY)
+    assert b"C57P01\0" in output
+    output, _ = await lose(session, 0, TransactionOutcome.ABORTED)
+    assert output.endswith(READY)
+
+
+def test_token_from_before_a_crash_is_no_lower_bound_for_new_connections() -> None:
+    source = TokenSource()
+    source.record_token_row(1, b"\0\0\0\x08" + (900).to_bytes(8, "big"), 10.0)
+    assert source.issue_token(1, 7, 5.0)[2] == 900
+    assert source.issue_token(1, 8, 20.0)[2] == 0  # opened after the crash
+    source.record_token_row(1, b"\0\0\0\x08" + (200).to_bytes(8, "big"), 30.0)
+    source.record_token_row(1, b"\0\0\0\x08" + (950).to_bytes(8, "big"), 11.0)  # read late from an old connection
+    assert source.issue_token(1, 8, 20.0)[2] == 200
+
+
+async def test_commit_with_a_named_parse_can_leave_the_fast_path() -> None:
+    harness = SessionHarness("session", fast=True, tracking=True)
+    try:
+        for data in BLOCK[:-1]:
+            harness.send(data, 0)
+            harness.observe()
+            harness.answer(100)
+        harness.send(parsed(b"s1", b"commit") + executed(b"s1") + m.SYNC_MESSAGE, 0)
+        harness.fall_back()
+        harness.observe()
+        harness.answer(100)
+        assert harness.sink.written.endswith(COMMITTED + READY)
+    finally:
+        harness.close()
+
+
+async def test_batch_whose_sync_was_discarded_does_not_affect_the_next() -> None:
+    harness = SessionHarness("session", fast=True, tracking=True)
+    try:
+        harness.send(EXTENDED_INSERT, 0)
+        harness.observe()
+        harness.answer(100)
+        harness.session._get_commit_tracking()._batch.has_other = True
+        before = len(harness.sink.written)
+        harness.send(EXTENDED_INSERT, 0)
+        harness.fall_back()
+        assert any(response.token is not None for response in harness.session.response_queue.pending())
+        harness.observe()
+        harness.answer(100)
+        assert harness.sink.written[before:] == harness.sink.written[:before]
+    finally:
+        harness.close()

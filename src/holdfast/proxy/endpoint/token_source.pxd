@@ -14,9 +14,9 @@ cdef class TokenSource(OptionalFeature):
     cdef long long _issued_count
     cdef long long _epoch
     cdef unsigned long long _lsn
+    cdef double _sent_s
 
     @cython.locals(text=str)
-    cpdef tuple issue_token(self, long long epoch, long long pid)
+    cpdef tuple issue_token(self, long long epoch, long long pid, double checked_s)
 
-    @cython.locals(lsn="unsigned long long")
-    cpdef record_token_row(self, long long epoch, bytes row)
+    cpdef record_token_row(self, long long epoch, bytes row, double sent_s)

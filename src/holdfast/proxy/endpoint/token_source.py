@@ -21,21 +21,26 @@ class TokenSource(OptionalFeature):
         """Number of tokens that a server reported as written to the WAL."""
         self._token_prefix = secrets.token_hex(8)
         self._issued_count = self._epoch = self._lsn = 0
+        self._sent_s = 0.0
 
-    def issue_token(self, epoch: int, pid: int) -> IssuedToken:
-        """Return a new token for backend ``pid``, in the format that `TokenQuery` describes."""
+    def issue_token(self, epoch: int, pid: int, checked_s: float) -> IssuedToken:
+        """Return a new token for backend ``pid``, in the format that `TokenQuery` describes.
+
+        ``checked_s`` is a monotonic time at which the backend was running. A crash ends all backends and discards
+        unflushed WAL, so the LSN of a token that was sent before that time may lie beyond the current end of WAL.
+        """
         self._issued_count += 1
         text = f"{self._token_prefix}-{self._issued_count}-{pid}"
-        return text.encode(), epoch, self._lsn if epoch == self._epoch else 0
+        return text.encode(), epoch, self._lsn if epoch == self._epoch and self._sent_s > checked_s else 0
 
-    def record_token_row(self, epoch: int, row: bytes) -> None:
+    def record_token_row(self, epoch: int, row: bytes, sent_s: float) -> None:
         """Record the LSN of a written token, which is a lower bound for later tokens of the epoch.
 
         ``row`` is the body of a DataRow or FunctionCallResponse, with the LSN in binary format or with NULL.
+        The token was sent no earlier than the monotonic time ``sent_s``.
         """
         if row[-12:-8] != _LSN_LENGTH:
             return
         self.commits += 1
-        lsn = int.from_bytes(row[-8:], "big")
-        if epoch != self._epoch or lsn > self._lsn:
-            self._epoch, self._lsn = epoch, lsn
+        if sent_s > self._sent_s:
+            self._epoch, self._lsn, self._sent_s = epoch, int.from_bytes(row[-8:], "big"), sent_s

@@ -120,6 +120,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.cancel_key = b""
         self.checked_lsn = Lsn(0)
         """The primary's WAL position at the time of the role check."""
+        self.checked_s = 0.0
+        """Monotonic time at which `checked_lsn` was received."""
         self.on_end: Callable[[ServerConnection], None] | None = None
         self.has_ended = False
         self._parser = FrameDecoder()
@@ -350,7 +352,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         elif wal_file is None or int(wal_file[:8], 16) != self.target.epoch:
             raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
         elif position is not None:
-            self.checked_lsn = Lsn.parse(position.decode())
+            self.checked_lsn, self.checked_s = Lsn.parse(position.decode()), time.monotonic()
             self.backend_state.token_argument_count = count_token_arguments(token_support)
 
     async def _check_walsender(self) -> None:

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Sequence
 from enum import Enum, IntEnum, auto
 from functools import lru_cache
+from itertools import pairwise
 from typing import Final
 
 from holdfast.pgwire import messages as m
@@ -23,6 +24,7 @@ EMIT_TOKEN_SQL: Final = (
     b"THEN pg_catalog.pg_logical_emit_message(true, 'holdfast', $1) END"
 )
 """Query that returns the LSN of the token, or NULL if the transaction has written nothing."""
+_FORCE_TOKEN_SQL: Final = b"SELECT pg_catalog.pg_logical_emit_message(true, 'holdfast', $1)"
 _EMIT_MESSAGE_OID: Final = 3577
 _XID_IF_ASSIGNED_OID: Final = 5060
 TOKEN_SUPPORT_SQL: Final = (
@@ -40,7 +42,7 @@ _CONVERTED_STATEMENT: Final = b"holdfast_plain"
 _READ_ONLY_STATEMENT: Final = b"holdfast_read_only"
 _TEXT_OID: Final = b"\0\0\0\x19"
 _COMMIT_BYTES_MAX: Final = 256
-_FIRST_WORD: Final = re.compile(rb"(?:\s|--[^\n\r]*+|/\*(?:(?!/\*|\*/).)*+\*/)*+(\w*)", re.DOTALL)
+_FIRST_WORD: Final = re.compile(rb"(?>(?:\s|--[^\n\r]*+|/\*(?>(?:(?!/\*|\*/).)*)\*/)*)(\w*)", re.DOTALL)
 _WRITE_WORD: Final = re.compile(rb"\b(?:insert|update|delete|merge)\b")
 _PARAMETER: Final = re.compile(rb"\$\d")
 _WRITE_TAGS: Final = (b"INSERT", b"UPDATE", b"DELETE", b"MERGE")
@@ -77,7 +79,7 @@ class Writes(IntEnum):
     """BEGIN, followed by statements that show no sign of a write. The commit gets no token."""
     POSSIBLE = 2
     CERTAIN = 3
-    """A command tag has reported changed rows."""
+    """A command tag has reported changed rows, or the transaction may get its XID during the commit."""
 
 
 def classify_statement(text: bytes) -> StatementKind:
@@ -122,16 +124,19 @@ def _has_inner_semicolon(text: bytes) -> bool:
 def classify_writes(text: bytes | None, tag: bytes) -> Writes:
     """Return the evidence of a write that a statement and its command tag, with the final zero byte, provide."""
     if text is None or len(text) > TEXT_BYTES_MAX:
-        return Writes.POSSIBLE
+        return Writes.CERTAIN if tag.startswith((b"NOTIFY", b"DECLARE")) else Writes.POSSIBLE
     if tag.startswith(b"SELECT"):
         return _classify_writes_cached(text.translate(None, b"0123456789"), b"SELECT")  # more cache hits
     if tag.startswith(_WRITE_TAGS):
-        return Writes.POSSIBLE if tag.endswith(b" 0\0") or _has_inner_semicolon(text) else Writes.CERTAIN
+        is_uncertain = tag.endswith(b" 0\0") or _has_inner_semicolon(text)
+        return Writes.POSSIBLE if is_uncertain and not writes_at_commit(text) else Writes.CERTAIN
     return _classify_writes_cached(text, tag)
 
 
 @lru_cache(maxsize=512)
 def _classify_writes_cached(text: bytes, tag: bytes) -> Writes:
+    if writes_at_commit(text):
+        return Writes.CERTAIN
     if _has_inner_semicolon(text):
         return Writes.POSSIBLE
     if tag.startswith((b"BEGIN", b"START")):
@@ -139,6 +144,26 @@ def _classify_writes_cached(text: bytes, tag: bytes) -> Writes:
     is_read = tag == b"SELECT" and classify_statement(text) is StatementKind.READ
     is_neutral = not may_call_writing_function(text) if is_read else tag.startswith(_NEUTRAL_TAGS)
     return Writes.UNKNOWN if is_neutral else Writes.POSSIBLE
+
+
+def writes_at_commit(text: bytes) -> bool:
+    """Return whether a text queues a notification or declares a holdable cursor, whose query runs at the commit.
+
+    Such a transaction may get its XID only during the commit, which is too late for a conditional token.
+    """
+    lowered = text.lower() if len(text) <= TEXT_BYTES_MAX else b""
+    if b"notify" not in lowered and b"hold" not in lowered:
+        return False
+    return any(map(_is_deferred_write, split_statements(text)))
+
+
+def _is_deferred_write(statement: Statement) -> bool:
+    first = statement.word(0)
+    if first == "do":
+        return any("notify" in token.text.lower() for token in statement.tokens)
+    if first == "declare" and ("with", "hold") in pairwise(token.text for token in statement.tokens):
+        return True
+    return first == "notify" or any(t.text == "pg_notify" and t.kind is not TokenKind.STRING for t in statement.tokens)
 
 
 def has_parameters(text: bytes) -> bool:
@@ -182,16 +207,17 @@ def build_hidden_sync() -> tuple[bytes, PendingResponse]:
     return m.SYNC_MESSAGE, _hidden(ResponseState.SYNC)
 
 
-def build_token_messages(content: bytes) -> OutgoingMessages:
-    """Build the messages that write the commit token if the transaction has an XID.
+def build_token_messages(content: bytes, *, is_forced: bool = False) -> OutgoingMessages:
+    """Build the messages that write the commit token if the transaction has an XID, or if ``is_forced``.
 
     The statement is prepared each time, because an application function may have run DEALLOCATE ALL, and a missing
     statement would abort the transaction.
     """
     value = encode_value(content)
     bind = m.message(m.BIND, (_TOKEN_STATEMENT + b"\0") * 2 + b"\0\0" + b"\0\1" + value + b"\0\1\0\1")
+    sql = _FORCE_TOKEN_SQL if is_forced else EMIT_TOKEN_SQL
     return [
-        *_build_prepare(_TOKEN_STATEMENT, EMIT_TOKEN_SQL, b"\0\1" + _TEXT_OID, is_token_statement=True),
+        *_build_prepare(_TOKEN_STATEMENT, sql, b"\0\1" + _TEXT_OID, is_token_statement=True),
         (bind, _hidden(ResponseState.BIND, is_token_statement=True)),
         (
             m.message(m.EXECUTE, _TOKEN_STATEMENT + b"\0\0\0\0\0"),

@@ -61,6 +61,7 @@ cdef dict _TOKEN_CALLS
 cdef _Template _TOKEN_BEFORE_QUERY
 cdef _Template _TOKEN_BEFORE_EXECUTE
 cdef _Template _TOKEN_AFTER_WRITE
+cdef _Template _TOKEN_AFTER_NOTIFY
 cdef _Template _CONVERTED_QUERY
 
 

@@ -26,6 +26,7 @@ from holdfast.proxy.protocol.commit_tracking import (
     classify_statement,
     encode_value,
     has_parameters,
+    writes_at_commit,
 )
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
 from holdfast.proxy.protocol.response_queue import PendingResponse
@@ -184,6 +185,7 @@ _TOKEN_CALLS = {count: _Template(build_token_call(_BLANK, count), _BLANK_VALUE) 
 _TOKEN_BEFORE_QUERY = _Template([*build_token_messages(_BLANK), build_hidden_sync()], _BLANK_VALUE)
 _TOKEN_BEFORE_EXECUTE = _Template(build_token_messages(_BLANK), _BLANK_VALUE)
 _TOKEN_AFTER_WRITE = _Template([FLUSH, *build_token_messages(_BLANK)], _BLANK_VALUE)
+_TOKEN_AFTER_NOTIFY = _Template([FLUSH, *build_token_messages(_BLANK, is_forced=True)], _BLANK_VALUE)
 _CONVERTED_QUERY = _Template(build_extended_query(_BLANK), _BLANK)
 
 
@@ -375,10 +377,12 @@ class FastBatch:
             template = _TOKEN_CALLS[call_argument_count] if call_argument_count else _TOKEN_BEFORE_QUERY
             self._request_states = template.states + states
             return template.fill(value) + data
+        template = _TOKEN_BEFORE_EXECUTE
+        if is_idle:
+            template = _TOKEN_AFTER_NOTIFY if writes_at_commit(self.get_text()) else _TOKEN_AFTER_WRITE
         if self.is_simple:
-            self._request_states = _CONVERTED_QUERY.states + _TOKEN_AFTER_WRITE.states + _SYNC_ONLY
-            return _CONVERTED_QUERY.fill(self.get_text()) + _TOKEN_AFTER_WRITE.fill(value) + m.SYNC_MESSAGE
-        template = _TOKEN_AFTER_WRITE if is_idle else _TOKEN_BEFORE_EXECUTE
+            self._request_states = _CONVERTED_QUERY.states + template.states + _SYNC_ONLY
+            return _CONVERTED_QUERY.fill(self.get_text()) + template.fill(value) + m.SYNC_MESSAGE
         tail = _WITHHELD_ONLY + template.states + _SYNC_ONLY if is_idle else template.states + states[-2:]
         self._request_states = states[:-2] + tail
         position = 0

@@ -105,6 +105,8 @@ SELECT convert_to(key, getdatabaseencoding()), convert_to(used, getdatabaseencod
   UNION ALL SELECT relname || '=', '', 'update pg_settings' FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class
     WHERE r.oid >= 16384 AND strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0
   UNION ALL SELECT relname::text, '', 'unlogged' FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
+  UNION ALL SELECT relname || '=', '', 'holdfast_remote' FROM pg_class WHERE relkind = 'f'
+  UNION ALL SELECT key, '', 'holdfast_remote' FROM objects WHERE key ~ '^dblink(_exec|_open|_send_query)?[(]'
   UNION ALL SELECT DISTINCT key, used, '' FROM uses
   UNION ALL SELECT DISTINCT CASE WHEN key ~ '[(=]$' THEN key ELSE key || '=' END, used || '=', '' FROM uses
     WHERE refclassid = 'pg_class'::regclass AND classid IN ('pg_rewrite'::regclass, 'pg_proc'::regclass)

@@ -142,8 +142,7 @@ class ResponseTracker:
         queue, names = self.queue, self._names
         self.became_idle, self.completed_count = False, 0
         out = b""  # output that precedes a removed or replaced message
-        previous = CONTINUED
-        begin = end = 0
+        previous, begin, end = CONTINUED, 0, 0
         for kind, start, end in frames:
             if kind == CONTINUED or (kind == previous == m.DATA_ROW):
                 continue

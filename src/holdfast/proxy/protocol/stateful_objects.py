@@ -34,6 +34,11 @@ class StateChangeRisk(IntEnum):
     """It may set the random seed or a parameter of unknown name. PostgreSQL can report neither."""
 
 
+NOTIFIES: Final = StateChangeRisk.POSSIBLE
+WRITES_REMOTELY: Final = StateChangeRisk.LIKELY
+"""The ratings in `Hazards.untracked`."""
+
+_NOTIFY: Final = re.compile(rb"\b(?:pg_)?notify\b")
 _LETTERS: Final = (string.ascii_letters + string.digits + "_").encode()
 _TO_WORDS: Final = bytes(byte if byte in _LETTERS else 32 for byte in range(256)).lower()
 _WRITES: Final = frozenset((b"insert", b"update", b"delete", b"merge", b"copy", b"truncate", b"alter"))
@@ -278,12 +283,15 @@ class Hazards:
         settings: Iterable[bytes] = (),
         warning_suppressors: Hazards | None = None,
         primary_only: Hazards | None = None,
+        untracked: Hazards | None = None,
     ) -> None:
         self.risks = risks
         self.warning_suppressors = warning_suppressors
         """The subset that may suppress the warning about a cancelled commit; None if it is empty."""
         self.primary_only = primary_only
         """The objects that depend on the primary, with the value of their `PrimaryNeed` as the risk; None if none."""
+        self.untracked = untracked
+        """The objects whose effects a commit token may not cover, rated `NOTIFIES` or `WRITES_REMOTELY`; or None."""
         self.settings = frozenset(settings)
         """Names of the parameters that routines set or read."""
         self._symbols = [(key.strip(), risk) for key, risk in risks.items() if key[:1] in (b"", b" ")]
@@ -318,6 +326,7 @@ class HazardsBuilder:
         self._settings: set[bytes] = set()
         self._warning_suppressors: list[tuple[bytes, StateChangeRisk]] = []
         self._primary_only: list[tuple[bytes, StateChangeRisk]] = []
+        self._untracked: list[tuple[bytes, StateChangeRisk]] = []
 
     def add(self, row: Sequence[bytes]) -> None:
         """Add an object's key with the key of an object that it uses, or with its source text."""
@@ -329,6 +338,10 @@ class HazardsBuilder:
             self._pending.append((key, _scan_body(body, self._settings)))
             if need := rate_code(body):
                 self._primary_only.append((key, StateChangeRisk(need)))
+            if body == b"holdfast_remote":
+                self._untracked.append((key, WRITES_REMOTELY))
+            elif _NOTIFY.search(body):
+                self._untracked.append((key, NOTIFIES))
             if scan_settings(body) & HIDES_WARNINGS:
                 self._warning_suppressors.append((key, StateChangeRisk.POSSIBLE))
 
@@ -337,7 +350,8 @@ class HazardsBuilder:
         suppressors = Hazards(self._propagate([*self._warning_suppressors])) if self._warning_suppressors else None
         primary_only = Hazards(self._propagate(self._primary_only)) if self._primary_only else None
         risks = self._propagate(self._pending + self._warning_suppressors)
-        return Hazards(risks, self._settings, suppressors, primary_only)
+        untracked = Hazards(self._propagate(self._untracked)) if self._untracked else None
+        return Hazards(risks, self._settings, suppressors, primary_only, untracked)
 
     def _propagate(self, pending: list[tuple[bytes, StateChangeRisk]]) -> dict[bytes, StateChangeRisk]:
         risks: dict[bytes, StateChangeRisk] = {}

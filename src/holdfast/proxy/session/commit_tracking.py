@@ -5,6 +5,7 @@ See docs/client/outcomes.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -12,7 +13,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.token_source import IssuedToken
-from holdfast.proxy.errors import build_loss_response
+from holdfast.proxy.errors import build_loss_response, build_pinned_session_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
     FLUSH,
@@ -25,11 +26,14 @@ from holdfast.proxy.protocol.commit_tracking import (
     build_token_messages,
     classify_statement,
     has_parameters,
+    writes_at_commit,
 )
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
+from holdfast.proxy.protocol.stateful_objects import NOTIFIES, WRITES_REMOTELY
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import InjectedMessages, register_injected
+from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.script import classify_controls
 
@@ -40,6 +44,7 @@ class _ExecutedBatch:
 
     last: PendingResponse | None = None
     has_write: bool = False
+    writes_at_commit: bool = False
     has_other: bool = False
     """True if a statement was neither a WRITE nor a READ."""
     has_transaction_end: bool = False
@@ -70,7 +75,10 @@ class CommitTracking:
 
         ``token`` is the one that was already sent, if the batch comes from the fast path.
         """
-        session, batch = self._session, self._batch
+        session = self._session
+        if session.response_queue.is_between_statements:  # the Sync of a rejected batch is discarded unseen
+            self._batch = _ExecutedBatch()
+        batch = self._batch
         if kind in (m.QUERY, m.SYNC):
             self._batch = _ExecutedBatch()
         server = session.server
@@ -93,7 +101,8 @@ class CommitTracking:
         """Handle the first message of a batch."""
         queue, statement_kind = self._session.response_queue, classify_statement(sql)
         is_commit = statement_kind is StatementKind.COMMIT and queue.status == m.IN_TRANSACTION
-        if is_commit and queue.writes == Writes.CERTAIN and not response.name:  # a named Parse may only prepare
+        may_call = not response.name or self._sent_token is not None  # a named Parse may only prepare
+        if is_commit and queue.writes == Writes.CERTAIN and may_call:
             # The call ends with a flush, so later in the batch it would split the client's response.
             token, content = self._create_token(server)
             if kind == m.QUERY:
@@ -112,7 +121,8 @@ class CommitTracking:
             and not has_parameters(sql)
         ):
             sync = PendingResponse(ResponseState.SYNC, is_converted_query=True)
-            messages = [*build_extended_query(sql), FLUSH, *self._attach_token(server, sync), (m.SYNC_MESSAGE, sync)]
+            token_messages = self._attach_token(server, sync, writes_at_commit(sql))
+            messages = [*build_extended_query(sql), FLUSH, *token_messages, (m.SYNC_MESSAGE, sync)]
             self._session.state.remove_prepared(b"")  # a simple Query destroys the unnamed statement
             return InjectedMessages(register_injected(queue, messages), None, replaces_message=True)
         return None
@@ -122,6 +132,7 @@ class CommitTracking:
         statement_kind = classify_statement(response.sql or b"")
         is_first, batch.last = batch.last is None, response
         batch.has_write |= statement_kind is StatementKind.WRITE
+        batch.writes_at_commit |= writes_at_commit(response.sql or b"")
         if batch.commit is not None:  # two transactions in one batch: one token cannot resolve both
             batch.commit.token = None
         if statement_kind in (StatementKind.WRITE, StatementKind.READ):
@@ -136,7 +147,8 @@ class CommitTracking:
         if is_first and (batch.token is not None or queue.writes == Writes.NONE):
             response.token = batch.token
             return None
-        return self._inject(self._attach_token(server, response), response)
+        is_forced = batch.writes_at_commit or queue.writes == Writes.CERTAIN
+        return self._inject(self._attach_token(server, response, is_forced), response)
 
     def _track_sync(self, server: ServerConnection, batch: _ExecutedBatch) -> InjectedMessages | None:
         is_transaction = batch.has_write and not batch.has_other and self._session.response_queue.status == m.IDLE
@@ -144,7 +156,7 @@ class CommitTracking:
             return None
         batch.last.is_withheld = True
         sync = PendingResponse(ResponseState.SYNC)
-        return self._inject([FLUSH, *self._attach_token(server, sync)], sync)
+        return self._inject([FLUSH, *self._attach_token(server, sync, batch.writes_at_commit)], sync)
 
     def _is_first_batch(self) -> bool:
         """Return whether no earlier batch is pending and nothing in the current batch has failed."""
@@ -160,16 +172,18 @@ class CommitTracking:
     def _inject(self, messages: OutgoingMessages, response: PendingResponse) -> InjectedMessages:
         return InjectedMessages(register_injected(self._session.response_queue, messages), response)
 
-    def _attach_token(self, server: ServerConnection, response: PendingResponse) -> OutgoingMessages:
-        """Attach a token to ``response``, and return the messages that write it if the transaction has an XID."""
+    def _attach_token(
+        self, server: ServerConnection, response: PendingResponse, is_forced: bool = False
+    ) -> OutgoingMessages:
+        """Attach a token to ``response``, and return its `build_token_messages`."""
         response.token, content = self._create_token(server)
-        return build_token_messages(content)
+        return build_token_messages(content, is_forced=is_forced)
 
     def _create_token(self, server: ServerConnection) -> tuple[CommitToken, bytes]:
         """Return a token and the content of its WAL message."""
         session = self._session
         tracker, pid = session.endpoint.commit_tracker, server.process_id
-        text, epoch, lsn = self._sent_token or tracker.issue_token(server.target.epoch, pid)
+        text, epoch, lsn = self._sent_token or tracker.issue_token(server.target.epoch, pid, server.checked_s)
         token = CommitToken(text.decode(), epoch, max(Lsn(lsn), server.checked_lsn), pid)
         return token, session.build_token_content(text)
 
@@ -180,6 +194,36 @@ def is_committing(session: FastPath) -> bool:
         if response.is_simple or response.state in _EXECUTING_REPLIES:
             return response.token is not None or response.is_token_statement or _is_commit(response.sql)
     return False
+
+
+def may_have_untracked_effects(session: FastPath) -> bool:
+    """Return whether the open transaction can take effect even though the WAL has no commit with its token.
+
+    A remote server commits before the local one, and a routine that only notifies leaves the transaction without an XID
+    until its commit.
+    """
+    objects, queue = session.catalog.hazards.untracked, session.response_queue
+    if objects is None:
+        return False
+    texts = session.activity.list_all_texts()
+    ratings = objects.risks.values() if texts is None else [objects.rate(text.lower(), text) for text in texts]
+    may_lack_xid = queue.status != m.IDLE and queue.writes != Writes.CERTAIN
+    return WRITES_REMOTELY in ratings or (may_lack_xid and NOTIFIES in ratings)
+
+
+def apply_synthesized(session: FastPath, pending: Iterable[PendingResponse]) -> None:
+    """Update the prepared statements as the responses of `build_committed_response` imply."""
+    for response in pending:
+        if response.state is ResponseState.PARSE and not response.is_hidden:
+            session.requests.on_complete(session.state, m.PARSE_COMPLETE, response, b"", 0, 0)
+        elif response.is_simple:
+            session.state.remove_prepared(b"")
+
+
+def build_lost_state_error(session: FastPath, reason: str, loss: ConnectionLoss) -> m.ErrorReport | None:
+    """Return the error that ends the session if a resolved commit has created state that only the lost server had."""
+    pins = list_fatal_pins(session)
+    return build_pinned_session_error(replace(loss, is_outcome_unknown=False), reason, pins) if pins else None
 
 
 def send_outcome(

@@ -521,7 +521,7 @@ class FastPath(QueuedSession):
         has_written = not is_idle and self.replies.queue.writes == _CERTAIN_WRITES
         if not (argument_count and batch.needs_token(is_idle, has_written)):
             return data
-        batch.token = self._commit_tracker.issue_token(server.target.epoch, server.process_id)
+        batch.token = self._commit_tracker.issue_token(server.target.epoch, server.process_id, server.checked_s)
         content = self.build_token_content(batch.token[0])
         return batch.add_token(data, content, is_idle, argument_count if has_written else 0)
 
@@ -642,7 +642,7 @@ class FastPath(QueuedSession):
     def _record_writes(self, batch: FastBatch) -> None:
         response_queue = self.replies.queue
         if batch.token is not None:
-            self._commit_tracker.record_token_row(batch.token[1], batch.token_row)
+            self._commit_tracker.record_token_row(batch.token[1], batch.token_row, self.sent_s)
         if batch.status == _IDLE:
             response_queue.writes = 0
         elif self._commit_tracker.is_enabled and batch.tag and response_queue.writes != _CERTAIN_WRITES:
@@ -725,5 +725,5 @@ class FastPath(QueuedSession):
             self.replies.feed(received)
         if token is not None and self.replies.token_row is not None:  # `received` lacks the content of rows
             self.replies.token_row = None
-            self._commit_tracker.record_token_row(token[1], token_row)
+            self._commit_tracker.record_token_row(token[1], token_row, self.sent_s)
         self.replies.buffer_partial(rest)

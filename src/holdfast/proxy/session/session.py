@@ -20,6 +20,7 @@ from holdfast.admission.deadlines import SessionWait
 from holdfast.config.policy import ReadRoute
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.node_report import ProxyContactResult
+from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import CONTINUED
 from holdfast.pgwire.startup import StartupMessage
@@ -46,13 +47,20 @@ from holdfast.proxy.protocol.message_actions import (
 )
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
-from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
+from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
-from holdfast.proxy.session.commit_tracking import CommitTracking, is_committing, send_outcome
+from holdfast.proxy.session.commit_tracking import (
+    CommitTracking,
+    apply_synthesized,
+    build_lost_state_error,
+    is_committing,
+    may_have_untracked_effects,
+    send_outcome,
+)
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
 from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
 from holdfast.proxy.session.placement import Placement
@@ -1019,7 +1027,7 @@ class Session(FastPath):
         if self.requests.commit_flags:
             self.report_opt_out()
         if replies.token_row is not None and self.server is not None:
-            self.endpoint.commit_tracker.record_token_row(self.server.target.epoch, replies.token_row)
+            self.endpoint.commit_tracker.record_token_row(self.server.target.epoch, replies.token_row, self.sent_s)
         replies.token_row = None
         if replies.abandon_reason is not None:
             if not self._forward_fatal_error(replies.fatal):
@@ -1084,6 +1092,7 @@ class Session(FastPath):
         server.drop()
         if self._state_check.inspection is not None and not self.client_parser.is_empty:
             asyncio.get_running_loop().call_soon(self._process_client_data, b"")
+        is_abort_final = not may_have_untracked_effects(self)
         self._state_check.on_server_lost(server)
         if (transaction := self._standby_transaction) is not None:
             transaction.on_server_lost()
@@ -1114,9 +1123,8 @@ class Session(FastPath):
             return
         self._retry, self.replay = None, None if self._is_discarding else replay
         if loss.token is not None and self._wait_task is None and not self.state.pins:
-            success_response = build_committed_response(tuple(response_queue.pending()), self.replies.withheld)
             self.replies.queue = ResponseQueue(loss.status)
-            resolution = self._resolve_outcome(server, reason, loss, success_response)
+            resolution = self._resolve_outcome(server, reason, loss, tuple(response_queue.pending()), is_abort_final)
             self._start_wait_task(resolution, SessionPhase.RESOLVING_OUTCOME)
             return
         self.replies.queue = ResponseQueue(loss.status)
@@ -1160,15 +1168,27 @@ class Session(FastPath):
         self._start_wait_task(self._acquire_server())
 
     async def _resolve_outcome(
-        self, server: ServerConnection, reason: str, loss: ConnectionLoss, success_response: bytes | None
+        self,
+        server: ServerConnection,
+        reason: str,
+        loss: ConnectionLoss,
+        pending: tuple[PendingResponse, ...],
+        is_abort_final: bool,
     ) -> None:
         assert loss.token is not None
+        success_response = build_committed_response(pending, self.replies.withheld)
         timeout_ms = self.endpoint.settings.timeouts.hold_timeout_ms
         outcome = await self.endpoint.commit_tracker.resolve_outcome(loss.token, timeout_ms)
+        if outcome is TransactionOutcome.ABORTED and not is_abort_final:
+            outcome = TransactionOutcome.UNKNOWN
+        elif outcome is TransactionOutcome.COMMITTED and success_response is not None:
+            apply_synthesized(self, pending)
 
         def announce() -> None:
             self.client.write(self.delay_output(b"", False))
             self._is_discarding = send_outcome(self, server, reason, loss, outcome, success_response)
+            if (error := build_lost_state_error(self, reason, loss)) is not None:
+                self.terminate(error)
 
         self._end_wait()
         if self.replay is None or not self.replay.try_start(announce, outcome):
