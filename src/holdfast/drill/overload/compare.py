@@ -252,7 +252,7 @@ class OverloadMeasurement:
             idle_s, to_ms = read_idle_time_s(core) - idle_s, _now_ms()
             results = (await clients.read_results())[group.name]
         idle_share = 1000 * idle_s / (to_ms - from_ms)
-        if idle_share > MAX_IDLE_FRACTION and scenario.critical_statement != SALE_SQL:  # sales wait for row locks
+        if idle_share > MAX_IDLE_FRACTION and scenario.critical.statement != SALE_SQL:  # sales wait for row locks
             raise FaultInjectionError(
                 f"the server's CPU was idle {idle_share:.0%} of the time, so the server is not the bottleneck"
             )
