@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery, QuarantineState
-from holdfast.sql.fingerprint import fingerprint
+from holdfast.sql.fingerprint import READ_BYTES_MAX, fingerprint
 
 MEMORY_LIMIT_FRACTION: Final = 0.25
 """Part of the memory use at the crash that one execution may reach. The rest is the time for the agent to react."""
@@ -63,15 +63,13 @@ def exceeds_memory_limit(query: QuarantinedQuery, size_bytes: int) -> bool:
 
 
 def is_execution_of(query: QuarantinedQuery, activity_text: bytes, max_text_bytes: int) -> bool:
-    """Return whether a text from pg_stat_activity is the query. If it is truncated, only the beginnings are compared.
+    """Return whether a text from pg_stat_activity is certainly the query.
 
-    ``max_text_bytes`` is the server's track_activity_query_size.
+    ``max_text_bytes`` is the server's track_activity_query_size. A text that it has truncated matches only if it still
+    has all the bytes that determine a fingerprint, because different statements often begin alike.
     """
-    running = fingerprint(activity_text)
-    if len(activity_text) < max_text_bytes - 4:  # truncation does not split a character
-        return running.id == query.id
-    beginning = running.text.rpartition(" ")[0]  # the last token may be incomplete
-    return bool(beginning) and query.text.startswith(beginning)
+    is_complete = len(activity_text) < max_text_bytes - 4  # truncation does not split a character
+    return (is_complete or len(activity_text) > READ_BYTES_MAX) and fingerprint(activity_text).id == query.id
 
 
 def refuse_for_memory(stored: QuarantinedQuery, evidence: str, now_ms: float) -> QuarantinedQuery:
