@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,7 +16,7 @@ import structlog
 from holdfast.forensics.lost.salvage.run import salvage
 from holdfast.forensics.redaction import redact_configuration
 from holdfast.model.cluster_state import Member
-from holdfast.model.errors import PostgresError
+from holdfast.model.errors import PostgresError, StoredStateError
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.quoting import format_name
@@ -66,6 +67,8 @@ async def build_lost_transaction_report(
     wal_dir = instance.layout.wal_dir
     local_history = await asyncio.to_thread(read_history, wal_dir, local_end.timeline) or ()
     divergence = find_divergence_point(local_end, local_history, timeline, history)
+    if (earlier := await asyncio.to_thread(_find_salvaged, instance.state_dir, divergence, local_end.lsn)) is not None:
+        return earlier
     incarnation = instance.layout.read_incarnation() or "00000000"
     target = instance.state_dir / EVIDENCE_DIR / f"epoch-{timeline}-{incarnation}"
     progress("copying divergent WAL", None)
@@ -100,6 +103,20 @@ def read_lost_transaction_reports(state_dir: Path) -> list[LostTransactionReport
     """Return this node's reports, oldest first. Raises `StoredStateError` if one is invalid."""
     paths = sorted((state_dir / EVIDENCE_DIR).glob(f"*/{REPORT_FILE}"), key=lambda p: p.stat().st_mtime)
     return [LostTransactionReport.from_json(path.read_bytes()) for path in paths]
+
+
+def _find_salvaged(state_dir: Path, divergence: DivergencePoint, end: Lsn) -> LostTransactionReport | None:
+    """Return the report of a finished salvage of the same WAL, whose replay may have removed old row versions."""
+    with contextlib.suppress(StoredStateError):
+        for report in read_lost_transaction_reports(state_dir):
+            is_same = (report.timeline, report.divergence_lsn, report.end_lsn) == (
+                divergence.timeline,
+                divergence.lsn,
+                end,
+            )
+            if is_same and report.salvage is not None and (report.salvage.is_complete or report.salvage.rows):
+                return report
+    return None
 
 
 def _list_segments(instance: Instance, timeline: int, start: Lsn, end: Lsn, segment_bytes: int) -> list[Path]:
