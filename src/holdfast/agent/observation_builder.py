@@ -279,6 +279,7 @@ class Observer:
             self._progress_key, self._progress_ms = progress_key, poll.now_ms
 
     def _track_streaming(self, poll: PollResult) -> None:
+        self._is_rewound |= poll.server.is_rewound
         if poll.server.streaming:
             self._reset_rejoin_tracking()
         elif poll.server.status is ServerStatus.STANDBY:

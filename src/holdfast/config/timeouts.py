@@ -125,12 +125,14 @@ class Timeouts(Section):
     switchover_drain_timeout_ms: int = Field(1000, ge=0, le=60_000)
     """Time that running transactions have to finish before the primary stops for a switchover."""
     switchover_stop_timeout_ms: int = Field(5000, ge=100, le=600_000)
-    """Time that the primary's fast shutdown in a switchover may go without progress before PostgreSQL is killed."""
+    """Time that the primary's fast shutdown in a switchover may go without progress before PostgreSQL is killed.
+    Progress extends the shutdown to at most half of `hold_timeout_ms`."""
     shutdown_switchover_timeout_ms: int = Field(60_000, ge=0, le=600_000)
     """Time for the switchover, including its checkpoint, after the primary's agent has received SIGTERM. With 0, the
     agent stops the primary without a switchover."""
     start_timeout_ms: int = Field(60_000, ge=1000, le=3_600_000)
-    """Time that a starting server may go without recovery progress before it must accept connections."""
+    """Time that a starting server may go without recovery progress before it must accept connections. A rewound
+    standby is then cloned."""
     agent_statement_timeout_ms: int = Field(2000, ge=50, le=60_000)
     """Timeout of one statement of the agent on its local server."""
     rewind_checkpoint_timeout_ms: int = Field(300_000, ge=1000, le=3_600_000)
@@ -164,7 +166,7 @@ class Timeouts(Section):
     """Upper limit of the retry delay."""
     stop_timeout_ms: int = Field(10_000, ge=100, le=600_000)
     """Time for a fast shutdown outside a switchover before PostgreSQL is killed. When the agent itself stops, the time
-    counts only while the shutdown checkpoint makes no progress."""
+    counts only while the shutdown checkpoint makes no progress, for up to five minutes."""
     fence_timeout_ms: int = Field(1000, ge=10, le=60_000)
     """Time for an immediate shutdown before PostgreSQL is killed."""
     dcs_request_timeout_ms: int = Field(2000, ge=50, le=60_000)
@@ -188,6 +190,8 @@ class Timeouts(Section):
     """Time that a heartbeat commit may wait for synchronous standbys before replication is reported as stalled."""
     switchover_quiet_period_ms: ClassVar[int] = 20
     """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
+    max_stop_ms: ClassVar[int] = 300_000
+    """Time after which a shutdown is ended by a kill although its checkpoint still makes progress."""
     short_checkpoint_ms: ClassVar[int] = 500
     """Duration below which the checkpoint before a switchover is not repeated."""
     spare_segment_release_delay_ms: ClassVar[int] = 2000

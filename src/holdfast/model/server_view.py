@@ -86,6 +86,8 @@ class ServerView:
     """A fault of the running server that only a restart by the agent corrects."""
     promoted_externally: bool = False
     """True if the standby has left recovery without its agent, until it is rewound or cloned."""
+    is_rewound: bool = False
+    """True from a rewind until the server streams or is promoted, even across restarts of the agent."""
     is_exiting: bool = False
     """True if a stopped primary has written its shutdown checkpoint, but its walsenders may still be sending it."""
 

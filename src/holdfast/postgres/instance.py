@@ -103,6 +103,8 @@ class Instance:
         """Coroutine function that limits its own duration and raises nothing."""
         self.promoted_externally = False
         """The result of `is_promoted_externally` at the last `inspect_data_dir`."""
+        self.is_rewound = False
+        """True if `InstanceLayout.rewound_marker` existed at the last `inspect_data_dir`."""
         self.log_cursor: ServerLogCursor | None = None
         self.checkpoints = CheckpointTracker()
         self.disk = DiskExecutor()
@@ -233,12 +235,18 @@ class Instance:
             await session.close()
 
     async def stop(
-        self, mode: StopMode, deadline_ms: int, *, escalate: bool, on_progress: Callable[[], None] | None = None
+        self,
+        mode: StopMode,
+        deadline_ms: int,
+        *,
+        escalate: bool,
+        on_progress: Callable[[], None] | None = None,
+        limit_ms: int = Timeouts.max_stop_ms,
     ) -> None:
         if mode == "fast":
             await self._wait_for_exit()
         if self.running:
-            stopped = await self.require_postmaster().stop(mode, deadline_ms, on_progress)
+            stopped = await self.require_postmaster().stop(mode, deadline_ms, on_progress, limit_ms)
             if not stopped and not escalate:
                 raise PostgresError(f"PostgreSQL did not stop within {deadline_ms} ms ({mode} shutdown)")
         if mode == "fast" and self.exited.is_set() and self.postmaster is not None and self.postmaster.exited_cleanly:
@@ -253,7 +261,8 @@ class Instance:
             if not self.is_exiting:
                 on_progress()
 
-        task = asyncio.create_task(self.stop("fast", deadline_ms, escalate=True, on_progress=report))
+        limit_ms = self.timeouts.hold_timeout_ms // 2  # the rest is for a failover, before held statements fail
+        task = asyncio.create_task(self.stop("fast", deadline_ms, escalate=True, on_progress=report, limit_ms=limit_ms))
         try:
             while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
                 with contextlib.suppress(DiskTimeoutError):
@@ -280,6 +289,12 @@ class Instance:
         await self.kill_processes(self.layout.data_dir, self.postmaster)
         await self.close_sessions()
 
+    async def remove_salvage_server(self) -> None:
+        """Kill and remove what a salvage has left. Raises `PostgresError` if a process survives."""
+        if await asyncio.to_thread(self.salvage_dir.exists):
+            await self.kill_processes(self.salvage_dir / "data", None)
+            await asyncio.to_thread(shutil.rmtree, self.salvage_dir, ignore_errors=True)
+
     async def kill_orphans(self) -> None:
         """Kill processes left by a dead postmaster or rewind. Raises `PostgresError` if a postmaster is running."""
         await self._wait_for_exit()
@@ -289,9 +304,7 @@ class Instance:
                 f"a server is running in {self.layout.data_dir} (PID {postmaster.pid}): adopt or kill it first"
             )
         await self.kill_processes(self.layout.data_dir, None)
-        if await asyncio.to_thread(self.salvage_dir.exists):  # the agent was killed during a salvage
-            await self.kill_processes(self.salvage_dir / "data", None)
-            await asyncio.to_thread(shutil.rmtree, self.salvage_dir, ignore_errors=True)
+        await self.remove_salvage_server()
 
     async def remove_stale_staging(self) -> None:
         """Remove leftover staging directories. Raises `DiskTimeoutError` if a removal is already in progress."""
@@ -514,6 +527,7 @@ class Instance:
             return None
         with contextlib.suppress(OSError):
             self.promoted_externally = is_promoted_externally(self.layout)
+            self.is_rewound = self.layout.rewound_marker.exists()
         return self.layout.read_system_identifier()
 
     async def close_sessions(self) -> None:

@@ -83,6 +83,11 @@ class InstanceLayout:
         return self.agent_dir / "half-done"
 
     @property
+    def rewound_marker(self) -> Path:
+        """A file that exists from a rewind until the server streams, is promoted or is cloned."""
+        return self.agent_dir / "rewound"
+
+    @property
     def adoption_marker(self) -> Path:
         """A file that exists from the first change by `holdfast adopt` until an agent has seen the adopted cluster."""
         return self.agent_dir / "adopting"

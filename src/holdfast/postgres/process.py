@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import time
@@ -33,6 +34,8 @@ _POLL_WITHOUT_PIDFD_S = 0.05
 _MAX_WATCHED_CHILDREN = 64
 _PROGRESS_SAMPLES = 10
 """Samples of the checkpointer's activity within the timeout of a shutdown."""
+_SHUTDOWN_PROCESS = re.compile(r": (checkpointer|walsender|archiver|logger|stats collector|io worker)\b")
+"""Titles of the children that remain during the shutdown checkpoint."""
 _PROCESS_NAMES = ("postgres", "postmaster")
 """Up to PostgreSQL 15, service files may start the server through the link ``postmaster``."""
 
@@ -131,23 +134,30 @@ class Postmaster:
             with contextlib.suppress(psutil.NoSuchProcess):
                 self.process.send_signal(number)
 
-    async def stop(self, mode: StopMode, deadline_ms: int, on_progress: Callable[[], None] | None = None) -> bool:
+    async def stop(
+        self, mode: StopMode, deadline_ms: int, on_progress: Callable[[], None] | None = None, limit_ms: int = 0
+    ) -> bool:
         """Request a shutdown, and return whether it completed in time.
 
-        With ``on_progress``, the time starts again whenever the checkpointer is seen to write, and it is then called.
+        With ``on_progress``, the time starts again whenever the shutdown checkpoint is seen to advance, and it is then
+        called. The total is limited to ``limit_ms``, or to ``deadline_ms`` if that is longer.
         """
         self.signal(_SIGNALS[mode])
         if on_progress is None:
             return await self.wait(deadline_ms)
-        previous, idle_samples = None, 0
+        previous: tuple[int, int] | None = None
+        idle_samples = 0
+        limit_s = time.monotonic() + max(deadline_ms, limit_ms) / 1000
         while not await self.wait(deadline_ms // _PROGRESS_SAMPLES):
+            if time.monotonic() >= limit_s:
+                return False
             activity = await asyncio.to_thread(read_checkpointer_activity, self.pid)
             if previous is not None and activity not in (None, previous):
                 idle_samples = 0
                 on_progress()
             elif (idle_samples := idle_samples + 1) == _PROGRESS_SAMPLES:
                 return False
-            previous = activity
+            previous = activity or previous
         return True
 
     async def wait(self, deadline_ms: int) -> bool:
@@ -315,16 +325,27 @@ def read_timeslice_counts(pid: int) -> dict[int, int] | None:
 
 
 def read_checkpointer_activity(postmaster_pid: int) -> tuple[int, int] | None:
-    """Return a value that changes while the checkpointer writes or syncs files, or None if there is no such process.
+    """Return a value that changes while the checkpointer writes or syncs files; None until the backends have exited.
 
     It consists of the number of writes and, during a wait for storage, of timeslices: a long fsync wakes the process
     whenever a request completes. Other timeslices are no progress, because it polls while it waits for walsenders.
     """
-    for pid, title in read_child_titles(postmaster_pid).items():
+    titles = read_child_titles(postmaster_pid)
+    if any(title and not _SHUTDOWN_PROCESS.search(title) for title in titles.values()):
+        return None  # the writes belong to an ordinary checkpoint
+    for pid, title in titles.items():
         if ": checkpointer" in title and (state := read_process_state(pid)) is not None:
             with contextlib.suppress(OSError):
                 timeslices = int(read_kernel_file(f"/proc/{pid}/schedstat").split()[2]) if state[0] == "D" else 0
                 return read_counters(f"/proc/{pid}/io", b"syscw:")[0], timeslices
+    return None
+
+
+def read_idle_startup_process(postmaster_pid: int) -> tuple[int, str] | None:
+    """Return the PID and title, which names a WAL segment, of the startup process; None unless it is sleeping."""
+    for pid, title in read_child_titles(postmaster_pid).items():
+        if ": startup" in title and (state := read_process_state(pid)) is not None and state[0] == "S":
+            return pid, title
     return None
 
 

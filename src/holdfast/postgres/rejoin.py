@@ -114,6 +114,7 @@ async def rewind(
             await checkpoint
         finally:
             await cancel_and_wait(checkpoint)
+        await instance.remove_salvage_server()  # a survivor could write to the rewound tables through hard links
         try:
             await _run_rewind(instance, source, conninfo, state, local_end, progress)
         except OSError as error:
@@ -121,6 +122,7 @@ async def rewind(
     if killed_pids:
         raise PostgresError("PostgreSQL was started outside Holdfast during the rewind: a clone is needed")
     layout.remove_incarnation()
+    write_durably(layout.rewound_marker, b"", instance.user)
     remove_durably(layout.incomplete_marker)
     progress("rewound", 1.0)
     _log.info("rewound", node=instance.node, source=source.node, timeline=state.timeline, local_end=str(local_end.lsn))
@@ -354,6 +356,7 @@ async def clone(
             await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
         async with instance.prevent_postmaster_start():
             await _install_base_backup(instance, source, member, progress, seed)
+        await run_in_thread(remove_durably, layout.rewound_marker)
     except OSError as error:
         raise HostEnvironmentError(f"could not clone {source.node} into {layout.data_dir}: {error}") from error
     _log.info("cloned", node=instance.node, source=source.node, incarnation=member.incarnation)

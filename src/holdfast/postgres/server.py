@@ -33,13 +33,15 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.postgres.overrides import find_restart_reason
 from holdfast.postgres.poll import build_server_view, find_wal_position, poll_server
-from holdfast.postgres.process import read_runnable_ms, read_timeslice_counts
+from holdfast.postgres.process import read_idle_startup_process, read_runnable_ms, read_timeslice_counts
 from holdfast.postgres.role_repair import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
 from holdfast.system.disk import read_completed_writes, read_disk_space, read_pressure, write_probe
+from holdfast.system.files import remove_durably
 
 _log = structlog.get_logger(__name__)
 _UNREACHABLE_REASON = "the agent cannot connect through postgres.socket_dir or postgres.port"
+_STALLED_REASON = "replay after the rewind has stopped before the server became consistent"
 
 
 class Server:
@@ -69,6 +71,8 @@ class Server:
         self.repairs = ServerRepairs(self.instance)
         self._device: int | None = None
         """The device that held the data directory at the last `sample_resources`."""
+        self._idle_startup: tuple[int, str] | None = None
+        self._idle_startup_since_s = 0.0
 
     def read_incarnation(self) -> str | None:
         """Return the incarnation of the data directory, or None if it is missing or unreadable."""
@@ -116,7 +120,8 @@ class Server:
         """Stop the server. After the deadline, kill it or, without ``escalate``, raise PostgresError.
 
         In the latter case the shutdown continues, and can only be ended by `kill`. With ``on_progress``, the time
-        counts only while the checkpointer writes nothing; otherwise that function is called at intervals.
+        counts only while the shutdown checkpoint makes no progress; otherwise that function is called at intervals,
+        for up to ``max_stop_ms``.
         """
         await self.instance.stop(mode, deadline_ms, escalate=escalate, on_progress=on_progress)
 
@@ -199,8 +204,27 @@ class Server:
         A postmaster that this object did not start is seen only after `adopt`.
         """
         view = await self._poll(deadline_ms)
+        if self.instance.is_rewound and view.status is not ServerStatus.ABSENT:
+            view = await self._track_rewound(view)
         is_promoted_externally = self.instance.promoted_externally and view.status is not ServerStatus.ABSENT
         return replace(view, promoted_externally=True) if is_promoted_externally else view
+
+    async def _track_rewound(self, view: ServerView) -> ServerView:
+        """Add the state of a rewound server to ``view``. Without an upstream, it would wait for missing WAL forever."""
+        instance = self.instance
+        if view.streaming or view.status is ServerStatus.PRIMARY:
+            with contextlib.suppress(PostgresError, OSError):
+                await instance.run_disk_io("rewound", partial(remove_durably, instance.layout.rewound_marker))
+                instance.is_rewound = False
+            return view
+        pid, now_s = instance.postmaster_pid, time.monotonic()
+        if view.status is ServerStatus.STARTING and pid is not None and not instance.has_accepted_connection:
+            idle = await asyncio.to_thread(read_idle_startup_process, pid)
+            if idle is None or idle != self._idle_startup:
+                self._idle_startup, self._idle_startup_since_s = idle, now_s
+            elif now_s - self._idle_startup_since_s >= instance.timeouts.start_timeout_ms / 1000:
+                view = replace(view, restart_reason=_STALLED_REASON)
+        return replace(view, is_rewound=True)
 
     async def _poll(self, deadline_ms: int) -> ServerView:
         instance = self.instance

@@ -11,10 +11,13 @@ from typing import Any, Literal
 import pytest
 
 from holdfast.config.timeouts import Timeouts
+from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.forensics.lost.operations import drop_duplicate_reports
 from holdfast.forensics.lost.salvage import isolated_server, run
 from holdfast.model.cluster_state import Member
+from holdfast.model.errors import PostgresError
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
+from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal import waldump
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress, new_incarnation
 
@@ -238,6 +241,24 @@ async def test_tables_of_crashed_primary_are_shared_unless_copy_is_promoted(
     await lab.join(old, "b", Member("a", new_incarnation()))
     query = "SELECT (SELECT sum(i) FROM u), * FROM t ORDER BY id"
     assert await lab.execute("a", query) == await lab.execute("b", query)
+
+
+async def test_surviving_salvage_server_prevents_rewind_and_retry_reuses_rows(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(instance: Instance) -> None:
+        if (instance.state_dir / "evidence").exists():
+            raise PostgresError("processes did not exit")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Instance, "remove_salvage_server", fail)
+        with pytest.raises(PostgresError, match="did not exit"):
+            await lose_transactions(lab)
+    old = next(server for server in lab.servers if server.instance.node == "a")
+    (first,) = read_lost_transaction_reports(old.instance.state_dir)
+    await old.set_incarnation(new_incarnation())  # as a restarted agent does
+    assert await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress) == first
+    assert len(rows_in(first)) == 3
 
 
 async def lose_and_vacuum(lab: Lab, lost: str) -> LostTransactionReport:

@@ -90,6 +90,9 @@ async def test_shutdown_timeout_counts_only_while_checkpointer_is_idle(
 ) -> None:
     primary = await lab.primary("a")
     assert primary.pid is not None
+    assert process.read_checkpointer_activity(primary.pid) is None  # no shutdown checkpoint while backends exist
+    titles = {pid: title for pid, title in read_child_titles(primary.pid).items() if "checkpointer" in title}
+    monkeypatch.setattr(process, "read_child_titles", lambda pid: titles)
     before = process.read_checkpointer_activity(primary.pid)
     await primary.checkpoint()
     assert process.read_checkpointer_activity(primary.pid) not in (None, before)
@@ -99,6 +102,18 @@ async def test_shutdown_timeout_counts_only_while_checkpointer_is_idle(
     os.kill(primary.pid, signal.SIGSTOP)
     await primary.stop("fast", 50, on_progress=lambda: reports.append(None))
     assert (len(reports), find_server_processes(lab.data_dir("a"))) == (29, [])
+
+
+async def test_switchover_stop_is_limited_despite_progress(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    primary = await lab.primary("a")
+    assert primary.pid is not None
+    primary.instance.timeouts = primary.instance.timeouts.model_copy(update={"hold_timeout_ms": 400})
+    samples = itertools.count()
+    monkeypatch.setattr(process, "read_checkpointer_activity", lambda pid: (next(samples), 0))
+    os.kill(primary.pid, signal.SIGSTOP)
+    async with asyncio.timeout(DEADLINE_S):
+        await primary.stop_writing(50, lambda: None)
+    assert find_server_processes(lab.data_dir("a")) == []
 
 
 async def test_primary_counts_as_stopped_while_its_archiver_finishes(lab: Lab) -> None:

@@ -69,7 +69,8 @@ async def test_diverged_primary_is_rewound_immediately_after_promotion(lab: Lab)
     await writer
     assert "rewinding" in steps
     assert old.read_incarnation() is None
-    assert (await old.poll()).status is ServerStatus.STOPPED
+    view = await old.poll()
+    assert (view.status, view.is_rewound) == (ServerStatus.STOPPED, True)
     member = Member("a", new_incarnation())
     await old.set_incarnation(member.incarnation)
     await lab.join(old, "b", member)
@@ -77,6 +78,24 @@ async def test_diverged_primary_is_rewound_immediately_after_promotion(lab: Lab)
     await lab.until_equal(new, old)
     assert await lab.execute("a", "SELECT i FROM t ORDER BY i") == [(1,), (2,)]
     assert [r.member for r in (await new.poll()).replicas] == [member]
+    await lab.until(old, lambda v: not old.instance.layout.rewound_marker.exists())
+
+
+@pytest.mark.extended
+async def test_rewound_server_that_waits_for_missing_wal_must_stop(lab: Lab) -> None:
+    old, _ = await diverged_pair(lab)
+    await lab.execute("b", "CHECKPOINT; SELECT pg_switch_wal(); INSERT INTO t VALUES (2)")
+    await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
+    control = await read_control(old.instance.installation, lab.data_dir("a"), old.instance.user)
+    (old.instance.layout.wal_dir / format_segment_name(3, control.min_recovery_lsn, control.segment_bytes)).unlink()
+    await old.start(standby=True)
+    old.instance.timeouts = old.instance.timeouts.model_copy(update={"start_timeout_ms": 200})
+    await lab.until(old, lambda v: v.status is ServerStatus.STARTING and v.restart_reason is not None)
+    await old.stop("fast", 5000)
+    assert (await old.poll()).is_rewound
+    await old.find_end_of_wal()
+    await old.clone(lab.upstream("b"), Member("a", new_incarnation()), ignore_progress)
+    assert not (await old.poll()).is_rewound
 
 
 @pytest.mark.extended

@@ -167,6 +167,12 @@ def test_rejoin_timeout_after_rewind_starts_when_server_is_up() -> None:
     assert not broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms - 1)).needs_reinit
     assert broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms)).needs_reinit
 
+    restarted = Observer("n2", TIMEOUTS)  # the previous agent process did the rewind
+    marked = ServerView(ServerStatus.STOPPED, is_rewound=True)
+    assert not restarted.observe(seen(marked, NOW_MS)).needs_reinit
+    restarted.on_starting(NOW_MS)
+    assert restarted.observe(seen(marked, NOW_MS + late_ms)).needs_reinit
+
     untried = Observer("n2", TIMEOUTS)
     untried.on_rewound()
     assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 10 * late_ms)).needs_reinit
