@@ -270,3 +270,20 @@ async def test_cheap_transactions_with_the_same_first_statement_stop_waiting(ove
     await overload.wait_until_blocked(1)
     for sql in ("begin", opening, "commit"):
         await connection.execute(sql.encode())
+
+
+async def test_read_with_rows_in_the_server_buffer_is_queued_again_without_an_error(overload: Overload) -> None:
+    await overload.blocker.execute("""
+        commit;
+        create or replace function throttled_count() returns bigint
+            language plpgsql stable as 'begin return (select count(*) from throttled); end';
+        create or replace view throttled_rows as select 7::bigint as n union all select throttled_count();
+        begin; lock table throttled
+    """)
+    for _ in range(3):
+        await overload.start("select n from throttled_rows")
+    await overload.wait_until_blocked(3)
+    await overload.sample_until(lambda: overload.throttle.requeued_count == 2, SUFFERING)
+    await overload.wait_until_queued(2)
+    await set_policy(overload.cluster, commit_tracking=False, throttling="off")
+    assert await overload.finish() == [7, 7, 7]

@@ -302,6 +302,8 @@ class OverloadMeasurement:
                 await self._report_throttling()
         await terminate_leftovers(context, names)
         _check_delivery(groups, other)
+        if cancelled := sum(result.error == "57014" for result in chain(*other.values())):
+            context.record_problem(f"{cancelled} statements were cancelled, although no client asked for it")
         from_ms = started_ms + 1000 * from_s
         overall = ClientStats.from_results(results, started_ms, ends_ms)
         if logins := other.pop(CRITICAL_APPLICATION, ()):

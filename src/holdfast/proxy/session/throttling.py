@@ -36,9 +36,9 @@ from holdfast.proxy.session.fast_path import FastPath
 from holdfast.sql.readonly import is_read_only
 from holdfast.sql.session_effects import PinReason
 
-_BEFORE_RESULT: Final = frozenset(
-    (m.PARSE_COMPLETE, m.BIND_COMPLETE, m.CLOSE_COMPLETE, m.PARAMETER_DESCRIPTION, m.ROW_DESCRIPTION, m.NO_DATA)
-)
+_ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ERROR, m.READY_FOR_QUERY))
+_WITHHELD_BYTES_MAX: Final = 32 << 20
+"""More than the socket buffers can hold, so a statement that sends this much after the signal was not cancelled."""
 _BEGIN_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"BEGIN\0")
 _BATCH_ENDS: Final = frozenset((m.QUERY, m.SYNC))
 _QUERY_CANCELED: Final = "57014"
@@ -230,7 +230,7 @@ class SessionThrottling:
     def _requeue(self, data: bytes, preamble: tuple[bytes, ...], is_cancelled: bool) -> bool:
         """Queue the cancelled batch again; return False if the client is to receive the server's response instead."""
         session, self._interruption = self._session, None
-        if not is_cancelled or session.retryable_batch is not data:  # the client has cancelled, or has sent more
+        if not is_cancelled or session.retryable_batch is not data:  # the client has cancelled it as well
             return False
         self._drop_server(session.response_queue.status)
         self.release()
@@ -246,48 +246,52 @@ class SessionThrottling:
 class _Interruption:
     """The `ServerHandler` of a statement that is being cancelled.
 
-    It withholds the response until the signal has been sent, which therefore cannot hit a later statement.
+    It withholds the response, which may have rows before the error, and the client's further input. The signal
+    therefore cannot hit a later statement.
     """
 
     def __init__(self, session: FastPath, server: ServerConnection, on_end: Callable[[bool], bool]) -> None:
         self._session, self.server, self._on_end = session, server, on_end
-        self._data = b""
+        self._data = bytearray()
         self._decoder = FrameDecoder(STREAMABLE)
         self._is_signalled = False
         self._is_cancelled: bool | None = None
         server.attach(self)
+        session.client.pause_reading(True)
 
     def on_signalled(self, is_certain: bool) -> None:
         self._is_signalled = True
-        if is_certain:
-            self._finish()
-        elif self._session.server is self.server:
+        if self._session.server is self.server and not is_certain:
             self.server.abort("the server did not confirm the cancellation of a throttled statement")
+        self._proceed()
 
-    def _finish(self) -> None:
+    def _proceed(self) -> None:
         session, server = self._session, self.server
-        if self._is_cancelled is None or session.server is not server:
+        if session.server is not server:
             return
-        if not self._is_signalled:
-            server.pause_reading(True)
-        elif not self._on_end(self._is_cancelled):
+        server.pause_reading(not self._is_signalled)
+        if self._is_signalled and self._is_cancelled is not None and not self._on_end(self._is_cancelled):
             server.attach(session)
             server.pause_reading(session.is_client_backlogged)
-            session.on_server_data(self._data)
+            session.client.pause_reading(False)
+            session.on_server_data(bytes(self._data))
 
     def on_server_data(self, data: bytes) -> None:
         self._data += data
         try:
             buffer, frames = self._decoder.feed(data)
             for kind, start, end in frames:
-                if self._is_cancelled is None and kind not in _BEFORE_RESULT and buffer[start:end] != _BEGIN_COMPLETE:
+                if self._is_cancelled is None and kind in _ENDS_STATEMENT and buffer[start:end] != _BEGIN_COMPLETE:
                     report = m.read_error_report(buffer[start + HEADER_BYTES : end]) if kind == m.ERROR else None
                     self._is_cancelled = report is not None and report.sqlstate == _QUERY_CANCELED
         except ProtocolViolationError:
             self._is_cancelled = False
-        self._finish()
+        if self._is_cancelled is None and len(self._data) > _WITHHELD_BYTES_MAX:
+            self._is_cancelled = False
+        self._proceed()
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
+        self._session.client.pause_reading(False)
         cast(ServerHandler, self._session).on_server_lost(server, reason)
 
     def on_server_backpressure(self, is_backlogged: bool) -> None: ...
