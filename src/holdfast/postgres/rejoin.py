@@ -29,6 +29,7 @@ from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
 from holdfast.postgres.session import connect, is_rejection
 from holdfast.postgres.startup_errors import NO_SPACE, classify_log_error
 from holdfast.postgres.tls import build_verification_options
+from holdfast.postgres.unexpected_promotion import record_standby
 from holdfast.postgres.volumes import Volumes
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, parse_history, read_history
@@ -122,6 +123,8 @@ async def rewind(
     if killed_pids:
         raise PostgresError("PostgreSQL was started outside Holdfast during the rewind: a clone is needed")
     layout.remove_incarnation()
+    write_durably(layout.data_dir / "standby.signal", b"", instance.user)
+    record_standby(layout)  # replaces the record of an external promotion
     write_durably(layout.rewound_marker, b"", instance.user)
     remove_durably(layout.incomplete_marker)
     progress("rewound", 1.0)
