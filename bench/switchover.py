@@ -202,7 +202,7 @@ async def open_cluster(directory: Path, options: argparse.Namespace) -> AsyncIte
 
 def print_results(fault: str, results: Sequence[Measurement]) -> None:
     table = Table("", "median", "min", "max", title=f"{fault}, {len(results)} rounds")
-    rows = {
+    rows: dict[str, Sequence[float]] = {
         "transactions per second": [r.tps for r in results],
         "aborted clients": [r.aborted_clients for r in results],
         "stall (ms)": [r.stall_ms for r in results],

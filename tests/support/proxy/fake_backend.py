@@ -184,8 +184,8 @@ class Backend:
             big = m.message(m.DATA_ROW, bytes(BIG_BYTES)) if b"big" in words else b""
             return _DESCRIPTION + _ROW * rows + _ROW_LIKE_AN_END + big + _complete(b"SELECT %d" % rows)
         if command == b"insert":
-            rows = _DESCRIPTION + _ROW if b"returning" in words else b""
-            return rows + (SYNC_REP_WARNING if b"unconfirmed" in words else b"") + _complete(b"INSERT 0 1")
+            returned = _DESCRIPTION + _ROW if b"returning" in words else b""
+            return returned + (SYNC_REP_WARNING if b"unconfirmed" in words else b"") + _complete(b"INSERT 0 1")
         if command == b"notice":
             return m.ErrorReport("NOTICE", "00000", "hello").encode(m.NOTICE) + _complete(b"CALL")
         if command == b"set":

@@ -138,7 +138,7 @@ class DivergentWalParser:
         return self.first_seen_xid is None or transaction.xid < self.first_seen_xid
 
     def _defer(self, xid: int, desc: str) -> bool:
-        """Keep a heap record unparsed in case its transaction ends before the divergence point, if there is room."""
+        """Keep a heap record unparsed in case its transaction ends before the divergence point, within the limits."""
         count = len(self._deferred.get(xid, ()))
         if len(self._deferred) >= _MAX_DEFERRED_TRANSACTIONS or count >= _MAX_DEFERRED_RECORDS:
             return False
