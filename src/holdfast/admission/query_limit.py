@@ -141,9 +141,8 @@ class QueryLimit:
 
     def list_excess(self, before_ms: float) -> list[ThrottlePermit]:
         """Return the executions that began before ``before_ms`` and exceed the share. The oldest never does."""
-        if self.rule is ThrottleRule.DEADLOCKS:
-            return []
-        allowed = max(1, int(self.share / max(self.load_per_execution, 1)))
+        is_serial = self.rule is ThrottleRule.DEADLOCKS
+        allowed = 1 if is_serial else max(1, int(self.share / max(self.load_per_execution, 1)))
         ordered = sorted(self.running, key=lambda permit: permit.since_ms)
         return [permit for permit in ordered[allowed:] if permit.since_ms <= before_ms]
 

@@ -11,7 +11,7 @@ import statistics
 from collections import deque
 from typing import Final, NamedTuple
 
-TARGET_RATIO: Final = 0.97
+TARGET_RATIO: Final = 0.96
 LATENCY_FACTOR: Final = 1.75
 LATENCY_SLACK_MS: Final = 0.5
 """Mean latency may reach ``LATENCY_FACTOR * baseline + LATENCY_SLACK_MS`` while throughput holds."""
@@ -44,7 +44,9 @@ def compute_service_ratio(sample: ServiceSample, baseline: ServiceSample) -> flo
     """
     latency_ms = max(sample.latency_ms, 1e-3)
     throughput_ratio = max(sample.per_s / baseline.per_s, baseline.latency_ms / latency_ms)
-    return min(throughput_ratio, (LATENCY_FACTOR * baseline.latency_ms + LATENCY_SLACK_MS) / latency_ms, _RATIO_MAX)
+    # The root keeps one slow second from undoing ten seconds of growth.
+    latency_ratio = math.sqrt((LATENCY_FACTOR * baseline.latency_ms + LATENCY_SLACK_MS) / latency_ms)
+    return min(throughput_ratio, latency_ratio, _RATIO_MAX)
 
 
 def adjust_budget(budget: float, service_ratio: float, minimum: float, maximum: float) -> float:

@@ -160,7 +160,9 @@ PROXY_METRICS: Final = (
         lambda state: sum(limit["waiting"] for limit in state["limits"]),
         "Statements that wait because of throttling.",
     ),
-    _throttle_metric("throttle_requeues_total", "requeues", "Running reads that were cancelled to be queued again."),
+    _throttle_metric(
+        "throttle_requeues_total", "requeues", "Running executions of throttled queries that the proxy tried to cancel."
+    ),
     _stale_cache_metric("stale_results_total", "hits", "Stale results served from the cache."),
     _stale_cache_metric("stale_cache_bytes", "size_bytes", "Memory used by the stale result cache."),
     _standby_metric("standby_readable", "eligible", "1 if the standby's lag allows reads."),

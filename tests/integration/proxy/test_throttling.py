@@ -237,6 +237,20 @@ async def test_statement_that_keeps_deadlocking_runs_one_at_a_time(overload: Ove
     assert all(isinstance(result, psycopg.errors.DeadlockDetected) for result in await overload.finish())
 
 
+async def test_blocked_executions_of_a_deadlocking_statement_fail_as_deadlocks(overload: Overload) -> None:
+    statement = "do $$ begin if {} then raise deadlock_detected; end if; perform from throttled; end $$"
+    tasks = [(await overload.start(statement.format("0 = 1")))[1] for _ in range(3)]
+    await overload.wait_until_blocked(3)
+    connection = await overload.connect()
+    while not overload.throttle.has_limits:
+        with pytest.raises(psycopg.errors.DeadlockDetected):
+            await connection.execute(statement.format("1 = 1").encode())
+    await overload.sample_until(lambda: sum(task.done() for task in tasks) == 2, SUFFERING)
+    errors = [task.exception() for task in tasks if task.done()]
+    assert all(isinstance(e, psycopg.errors.DeadlockDetected) and "keep deadlocking" in str(e) for e in errors)
+    await overload.wait_until_blocked(1)
+
+
 async def test_open_transaction_needs_a_permit_for_each_execution(overload: Overload) -> None:
     await overload.begin("begin")
     assert await overload.finish() == [1, 1, 1]
@@ -278,7 +292,7 @@ async def test_read_with_rows_in_the_server_buffer_is_queued_again_without_an_er
         create or replace function throttled_count() returns bigint
             language plpgsql stable as 'begin return (select count(*) from throttled); end';
         create or replace view throttled_rows as select 7::bigint as n union all select throttled_count();
-        begin; lock table throttled
+        commit; begin; lock table throttled
     """)
     for _ in range(3):
         await overload.start("select n from throttled_rows")

@@ -145,8 +145,10 @@ def check_protected_trial(scenario: OverloadScenario, trial: OverloadTrial) -> l
         problems.append("the offender completed no statement")
     if overall.refused:
         problems.append(f"{overall.refused} statements of critical clients were rejected")
-    if overall.failed and not scenario.max_failovers:
-        problems.append(f"{overall.failed} statements of critical clients failed")
+    # The first deadlocks are the only evidence against a statement, and the server chooses their victims.
+    early_deadlocks = sum(r.error == "40P01" and r.at_ms < trial.started_ms + 1000 * SETTLE_S for r in trial.results)
+    if overall.failed > early_deadlocks and not scenario.max_failovers:
+        problems.append(f"{overall.failed - early_deadlocks} statements of critical clients failed")
     if overall.stale:
         problems.append(f"{overall.stale} reads were stale")
     if trial.failovers > scenario.max_failovers:

@@ -136,7 +136,7 @@ OVERLOAD_DRILLS = (
     make_overload_drill(
         "deadlock",
         "Many clients lock contended rows in random order",
-        "statements that would deadlock run one at a time",
+        "statements that keep deadlocking run one at a time",
         "B3",
         OverloadScenario(
             "24 clients that lock two of ten rows in random order",

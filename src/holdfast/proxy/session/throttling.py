@@ -42,6 +42,12 @@ _WITHHELD_BYTES_MAX: Final = 32 << 20
 _BEGIN_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"BEGIN\0")
 _BATCH_ENDS: Final = frozenset((m.QUERY, m.SYNC))
 _QUERY_CANCELED: Final = "57014"
+_DEADLOCK_ERROR: Final = m.error(
+    "40P01",
+    "canceling statement because its executions keep deadlocking",
+    detail="It was waiting for a lock and blocked other sessions. The proxy now runs one execution at a time.",
+    hint="Retry the statement. To prevent deadlocks, lock rows in a consistent order.",
+)
 
 
 class SessionThrottling:
@@ -204,8 +210,12 @@ class SessionThrottling:
     def is_interrupted(self) -> bool:
         return self._interruption is not None and self._interruption.server is self._session.server
 
+    @property
+    def keeps_deadlocking(self) -> bool:
+        return self.throttle_permit.limit is not None and self.throttle_permit.limit.rule is ThrottleRule.DEADLOCKS
+
     def find_interruptible(self) -> ServerConnection | None:
-        """Return the connection if it runs a read that opened its transaction and has returned nothing yet."""
+        """Return the connection if it runs a transaction's first statement, which reads or deadlocks."""
         session, data = self._session, self._session.retryable_batch
         if self.is_interrupted or self.throttle_permit.limit is None or not session.is_unblocked():
             return None
@@ -218,23 +228,31 @@ class SessionThrottling:
             return None
         *before, last = list(list_executed(data, 0, session.requests.texts)) or [b""]
         is_single = _BATCH_ENDS.isdisjoint(kinds[:-1]) and (not before or session.response_queue.status == m.IDLE)
+        if self.keeps_deadlocking:
+            return session.server if is_single and not before and session.response_queue.status == m.IDLE else None
         return session.server if is_single and all(map(is_lone_begin, before)) and is_read_only(last) else None
 
     def interrupt(self) -> Callable[[bool], None]:
         session = self._session
         assert session.server is not None
-        on_end = partial(self._requeue, session.retryable_batch, self._find_preamble(is_running=True) or ())
+        preamble, error = (
+            self._find_preamble(is_running=True) or (),
+            _DEADLOCK_ERROR if self.keeps_deadlocking else None,
+        )
+        on_end = partial(self._requeue, session.retryable_batch, preamble, error)
         self._interruption = _Interruption(session, session.server, on_end)
         return self._interruption.on_signalled
 
-    def _requeue(self, data: bytes, preamble: tuple[bytes, ...], is_cancelled: bool) -> bool:
-        """Queue the cancelled batch again; return False if the client is to receive the server's response instead."""
+    def _requeue(
+        self, data: bytes, preamble: tuple[bytes, ...], error: m.ErrorReport | None, is_cancelled: bool
+    ) -> bool:
+        """Queue the cancelled batch again, or answer it with ``error``. Return False to forward the response."""
         session, self._interruption = self._session, None
         if not is_cancelled or session.retryable_batch is not data:  # the client has cancelled it as well
             return False
         self._drop_server(session.response_queue.status)
         self.release()
-        self.preamble = preamble
+        self.preamble, session.rejection = preamble, error
         session.activity.clear()
         for sql in preamble:
             session.activity.add(sql)

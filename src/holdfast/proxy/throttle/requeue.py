@@ -1,4 +1,4 @@
-"""Cancellation of running reads that are to be queued again.
+"""Cancellation of running executions that exceed the limit of their query.
 
 The proxy calls ``pg_cancel_backend`` as the sessions' own role. A cancel request for each would need a new server
 process, and a saturated server starts only a few per second.
@@ -27,25 +27,32 @@ log = structlog.get_logger(__name__)
 
 LogIn = Callable[[ServerTarget, dict[str, str], int], Awaitable[ServerConnection]]
 """Function that opens a connection with startup parameters and a timeout in milliseconds."""
-_CANCEL_SQL: Final = "SELECT pg_catalog.pg_cancel_backend(pid) FROM pg_catalog.unnest($1::pg_catalog.int4[]) AS pid"
+_CANCEL_SQL: Final = """
+SELECT pg_catalog.pg_cancel_backend(pid) FROM pg_catalog.unnest($1::pg_catalog.int4[]) AS pid
+ WHERE pid <> ALL($2::pg_catalog.int4[]) OR pg_catalog.pg_blocking_pids(pid) <> '{}'
+"""
+"""A statement that may write is cancelled only while it waits for a lock, and so not during its commit."""
 
 
-class RunningRead(Protocol):
+class RunningExecution(Protocol):
     """A session whose statement may be cancelled and queued again."""
 
+    @property
+    def keeps_deadlocking(self) -> bool: ...
+
     def find_interruptible(self) -> ServerConnection | None:
-        """Return the connection that runs the statement, if it is safe to repeat."""
+        """Return the connection that runs the statement, if it is safe to cancel."""
 
     def interrupt(self) -> Callable[[bool], None]:
         """Withhold the response. Call the result with True once no signal is in transit, or False if one may be."""
 
 
-async def requeue_reads(reads: Iterable[RunningRead], log_in: LogIn) -> int:
-    """Cancel those of ``reads`` that are safe to repeat, and return their number."""
-    by_login: dict[tuple[ServerTarget, str, str], list[tuple[RunningRead, ServerConnection]]] = defaultdict(list)
-    for read in reads:
-        if (server := read.find_interruptible()) is not None:
-            by_login[server.target, server.user, server.database].append((read, server))
+async def cancel_excess(executions: Iterable[RunningExecution], log_in: LogIn) -> int:
+    """Cancel those of ``executions`` for which that is safe, and return their number."""
+    by_login: dict[tuple[ServerTarget, str, str], list[tuple[RunningExecution, ServerConnection]]] = defaultdict(list)
+    for execution in executions:
+        if (server := execution.find_interruptible()) is not None:
+            by_login[server.target, server.user, server.database].append((execution, server))
     count, timeout_ms = 0, ProxyTimeouts().interrupt_timeout_ms
     for (target, user, database), candidates in by_login.items():
         try:
@@ -60,11 +67,13 @@ async def requeue_reads(reads: Iterable[RunningRead], log_in: LogIn) -> int:
     return count
 
 
-async def _cancel(connection: ServerConnection, reads: list[tuple[RunningRead, ServerConnection]]) -> int:
-    callbacks, is_settled = [read.interrupt() for read, _ in reads], False
+async def _cancel(connection: ServerConnection, executions: list[tuple[RunningExecution, ServerConnection]]) -> int:
+    callbacks, is_settled = [execution.interrupt() for execution, _ in executions], False
+    pids = ",".join(str(server.process_id) for _, server in executions)
+    writing_pids = ",".join(str(server.process_id) for execution, server in executions if execution.keeps_deadlocking)
     try:
         async with asyncio.timeout(ProxyTimeouts().interrupt_timeout_ms / 1000):
-            await connection.query(_CANCEL_SQL, "{" + ",".join(str(server.process_id) for _, server in reads) + "}")
+            await connection.query(_CANCEL_SQL, f"{{{pids}}}", f"{{{writing_pids}}}")
         is_settled = True
     except (ServerUnavailableError, ProtocolViolationError, TimeoutError) as error:
         is_settled = isinstance(error, ServerNotReadyError)  # an SQL error; the statements then run to their end
@@ -73,4 +82,4 @@ async def _cancel(connection: ServerConnection, reads: list[tuple[RunningRead, S
     finally:
         for callback in callbacks:
             callback(is_settled)
-    return len(reads)
+    return len(executions)

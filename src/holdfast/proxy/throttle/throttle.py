@@ -29,7 +29,7 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.throttle.admission import SQLSTATE_QUEUE_FULL, SQLSTATE_QUEUE_TIMEOUT, Admission
 from holdfast.proxy.throttle.admission_base import HASH_BUCKETS, StatementCounter
 from holdfast.proxy.throttle.orphans import OrphanedStatements
-from holdfast.proxy.throttle.requeue import LogIn, RunningRead, requeue_reads
+from holdfast.proxy.throttle.requeue import LogIn, RunningExecution, cancel_excess
 from holdfast.sql.fingerprint import Fingerprint, fingerprint, has_data_statement
 from holdfast.system.tasks import cancel_and_wait
 
@@ -42,8 +42,11 @@ _FREQUENT: Final = 10
 _SAMPLED_AGE_MS: Final = 2
 """A younger statement may have begun after the agent took its sample."""
 _REQUEUE_AGE_MS, _REQUEUE_RATIO = 300, 0.5
-_DRAINING_SHARE: Final = 0.15
-"""Smallest budget while executions from before the limit are running: the damage that they do says nothing about it."""
+_RECOVERY_SHARE, _RECOVERY_MS = 0.15, 3500
+"""Smallest budget while executions from before the limit are running, and for some time afterwards.
+
+The damage that they do, and the backlog that they leave, say nothing about the budget.
+"""
 _PACED_PER_S: Final = 5
 """Protected transactions per second below which no capacity is left idle for them; health checks stay below it."""
 _MISSES_MAX: Final = 2
@@ -61,7 +64,7 @@ class ThrottledSession(Protocol):
     def get_throttling(self) -> ThrottleClient: ...
 
 
-class ThrottleClient(RunningRead, Protocol):
+class ThrottleClient(RunningExecution, Protocol):
     """The holder of a `ThrottlePermit`."""
 
     throttle_permit: ThrottlePermit
@@ -124,7 +127,7 @@ class Throttle(StatementCounter):
         self._budget = self._class_limit = 1.0
         self._sampled_counts = self._earlier_counts = self._later_counts = self.executions[:]
         self._sampled_ms = self._controlled_ms = self._rotated_ms = _now_ms()
-        self._overloaded_ms = -math.inf
+        self._overloaded_ms = self._recovered_ms = -math.inf
         self._samples: list[tuple[ServerActivity, Counter[str]]] = []
         """Since the last adjustment: each sample, and the load of each class's unthrottled statements."""
 
@@ -357,9 +360,12 @@ class Throttle(StatementCounter):
         reports = [self.report, *others]
         weight = max(report.protected_weight for report in reports)
         ratio = min(report.service_ratio for report in reports if report.protected_weight == weight)
-        is_draining = any(len(limit.running) > 2 * limit.cpus for limit in self._queries)
+        if any(len(limit.running) > 2 * limit.cpus + 1 for limit in self._queries):
+            self._recovered_ms = now_ms + _RECOVERY_MS
         if samples:
-            self._share_budget(reports, weight, ratio, _DRAINING_SHARE if is_draining else MIN_BUDGET_SHARE)
+            self._share_budget(
+                reports, weight, ratio, _RECOVERY_SHARE if now_ms < self._recovered_ms else MIN_BUDGET_SHARE
+            )
             self._limit_classes(samples, weight, ratio, len(reports))
         is_blind = now_ms - self._sampled_ms > _TIMEOUTS.activity_timeout_ms
         for limit, query in list(self._queries.items()):
@@ -376,8 +382,8 @@ class Throttle(StatementCounter):
             self._rotated_ms, self._earlier_counts, self._later_counts = now_ms, self._later_counts, self.executions[:]
             self._deadlocks.clear()
 
-    async def _requeue(self, reads: list[RunningRead]) -> None:
-        self.requeued_count += await requeue_reads(reads, self._log_in)
+    async def _requeue(self, executions: list[RunningExecution]) -> None:
+        self.requeued_count += await cancel_excess(executions, self._log_in)
 
     async def close(self) -> None:
         await cancel_and_wait(self._requeue_task)
