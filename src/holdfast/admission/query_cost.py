@@ -12,8 +12,10 @@ from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-EXPENSIVE_MS: Final = 5.0
-"""CPU time per execution from which a query may be throttled: about the time slice of a scheduler."""
+EXPENSIVE_MS: Final = 10.0
+"""CPU time per execution from which a query may be throttled: several time slices of a scheduler."""
+PRECAUTION_MS: Final = 50.0
+"""The same while there is no other work. Work that arrives later would have to wait too long for such executions."""
 SIGNIFICANT_SHARE: Final = 0.02
 """Share of the sampled CPU time below which throttling a query would not help."""
 _MEMORY_MS: Final = 1500.0

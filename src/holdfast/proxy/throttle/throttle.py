@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 from uuid import uuid4
 
 from holdfast.admission.limiter import ClassQueue, Permit
-from holdfast.admission.query_cost import CostEstimator, QueryKey
+from holdfast.admission.query_cost import PRECAUTION_MS, CostEstimator, QueryKey
 from holdfast.admission.query_limit import UNNEEDED_MS, QueryLimit, ThrottlePermit, ThrottleRule
 from holdfast.admission.rejection import RETRY_MAX_MS, compute_retry_ms
 from holdfast.admission.service_level import MIN_BUDGET_SHARE, QUIET_SHARE, TARGET_RATIO, ServiceMonitor, adjust_budget
@@ -299,7 +299,8 @@ class Throttle(StatementCounter):
         estimator, texts = self._estimator, {statement.key: statement.sql for statement in statements}
         degraded = [name for name, monitor in self._monitors.items() if monitor.ratio < _REQUEUE_RATIO]
         for key in estimator.find_expensive(degraded) if is_saturated else ():
-            if key not in self._by_key and has_data_statement(texts[key]):
+            is_new = key not in self._by_key and has_data_statement(texts[key])
+            if is_new and (estimator.usages[key].cost_ms >= PRECAUTION_MS or self._delays_others(key, statements)):
                 self._add_query(key, fingerprint(texts[key]), ThrottleRule.EXPENSIVE)
         diverse = {
             key for key in estimator.find_other_expensive() if not (key in self._by_key or self._is_frequent(key))
@@ -311,6 +312,20 @@ class Throttle(StatementCounter):
             statement.permit.is_suspect |= statement.key in diverse
         if self.mode is ThrottlingMode.ON:
             self._adopt(statements)
+
+    def _delays_others(self, key: QueryKey, statements: Sequence[_RunningStatement]) -> bool:
+        """Return whether there is other unthrottled work of at least the query's weight, here or at another proxy."""
+        weights = {name: queue.settings.weight for name, queue in self._admission.limiter.queues.items()}
+        weight = weights.get(key.traffic_class, 0)
+        return any(
+            r.protected_weight >= weight and r.proxy != self.report.proxy for r in self._activity.reports
+        ) or any(
+            other.key != key
+            and not other.permit.is_throttled
+            and weights.get(other.key.traffic_class, 0) >= weight
+            and has_data_statement(other.sql)
+            for other in statements
+        )
 
     def _add_query(self, key: QueryKey, query: Fingerprint, rule: ThrottleRule) -> None:
         if len(self._queries) >= LIMITS_MAX:
