@@ -37,7 +37,7 @@ from typing import Any, NamedTuple
 from load import SLICE_S
 from pgbench import Pgbench
 from poolers import SOURCES, Pooler, PoolerEnvironment, PoolerLauncher, copy_sources
-from results import HOLDFAST_BUILDS, INTERPRETED
+from results import COMPILED, HOLDFAST_BUILDS, INTERPRETED
 from rich.console import Console
 from rich.progress import track
 from rich.table import Table
@@ -212,10 +212,10 @@ async def main() -> None:
     arguments, console, results = parse_arguments(), Console(stderr=True), {}
     is_overhead = arguments.benchmark == "overhead"
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as directory:
-        sources = {INTERPRETED: SOURCES}  # the server is the bottleneck of no-harm, so one build is enough
-        if is_overhead:
-            console.print("  compiling")
-            sources = {name: copy for name in HOLDFAST_BUILDS if (copy := copy_sources(name, Path(directory)))}
+        console.print("  compiling")
+        builds = HOLDFAST_BUILDS if is_overhead else (COMPILED,)
+        sources = {name: copy for name in builds if (copy := copy_sources(name, Path(directory)))}
+        sources = sources or {INTERPRETED: SOURCES}
         async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
             port, limit = cluster.file.ports.write, arguments.clients + 100
             Pgbench(cluster).run(port, "-i", "-q", "-s", "5")

@@ -24,7 +24,8 @@ _RATIO_MAX: Final = 1.15
 """Allows good seconds to offset bad ones, so that noise alone does not shrink the budget."""
 _RATIO_WITHOUT_BASELINE: Final = 0.6
 _GAIN: Final = 3.0
-_BASELINE_SAMPLES: Final = 7
+_BASELINE_SAMPLES: Final = 9
+_ESTABLISHED_SAMPLES: Final = 3
 _TRANSACTIONS_MIN: Final = 5
 _WINDOW_MAX_S: Final = 5.0
 _BLOCKED_MAX_S: Final = 30.0
@@ -91,10 +92,15 @@ class ServiceMonitor:
             return
         self._transactions, self._total_ms, self._window_s, self._is_quiet = 0, 0.0, 0.0, True
 
+    def on_overload(self) -> None:
+        """Keep only the best samples, because the others may be from the time in which the overload went unnoticed."""
+        best = sorted(self._baseline, key=lambda sample: sample.latency_ms)[:_ESTABLISHED_SAMPLES]
+        self._baseline, self._is_quiet = deque(best, maxlen=_BASELINE_SAMPLES), False
+
     @property
     def _is_overdue(self) -> bool:
         """True if an established class would usually have completed many transactions by now."""
-        expected = self._baseline[0].per_s * self._window_s if len(self._baseline) > 2 else 0.0
+        expected = self._baseline[0].per_s * self._window_s if len(self._baseline) >= _ESTABLISHED_SAMPLES else 0.0
         return expected > 4 * _TRANSACTIONS_MIN and self._window_s < _BLOCKED_MAX_S
 
     def _add_sample(self, sample: ServiceSample) -> None:

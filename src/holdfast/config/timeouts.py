@@ -372,10 +372,10 @@ class ProxyTimeouts(BaseModel):
     """Interval between the proxy's own keepalive messages to a streaming replication client."""
     outcome_request_timeout_ms: int = Field(10_000, ge=1000, le=600_000)
     """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
-    activity_interval_ms: int = Field(500, ge=10, le=60_000)
+    activity_interval_ms: int = Field(400, ge=10, le=60_000)
     """Interval at which a proxy with traffic samples the primary's load."""
     saturated_activity_interval_ms: int = Field(150, ge=10, le=60_000)
-    """The same while the primary is saturated or anything is throttled."""
+    """The same while something is throttled, or expensive statements saturate the primary."""
     activity_timeout_ms: int = Field(10_000, ge=100, le=600_000)
     """Time without such a sample after which the limits that depend on samples are lifted."""
     throttle_wait_timeout_ms: int = Field(120_000, ge=1, le=86_400_000)

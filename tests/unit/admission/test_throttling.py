@@ -144,3 +144,12 @@ def test_moderate_cost_is_enough_if_the_query_has_degraded_its_class() -> None:
     for _ in range(5):
         estimator.add_sample([(SCAN, 1.0)] * 80, lambda _: 100, 150, 2 / 80)
     assert (estimator.find_expensive(), estimator.find_expensive(["normal"])) == ([], [SCAN])
+
+
+def test_seconds_before_an_overload_was_noticed_do_not_become_the_baseline() -> None:
+    monitor = ServiceMonitor()
+    for count in (600, 600, 600, 100, 50, 50, 50):
+        monitor.add(count, 3000, 1, is_quiet=True, is_blocked=False)
+    monitor.on_overload()
+    monitor.add(300, 3000, 1, is_quiet=False, is_blocked=False)
+    assert monitor.ratio == 0.5

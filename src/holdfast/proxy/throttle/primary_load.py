@@ -58,7 +58,9 @@ async def poll_activity(throttle: Throttle, admission: Admission, routing: Routi
             completed, is_enabled = limiter.completed, throttle.mode is not ThrottlingMode.OFF
             throttle.update(await _fetch_activity(session, throttle, routing) if is_active and is_enabled else None)
             pause_ms = (
-                timeouts.saturated_activity_interval_ms if throttle.is_counting else timeouts.activity_interval_ms
+                timeouts.saturated_activity_interval_ms
+                if throttle.needs_frequent_samples
+                else timeouts.activity_interval_ms
             )
             await asyncio.sleep(pause_ms / 1000)
 

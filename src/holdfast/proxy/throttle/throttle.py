@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 from uuid import uuid4
 
 from holdfast.admission.limiter import ClassQueue, Permit
-from holdfast.admission.query_cost import PRECAUTION_MS, CostEstimator, QueryKey
+from holdfast.admission.query_cost import EXPENSIVE_MS, PRECAUTION_MS, CostEstimator, QueryKey
 from holdfast.admission.query_limit import UNNEEDED_MS, QueryLimit, ThrottlePermit, ThrottleRule
 from holdfast.admission.rejection import RETRY_MAX_MS, compute_retry_ms
 from holdfast.admission.service_level import MIN_BUDGET_SHARE, QUIET_SHARE, TARGET_RATIO, ServiceMonitor, adjust_budget
@@ -142,6 +142,12 @@ class Throttle(StatementCounter):
     @property
     def has_limits(self) -> bool:
         return bool(self._queries or self._classes_needed_ms)
+
+    @property
+    def needs_frequent_samples(self) -> bool:
+        """True while something is throttled or may be soon. A server that cheap statements saturate is left alone."""
+        usages = self._estimator.usages.values() if self.is_counting else ()
+        return self.has_limits or any(usage.running > 1 and usage.cost_ms >= EXPENSIVE_MS / 2 for usage in usages)
 
     # The sessions' interface
 
@@ -333,6 +339,8 @@ class Throttle(StatementCounter):
         cpus, usage = self._activity.cpus, self._estimator.usages.get(key)
         if not self._queries:
             self._budget = cpus
+            for monitor in self._monitors.values():
+                monitor.on_overload()
         limit = QueryLimit(rule, _now_ms(), cpus, share=self._budget)
         if usage is not None and usage.running:
             limit.cost_ms, limit.load_per_execution = usage.cost_ms, usage.load / usage.running
@@ -442,7 +450,9 @@ class Throttle(StatementCounter):
         # Enough to keep every CPU busy while a proxy starts the next statement.
         full = 2 * cpus
         is_paced = sum(r.protected_per_s for r in reports if r.protected_weight == weight) >= _PACED_PER_S
-        self._budget = adjust_budget(self._budget, ratio, minimum * cpus, full) if is_paced else full
+        # Good service during a pause does not show that more would be harmless.
+        tested = max(self._budget, 2 * sum(report.throttled_load for report in reports), _RECOVERY_SHARE * cpus)
+        self._budget = adjust_budget(self._budget, ratio, minimum * cpus, min(tested, full)) if is_paced else full
         parts = max(1, sum(report.backlogged_queries for report in reports))
         for limit, query in self._queries.items():
             queue = queues.get(query.key.traffic_class)
