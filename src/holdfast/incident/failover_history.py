@@ -299,8 +299,8 @@ _FAILOVER_TEMPLATES = {
     "ramp.started": "started the ramp at {limit} concurrent statements, {percent} % of the baseline of {baseline}",
     "ramp.step": "set the limit to {limit} concurrent statements, {percent} % of the baseline of {baseline}; "
     "{queued} were queued in the previous step",
-    "throttle.started": "began to throttle {subject} (throttling={mode})",
-    "throttle.ended": "stopped throttling {subject}",
+    "throttle.started": "found that {subject} needs throttling (throttling={mode})",
+    "throttle.ended": "found that {subject} no longer needs throttling",
     "ramp.ended": "ended the ramp after {duration_ms} ms",
     "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
     "{duration_ms} ms",
