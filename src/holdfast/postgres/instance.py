@@ -102,12 +102,10 @@ class Instance:
         self.before_promotion: Callable[[], Awaitable[None]] | None = None
         """Coroutine function that limits its own duration and raises nothing."""
         self.promoted_externally = False
-        """The result of `is_promoted_externally` at the last `inspect_data_dir`."""
         self.is_rewound = False
-        """True if `InstanceLayout.rewound_marker` existed at the last `inspect_data_dir`."""
+        """Like `promoted_externally`, as of the last `inspect_data_dir`."""
         self.log_cursor: ServerLogCursor | None = None
-        self.checkpoints = CheckpointTracker()
-        self.disk = DiskExecutor()
+        self.checkpoints, self.disk = CheckpointTracker(), DiskExecutor()
         self.system_identifier = self.layout.read_system_identifier() if self.layout.is_complete() else None
         """The result of the last `inspect_data_dir`; None unless the data directory is complete."""
         self.primary_history: tuple[int, TimelineHistory] | None = None
