@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", oldest_and_newest()[-1:], indirect=True, ids=version_id, scope="module"),
 ]
-EXPENSIVE = "SELECT count(md5(n::text)) FROM generate_series(1, 100000) AS n"
+EXPENSIVE = "SELECT count(md5(n::text)) FROM generate_series(1, 500000) AS n"
 CLIENTS = 3 * len(os.sched_getaffinity(0)) + 2
 
 
@@ -29,7 +29,7 @@ async def test_status_names_the_query_that_saturates_the_primary(cluster: LocalC
     async def run_client() -> None:
         async with await connect(cluster.write_dsn) as connection:
             while not stop.is_set():
-                assert await (await connection.execute(EXPENSIVE)).fetchone() == (100_000,)
+                assert await (await connection.execute(EXPENSIVE)).fetchone() == (500_000,)
 
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as clients:
         for _ in range(CLIENTS):
