@@ -33,8 +33,8 @@ CONNECTIONS = 40
 
 @pytest.fixture(scope="module")
 def small() -> Iterator[Path]:
-    """Directory of a cluster with a low ``max_connections``."""
-    parameters = {"max_connections": str(CONNECTIONS)}
+    """Directory of a cluster with a low ``max_connections``, whose agents can identify long statements."""
+    parameters = {"max_connections": str(CONNECTIONS), "track_activity_query_size": "8kB"}
     next_window()
     cluster = LocalCluster.create(
         make_temporary_root(3, find_server_user()), nodes=3, temporary=True, parameters=parameters
@@ -82,7 +82,7 @@ KILL = "COPY (SELECT 1) TO PROGRAM 'cat; kill -SEGV $PPID'"
 """Statement that crashes the backend that executes it."""
 
 
-@pytest.mark.parametrize("columns", [1, 400], ids=["short", "longer than pg_stat_activity shows"])
+@pytest.mark.parametrize("columns", [1, 400], ids=["short", "long"])
 async def test_query_on_probation_is_terminated_and_refused_at_its_memory_limit(small: Path, columns: int) -> None:
     def allocate(function: str, sleep_s: float) -> str:
         """Return a statement that holds 100 MB while it sleeps."""
