@@ -7,8 +7,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
 
-from markupsafe import Markup
-
 from holdfast import __version__
 from holdfast.drill.overload.compare import LEAD_IN_S, OverloadComparison
 from holdfast.drill.overload.summary import build_time_series
@@ -19,7 +17,15 @@ from holdfast.incident.failover_history import format_event_with_kind
 from holdfast.incident.phases import PHASE_DESCRIPTIONS
 from holdfast.model.event import Event
 from holdfast.model.formatting import format_count, format_duration
-from holdfast.report.page import compile_template, read_asset, read_resource, read_stylesheet, write_report_file
+from holdfast.report.page import (
+    compile_template,
+    read_asset,
+    read_resource,
+    read_stylesheet,
+    read_uplot_script,
+    read_uplot_stylesheet,
+    write_report_file,
+)
 
 EVENTS_BEFORE_MS = 2000.0
 """Time before the fault from which the timeline shows events."""
@@ -82,20 +88,15 @@ def render_report(
         figures=_build_figures(result),
         data=overload_data or _build_chart_data(result, samples, phases, total_ms),
         css=read_stylesheet(),
-        js=_asset("report.js"),
+        js=read_asset("holdfast.drill", "assets", "report.js"),
         fault_label=_fault_label(result),
-        uplot_css=_asset("uPlot.min.css"),
-        uplot_js=_asset("uPlot.iife.min.js"),
-        uplot_license=_asset("uPlot.LICENSE.txt"),
+        uplot_css=read_uplot_stylesheet(),
+        uplot_js=read_uplot_script(),
     )
 
 
 def _fault_label(result: DrillResult) -> str:
     return "fault" if result.fault else "crash"
-
-
-def _asset(name: str) -> Markup:
-    return read_asset("holdfast.drill", "assets", name)
 
 
 def _build_tiles(result: DrillResult) -> list[_SummaryTile]:

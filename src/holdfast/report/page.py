@@ -37,6 +37,16 @@ def read_stylesheet() -> Markup:
     return read_asset("holdfast.report", "style.css")
 
 
+def read_uplot_stylesheet() -> Markup:
+    return read_asset("holdfast.report", "uPlot.min.css")
+
+
+def read_uplot_script() -> Markup:
+    """Return the chart library, preceded by its license, which must accompany every copy."""
+    license_text, script = (read_resource("holdfast.report", f"uPlot.{n}") for n in ("LICENSE.txt", "iife.min.js"))
+    return Markup(f"/*\n{license_text}\n*/\n{script}")
+
+
 def format_code_spans(text: str) -> Markup:
     """Escape ``text`` and wrap backquoted spans in ``<code>``."""
     return Markup(_BACKQUOTED.sub(r"<code>\1</code>", str(escape(text))))
