@@ -32,6 +32,7 @@ from holdfast.monitoring.agent_metrics import NODE_METRICS
 from holdfast.monitoring.exposition import Metric
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.monitoring.statistics.metrics import STATISTICS_METRICS
 from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.proxy.status import create_status_server
 from holdfast.system.http_server import HttpServer
@@ -240,6 +241,7 @@ def render_metrics_page() -> str:
     tables: tuple[tuple[str, tuple[Metric[Any], ...]], ...] = (
         ("Proxies", PROXY_METRICS),
         ("Agents and witnesses", NODE_METRICS),
+        ("Server and host statistics of agents", STATISTICS_METRICS),
         ("The primary's agent", BACKUP_METRICS),
         ("All processes", (*POLICY_METRICS, *TLS_METRICS)),
     )

@@ -54,6 +54,7 @@ from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.topology import AgentAddress, ClusterTopology
+from holdfast.monitoring.statistics.service import StatisticsService
 from holdfast.outcome import service as outcome
 from holdfast.postgres.config import CONF_FILE
 from holdfast.postgres.installation import find_installation
@@ -102,8 +103,10 @@ async def run_node(
     backups = _create_backup_services(agent, instance, token)
     server.seed = Seeder(agent, instance, backups.archiver).seed
     slots = _create_slot_service(agent, instance, token, configuration)
+    statistics = StatisticsService(instance)
     services = (
         slots,
+        statistics,
         *backups,
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
@@ -124,7 +127,7 @@ async def run_node(
         settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots
     )
     try:
-        api = _create_node_api(agent, server, token, routes, backups)
+        api = _create_node_api(agent, server, token, routes, backups.service.render_metrics, statistics.render_metrics)
         remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
         return await _run_until_stopped(process, api, remove_request, *(service.run for service in services))
     finally:
@@ -132,7 +135,7 @@ async def run_node(
 
 
 def _create_node_api(
-    agent: Agent, server: Server, token: Tokens, routes: list[ServiceRoute], backups: _BackupServices
+    agent: Agent, server: Server, token: Tokens, routes: list[ServiceRoute], *metrics: Callable[[], bytes]
 ) -> AgentApi:
     return AgentApi(
         agent.settings.api,
@@ -143,7 +146,7 @@ def _create_node_api(
         clock=agent.dcs.clock.tick,
         read_token=_load_read_token(agent.settings.api),
         progress=server.commit_waits.sample,
-        feature_metrics=backups.service.render_metrics,
+        feature_metrics=lambda: b"".join(render() for render in metrics),
     )
 
 

@@ -40,6 +40,8 @@ REPLAY_STALL_TIMEOUT_S = 300
 """Time without progress after which the replay of a rescue fails, and the delayed standby is reported."""
 DELAYED_STANDBY_INTERVAL_S = 1.0
 DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
+STATISTICS_INTERVAL_S = 5
+"""Interval at which an agent samples the server's statistics and the host for its metrics."""
 DOCTOR_TIMEOUT_S = 10
 """Time for one connection attempt or query of `holdfast doctor`."""
 STREAM_IDLE_TIMEOUT_S = 60.0

@@ -1,0 +1,1 @@
+"""Metrics from PostgreSQL's statistics views and from the host."""
