@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +19,7 @@ import structlog
 from hypothesis import settings
 
 from tools.launcher import build_cache
+from tools.launcher.building import start_build
 
 build_cache.uninstall()  # tests patch the sources; the processes that they start use the compiled proxy
 
@@ -40,6 +42,8 @@ _TESTS = Path(__file__).parent
 _FAST_TIERS = ("lint", "unit", "sim")
 _DEFAULT_TIERS = (*_FAST_TIERS, "integration", "e2e")
 _SHARED_CLUSTER = "e2e/shared/"
+_WITHOUT_PROXY = ("tests/integration/postgres/", "tests/integration/forensics/", "tests/integration/dcs/")
+"""Tests that mostly wait for servers. They run first, while the proxy is being compiled."""
 _SHARD = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
 
 
@@ -76,7 +80,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=deselected)
         excluded = set(deselected)
         items[:] = [item for item in items if item not in excluded]
-    items.sort(key=lambda item: (item.get_closest_marker("live") is None, _SHARED_CLUSTER not in item.nodeid))
+    items.sort(key=_rank)
+
+
+def _rank(item: pytest.Item) -> tuple[bool, bool, bool]:
+    is_live = item.get_closest_marker("live") is not None
+    return not is_live, not item.nodeid.startswith(_WITHOUT_PROXY), _SHARED_CLUSTER not in item.nodeid
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Start compiling the proxy at idle priority if the ``e2e`` tier will need it."""
+    config = session.config
+    is_whole_tier = config.args_source is not pytest.Config.ArgsSource.ARGS
+    if is_whole_tier and not (config.getoption("fast") or config.option.collectonly or hasattr(config, "workerinput")):
+        start_build(sys.prefix)
 
 
 @pytest.hookimpl(optionalhook=True)
