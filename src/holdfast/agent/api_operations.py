@@ -20,6 +20,7 @@ from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.role_lookup import RoleLookup
 from holdfast.model.server_activity import ServerActivity
 from holdfast.model.topology import ClusterTopology
+from holdfast.tuning.statements.types import ClusterStatements
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,15 @@ OPERATIONS: Final = {
         response=RoleLookup,
     ),
     "GET /host": Operation("Return the facts about the host that `holdfast doctor` checks.", response=HostFacts),
+    "GET /statements": Operation(
+        "Return the node's top statements, and those that recently became slower.",
+        {
+            "order": "`total-time` (default), `mean-time`, `calls`, `io` or `wal`.",
+            "limit": "Length of each list, from 1 to 100; by default 10.",
+            "ids": "Rank only the statements with these IDs, which are separated by spaces.",
+        },
+        response=ClusterStatements,
+    ),
     "GET /hot": Operation("Return the list of blocks that standbys prewarm.", media_type="text/plain"),
     "GET /slots": Operation("Return the logical slots. Only the primary's agent answers.", response=SlotsReport),
     "POST /slots/sync": Operation("Exchange the state of the logical slots. Internal to the agents."),

@@ -67,6 +67,7 @@ from holdfast.system import systemd
 from holdfast.system.files import remove_durably
 from holdfast.tuning.advisor.service import IndexAdvisor
 from holdfast.tuning.prewarm import service as prewarm
+from holdfast.tuning.statements import service as statements
 from holdfast.tuning.workload import activity
 from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
 from holdfast.tuning.workload.service import ClassLimitEnforcer
@@ -110,6 +111,7 @@ async def run_node(
         *backups,
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
+        (statistics := statements.StatementMonitor(instance)),
         DeadlockMonitor(agent, instance),
         RoleRepairService(agent, server),
         PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
@@ -124,8 +126,9 @@ async def run_node(
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
     routes = build_service_routes(
-        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots
-    )
+        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots,
+        statistics=statistics,
+    )  # fmt: skip
     try:
         api = _create_node_api(agent, server, token, routes, backups.service.render_metrics, statistics.render_metrics)
         remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
@@ -209,6 +212,8 @@ def build_service_routes(
     configuration: config_service.ConfigService | None = None,
     backups: _BackupServices | None = None,
     slots: cdc.SlotService | None = None,
+    *,
+    statistics: statements.StatementMonitor | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     if isinstance(settings, NodeSettings):
@@ -237,6 +242,7 @@ def build_service_routes(
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),
         *activity.build_routes(instance),
+        statements.build_route(statistics),
         *cdc.build_routes(slots),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),

@@ -38,6 +38,7 @@ _COMMANDS = {
     "policy": "holdfast.cli.policy:policy",
     "proxy": "holdfast.cli.daemons:proxy",
     "quarantine": "holdfast.cli.quarantine:quarantine",
+    "queries": "holdfast.cli.queries:queries",
     "ramp": "holdfast.cli.ramp:ramp",
     "release": "holdfast.cli.adoption:release",
     "rescue": "holdfast.cli.rescue:rescue",

@@ -44,6 +44,10 @@ STATISTICS_INTERVAL_S = 5
 """Interval at which an agent samples the server's statistics and the host for its metrics."""
 DOCTOR_TIMEOUT_S = 10
 """Time for one connection attempt or query of `holdfast doctor`."""
+STATEMENT_SNAPSHOT_INTERVAL_S = 300
+STATEMENT_CACHE_S = 5
+"""Time for which an agent answers requests from the same reading of pg_stat_statements."""
+STATEMENTS_REQUEST_TIMEOUT_MS = 3000
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
 ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0

@@ -12,6 +12,7 @@ from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.schema import BOOTSTRAP_SQL, FIRST_NORMAL_OID
 from holdfast.postgres.startup_errors import classify_log_error
 from holdfast.postgres.volumes import Volumes, discard_staging, install_staged, is_empty, prepare_staging
+from holdfast.system.files import write_durably
 from holdfast.system.threads import run_in_thread
 
 _log = structlog.get_logger(__name__)
@@ -21,7 +22,16 @@ SET password_encryption = 'scram-sha-256';
 ALTER ROLE postgres PASSWORD {superuser_password};
 CREATE ROLE {role} LOGIN REPLICATION PASSWORD {replication_password};
 {objects};
+DO $$ BEGIN IF EXISTS (SELECT FROM pg_available_extensions WHERE name = 'pg_stat_statements') THEN \
+CREATE EXTENSION pg_stat_statements; END IF; END $$;
+SELECT 'installed ' || extname FROM pg_extension;
 """
+_STATEMENT_STATISTICS = """
+# For `holdfast queries`. Utility statements are not tracked, because their text can contain passwords.
+shared_preload_libraries = 'pg_stat_statements'
+pg_stat_statements.track_utility = off
+"""
+"""Appended to `postgresql.conf`, where every other source overrides it. It never reaches an adopted cluster."""
 _INITDB_MARKER = b"initdb\n"
 _LOCALES = ("C.UTF-8", "C")
 _INITDB_OPTIONS = (
@@ -62,6 +72,8 @@ async def initialize(instance: Instance) -> None:
         )
         if result.status != 0 or "ERROR:" in result.combined_output:
             raise _build_error("could not create Holdfast's roles and schema", result)
+        if "installed pg_stat_statements" in result.combined_output:  # some distributions package it separately
+            await run_in_thread(_append_statement_settings, instance)
         volumes = Volumes(read_system_identifier(layout.staging_dir), None, {})
         await run_in_thread(install_staged, layout, volumes, instance.installation.major, _INITDB_MARKER)
     except OSError as error:
@@ -69,6 +81,11 @@ async def initialize(instance: Instance) -> None:
     finally:
         await run_in_thread(discard_staging, layout)
     _log.info("initialized", node=instance.node, system_identifier=layout.read_system_identifier())
+
+
+def _append_statement_settings(instance: Instance) -> None:
+    path = instance.layout.staging_dir / "postgresql.conf"
+    write_durably(path, path.read_text() + _STATEMENT_STATISTICS, instance.user)
 
 
 async def _initdb(instance: Instance) -> None:

@@ -10,7 +10,7 @@ import psycopg
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.quoting import format_name
-from holdfast.postgres.session import connect, format_error
+from holdfast.postgres.session import UNTRACKED, connect, format_error
 
 _DATABASES_QUERY = "SELECT oid, datname FROM pg_database WHERE datallowconn"
 _RELATION_NAMES_QUERY = """
@@ -31,7 +31,7 @@ class CatalogReader:
     @asynccontextmanager
     async def open(cls, dsn: str) -> AsyncIterator[CatalogReader]:
         try:
-            connection = await connect(dsn, connect_timeout=10)
+            connection = await connect(dsn, UNTRACKED, connect_timeout=10)
         except psycopg.Error as error:
             raise PostgresError(f"could not connect to PostgreSQL: {format_error(error)}") from error
         async with connection:

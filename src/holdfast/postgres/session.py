@@ -31,7 +31,10 @@ _PROBE_ROLE_RETRY_S = 600.0
 DATABASE = "postgres"
 DEFAULT_DEADLINE = -1.0
 """Sentinel for the session's default timeout."""
+UNTRACKED = {"pg_stat_statements.track": "none"}
+"""Setting that keeps the statements of a superuser's session out of `holdfast queries`."""
 SUPERUSER_SETTINGS = {
+    **UNTRACKED,
     "session_replication_role": "replica",  # no triggers or event triggers
     "session_preload_libraries": "",
     "lc_messages": "C",

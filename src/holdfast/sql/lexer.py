@@ -143,6 +143,19 @@ def get_text_after(sql: bytes, word: str) -> bytes:
     )
 
 
+def remove_literals(sql: str) -> str:
+    """Return a statement on one line, without comments and with ``?`` for each constant. It may be truncated.
+
+    The result ends at a backslash before a quote, whose meaning depends on ``standard_conforming_strings``.
+    """
+    text = re.split(r"\\(?:'|\Z)", sql, maxsplit=1)[0].rstrip("\\").encode(errors="replace").decode("latin-1")
+    parts = (
+        " " if token is None else "?" if token.kind in (TokenKind.STRING, TokenKind.NUMBER) else text[start:end]
+        for token, start, end in _tokenize(text)
+    )
+    return " ".join("".join(parts).encode("latin-1").decode(errors="replace").split())
+
+
 def split_statements(sql: bytes) -> tuple[Statement, ...]:
     """Split a simple query into the non-empty statements for which the server sends CommandComplete."""
     return _split_cached(sql) if len(sql) <= LONG_SQL_BYTES else _split(sql)

@@ -29,6 +29,7 @@ ROUTINE = (
     ("! lost sql", "no report with salvaged rows"),
     ("! lost reconcile --ledger ledger.csv --key id", "no rows were lost"),
     ("outcome $(cat xid) --epoch $(cat epoch)", "committed"),
+    ("queries", "recently slower"),
     ("index list", ""),
     ("! index build 0123456789abcdef", "no index is suggested"),
     ("index drop-invalid", ""),

@@ -15,7 +15,7 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier
 from holdfast.postgres.as_owner import SETTINGS, OwnerFunction, OwnerReader, build_text_expression, fetch_bound
-from holdfast.postgres.session import connect, format_error
+from holdfast.postgres.session import UNTRACKED, connect, format_error
 
 T = TypeVar("T")
 
@@ -143,7 +143,7 @@ class ConsistencyReader:
     async def open(cls, dsn: str, node: str) -> AsyncIterator[ConsistencyReader]:
         """Connect to the server of ``node``. Raises `PostgresError`."""
         try:
-            connection = await connect(dsn, _SETTINGS, connect_timeout=10, prepare_threshold=None)
+            connection = await connect(dsn, _SETTINGS | UNTRACKED, connect_timeout=10, prepare_threshold=None)
         except psycopg.Error as error:
             raise PostgresError(format_error(error)) from error
         async with connection:

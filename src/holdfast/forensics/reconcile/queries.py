@@ -13,7 +13,7 @@ from holdfast.forensics.reconcile.values import is_supported_type
 from holdfast.model.errors import ConfigurationError, PostgresError
 from holdfast.model.quoting import format_name, quote_identifier, quote_literal
 from holdfast.postgres.as_owner import SETTINGS, Connection, OwnerReader, build_text_expression, fetch_bound
-from holdfast.postgres.session import connect
+from holdfast.postgres.session import UNTRACKED, connect
 
 _SETTINGS = {**SETTINGS, "application_name": "holdfast_reconcile", "lock_timeout": "100ms"}
 _TABLES_QUERY = """
@@ -56,7 +56,7 @@ class KeyedTable:
     async def open(cls, dsn: str, name: str) -> AsyncIterator[KeyedTable]:
         """Open the table ``schema.table``. Raises `ConfigurationError` if it does not exist, or `PostgresError`."""
         try:
-            session = await connect(dsn, _SETTINGS, prepare_threshold=None)
+            session = await connect(dsn, _SETTINGS | UNTRACKED, prepare_threshold=None)
         except psycopg.Error as error:
             raise PostgresError(f"could not connect to the primary: {str(error).strip()}") from error
         try:

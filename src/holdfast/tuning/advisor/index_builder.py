@@ -17,7 +17,7 @@ from psycopg import sql
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.quoting import format_name
-from holdfast.postgres.session import APPLICATION_NAME, connect, format_error
+from holdfast.postgres.session import APPLICATION_NAME, UNTRACKED, connect, format_error
 from holdfast.tuning.advisor.build_rules import INDEX_NAME_PREFIX, IndexBuildProgress, should_abort_build
 from holdfast.tuning.advisor.queries import build_create_index, read_table
 from holdfast.tuning.advisor.types import IndexProposal, TableStats
@@ -26,7 +26,7 @@ _POLL_S: Final = 0.25
 _CLEANUP_TIMEOUT_S: Final = 20.0
 """Timeout for dropping an invalid index, which old transactions can delay."""
 # Stop the build if this process disconnects. The agent's application_name exempts it from traffic class limits.
-_SETTINGS = {"client_connection_check_interval": "2s"}
+_SETTINGS = {"client_connection_check_interval": "2s", **UNTRACKED}
 _PROGRESS_QUERY = """
 SELECT p.phase, coalesce(nullif(p.lockers_total, 0), nullif(p.blocks_total, 0), p.tuples_total),
        CASE WHEN p.lockers_total > 0 THEN p.lockers_done WHEN p.blocks_total > 0 THEN p.blocks_done

@@ -1,0 +1,1 @@
+"""Statement statistics from pg_stat_statements: the top statements, and those that recently became slower."""
