@@ -111,7 +111,7 @@ async def run_node(
         *backups,
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
-        (statistics := statements.StatementMonitor(instance)),
+        (statement_monitor := statements.StatementMonitor(instance)),
         DeadlockMonitor(agent, instance),
         RoleRepairService(agent, server),
         PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
@@ -127,7 +127,7 @@ async def run_node(
     )
     routes = build_service_routes(
         settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots,
-        statistics=statistics,
+        statistics=statement_monitor,
     )  # fmt: skip
     try:
         api = _create_node_api(agent, server, token, routes, backups.service.render_metrics, statistics.render_metrics)
