@@ -75,6 +75,10 @@ cdef inline Py_ssize_t hash_shape(bytes data, Py_ssize_t start) noexcept:
     while at[0]:
         if at[0] < c'-' or at[0] > c'9':
             value = value * 33 + at[0]
+        elif at[0] == c'/' and at[1] == c'*':
+            at += 1
+            while at[1] and not (at[1] == c'/' and at[0] == c'*'):
+                at += 1
         at += 1
     return (value ^ (value >> 12)) & 4095
 

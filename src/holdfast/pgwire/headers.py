@@ -62,11 +62,12 @@ def may_contain_keyword(text: bytes) -> bool:
 
 
 SHAPE_BUCKETS = 4096
+_BLOCK_COMMENT = re.compile(rb"/\*.*?(?:\*/|\Z)", re.DOTALL)
 
 
 def hash_shape(data: bytes, start: int) -> int:
-    """Hash the text from ``start`` on, ignoring the numbers in it, to a value below `SHAPE_BUCKETS`."""
-    return hash(data[start:].translate(None, b"\0-./0123456789")) & 4095
+    """Hash the text from ``start`` on, ignoring numbers and block comments, to a value below `SHAPE_BUCKETS`."""
+    return hash(_BLOCK_COMMENT.sub(b"", data[start:]).translate(None, b"\0-./0123456789")) & 4095
 
 
 _NOT_HASHED = re.compile(rb"'[^']*'|/\*.*?\*/|--.*?(?:\n|$)|\b\d+", re.DOTALL)

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from holdfast.model.quarantine import FINGERPRINT_DIGITS
 from holdfast.sql.lexer import SqlToken, TokenKind, TransactionControl, classify_control, split_statements
+from holdfast.sql.sqlcommenter import strip_tags
 
 READ_BYTES_MAX: Final = 4096
 """Statements that differ only after this many bytes have the same fingerprint."""
@@ -46,8 +47,12 @@ class Fingerprint(NamedTuple):
     text: str
 
 
-@lru_cache(maxsize=512)
 def fingerprint(sql: bytes) -> Fingerprint:
+    return _fingerprint(strip_tags(sql)[: READ_BYTES_MAX + 1])
+
+
+@lru_cache(maxsize=512)
+def _fingerprint(sql: bytes) -> Fingerprint:
     normalized = _normalize(sql)
     text = _REDUNDANT_SPACE.sub("", normalized)
     if len(text) > TEXT_LENGTH_MAX:

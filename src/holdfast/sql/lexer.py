@@ -12,6 +12,8 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from holdfast.sql.sqlcommenter import strip_tags
+
 _STRING_CONTINUATION: Final = (
     r"'(?>(?:[ \t\f\v]|--[^\n\r]*+)*)[\n\r](?>(?:[ \t\n\r\f\v]|--[^\n\r]*+[\n\r])*)'"  # quote, a new line, quote
 )
@@ -158,7 +160,7 @@ def remove_literals(sql: str) -> str:
 
 def split_statements(sql: bytes) -> tuple[Statement, ...]:
     """Split a simple query into the non-empty statements for which the server sends CommandComplete."""
-    return _split_cached(sql) if len(sql) <= LONG_SQL_BYTES else _split(sql)
+    return _split_cached(strip_tags(sql)) if len(sql) <= LONG_SQL_BYTES else _split(sql)
 
 
 def _split(sql: bytes) -> tuple[Statement, ...]:

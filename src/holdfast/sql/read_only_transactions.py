@@ -13,6 +13,7 @@ from typing import Final
 
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, split_statements
 from holdfast.sql.script import extract_code
+from holdfast.sql.sqlcommenter import strip_tags
 
 
 class PrimaryNeed(IntEnum):
@@ -65,7 +66,7 @@ def rate_code(code: bytes) -> PrimaryNeed:
 def rate_statements(sql: bytes) -> tuple[PrimaryNeed, bytes]:
     """Return the need of a client's text, and its lower-case code without comments and string constants."""
     if len(sql) <= LONG_SQL_BYTES:
-        return _rate_short(sql)
+        return _rate_short(strip_tags(sql))
     code = extract_code(sql)
     is_preferred = any(_PREFERRED_COMMAND.match(text.lstrip()) for text in code.decode("latin-1").split(";"))
     return max(rate_code(code), PrimaryNeed(is_preferred)), code

@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Final
 
 from holdfast.sql.lexer import SqlToken, TokenKind, split_statements
+from holdfast.sql.sqlcommenter import strip_tags
 
 TEXT_BYTES_MAX: Final = 16 * 1024
 
@@ -122,7 +123,7 @@ def is_read_only(sql: bytes) -> bool:
     """Return whether `sql` is a single statement that reads no server-specific data and does not write."""
     if not sql or len(sql) > TEXT_BYTES_MAX:
         return False
-    return _is_read_only(sql)
+    return _is_read_only(strip_tags(sql))
 
 
 @lru_cache(maxsize=2048)

@@ -18,6 +18,7 @@ from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
 from holdfast.sql.lexer import Statement, TokenKind, TransactionControl, classify_control, split_statements
 from holdfast.sql.readonly import may_call_writing_function
+from holdfast.sql.sqlcommenter import strip_tags
 
 EMIT_TOKEN_SQL: Final = (
     b"SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL "
@@ -85,7 +86,7 @@ class Writes(IntEnum):
 def classify_statement(text: bytes) -> StatementKind:
     if len(text) > TEXT_BYTES_MAX or not text:
         return StatementKind.OTHER
-    return _classify_cached(text)
+    return _classify_cached(strip_tags(text))
 
 
 @lru_cache(maxsize=512)
@@ -125,6 +126,7 @@ def classify_writes(text: bytes | None, tag: bytes) -> Writes:
     """Return the evidence of a write that a statement and its command tag, with the final zero byte, provide."""
     if text is None or len(text) > TEXT_BYTES_MAX:
         return Writes.CERTAIN if tag.startswith((b"NOTIFY", b"DECLARE")) else Writes.POSSIBLE
+    text = strip_tags(text)
     if tag.startswith(b"SELECT"):
         return _classify_writes_cached(text.translate(None, b"0123456789"), b"SELECT")  # more cache hits
     if tag.startswith(_WRITE_TAGS):

@@ -13,6 +13,7 @@ from typing import Final
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.fast_batch import FastBatch
+from holdfast.sql.sqlcommenter import strip_tags
 
 _STALE_COMMENT: Final = rb"/\*\s*holdfast:\s*stale\s*=\s*(\d{1,9})\s*\*/"
 _STALE_HINT: Final = re.compile(rb"\A\s*" + _STALE_COMMENT + rb"|" + _STALE_COMMENT + rb"\s*;?\s*\Z", re.IGNORECASE)
@@ -35,7 +36,7 @@ def build_cache_key(batch: FastBatch, prepared: Mapping[bytes, bytes]) -> tuple[
     """
     data = batch.data
     if batch.is_simple:
-        return (data[HEADER_BYTES:],)
+        return (strip_tags(batch.text),)
     if not batch.bind_end or batch.portal or (batch.parse_end and batch.name):
         return None
     parse = data[: batch.parse_end] or prepared.get(batch.name, b"")
@@ -44,7 +45,7 @@ def build_cache_key(batch: FastBatch, prepared: Mapping[bytes, bytes]) -> tuple[
         return None  # created by PREPARE, or the most recent Parse failed
     types = parse[text_start + len(batch.sql) + 1 :]
     values = data[batch.bind_start + HEADER_BYTES + len(batch.portal) + len(batch.name) + 2 : batch.bind_end]
-    return (b"P" if batch.parse_end else b"", batch.sql, types, values, data[batch.bind_end :])
+    return (b"P" if batch.parse_end else b"", strip_tags(batch.sql), types, values, data[batch.bind_end :])
 
 
 def build_stale_notice(age_s: float) -> bytes:

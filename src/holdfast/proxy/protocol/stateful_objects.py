@@ -20,6 +20,7 @@ from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, find_comment_end, split_statements
 from holdfast.sql.read_only_transactions import rate_code
 from holdfast.sql.script import extract_code, split_statement_texts
+from holdfast.sql.sqlcommenter import strip_tags
 
 
 class StateChangeRisk(IntEnum):
@@ -223,7 +224,9 @@ class ObjectUsage:
                 self.words |= words
             return
         for text in split_statement_texts(sql):
-            risk, settings = (_rate_cached if len(text) <= LONG_SQL_BYTES else _rate_statement)(text, hazards)
+            risk, settings = (_rate_cached if len(text) <= LONG_SQL_BYTES else _rate_statement)(
+                strip_tags(text), hazards
+            )
             self.risk = max(self.risk, risk)
             self.settings |= settings
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from holdfast.proxy.pool.pool import PoolKey
+from holdfast.sql.sqlcommenter import strip_tags
 
 _FAILED_MAX: Final = 512
 _FAILURE_TTL_S: Final = 10.0
@@ -35,17 +36,17 @@ class EligibilityCache:
 
     def has_failed(self, sql: bytes) -> bool:
         """Return whether the statement failed on a standby recently or is known to write."""
-        until_s = self._failed.get(sql)
+        until_s = self._failed.get(strip_tags(sql))
         return until_s is not None and time.monotonic() < until_s
 
     def is_known_write(self, sql: bytes) -> bool:
-        return self._failed.get(sql) == math.inf
+        return self._failed.get(strip_tags(sql)) == math.inf
 
     def record_failure(self, sql: bytes, sqlstate: str) -> None:
         if sqlstate in _TRANSIENT_SQLSTATES:
             return
         until_s = math.inf if sqlstate == _READ_ONLY_VIOLATION else time.monotonic() + _FAILURE_TTL_S
-        _put_bounded(self._failed, sql, until_s, _FAILED_MAX)
+        _put_bounded(self._failed, strip_tags(sql), until_s, _FAILED_MAX)
 
     def record_settings_failure(self, key: PoolKey, settings_digest: bytes, sqlstate: str) -> None:
         """Record that a standby rejected a session's settings."""
@@ -75,4 +76,5 @@ def _put_bounded(cache: dict[_Key, _Value], key: _Key, value: _Value, max_size: 
 
 
 def _strip_literals(sql: bytes) -> bytes:
+    sql = strip_tags(sql)
     return sql if _HIDES_LITERALS.search(sql) else _LITERALS.sub(b"?", sql)

@@ -12,6 +12,7 @@ from holdfast.proxy.protocol.stale_result_options import build_stale_notice, par
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.sql.fingerprint import fingerprint
 from holdfast.sql.readonly import is_read_only
+from holdfast.sql.sqlcommenter import strip_tags
 
 _MIB: Final = 1024 * 1024
 
@@ -59,7 +60,7 @@ class StaleCache(OptionalFeature):
 
     def get_max_age_s(self, text: bytes) -> int | None:
         """Return the maximum staleness that a read-only statement accepts, or None if it needs a current result."""
-        from_comment = parse_max_staleness(text)
+        from_comment = parse_max_staleness(strip_tags(text))
         if from_comment is None and not self._max_age_by_fingerprint:
             return None
         max_age_s = from_comment if from_comment is not None else self._max_age_by_fingerprint.get(fingerprint(text).id)
