@@ -36,6 +36,7 @@ MODULES = (
     "holdfast/pgwire/parameters",
     "holdfast/proxy/protocol/responses",
     "holdfast/proxy/protocol/requests",
+    "holdfast/proxy/protocol/request_timer",
     "holdfast/proxy/protocol/shared_statements",
     "holdfast/proxy/throttle/admission_base",
     "holdfast/proxy/session/fast_path",

@@ -246,9 +246,7 @@ def render_metrics_page() -> str:
         ("All processes", (*POLICY_METRICS, *TLS_METRICS)),
     )
     for title, metrics in tables:
-        rows = [
-            (f"`{m.name}`", "counter" if m.is_counter else "gauge", ", ".join(m.labels), m.description) for m in metrics
-        ]
+        rows = [(f"`{m.name}`", m.kind, ", ".join(m.labels), m.description) for m in metrics]
         lines += ["", f"## {title}", "", *render_table(("Name", "Type", "Labels", "Description"), rows)]
     return "\n".join(lines) + "\n"
 

@@ -515,6 +515,13 @@ class ListenerSettings(SecuredSection):
     """Users with full access to the admin console (database `pgbouncer`)."""
     stats_users: tuple[str, ...] = ()
     """Users with read-only access to the admin console."""
+    slow_query_ms: int = Field(1000, ge=0)
+    """Statements for which a client waits this long are logged, without their literals. 0 disables the log."""
+    otlp_endpoint: str | None = None
+    """URL of an OpenTelemetry collector (OTLP over HTTP), which enables tracing. Default: the variable
+    `OTEL_EXPORTER_OTLP_ENDPOINT`."""
+    max_traced_statements_per_s: int = Field(100, ge=0)
+    """Maximum number of statements per second for which spans are exported."""
     tls_cert_file: Path | None = None
     """Server certificate presented to clients. Default: `tls.cert_file`."""
     tls_key_file: Path | None = None
@@ -535,6 +542,11 @@ class ListenerSettings(SecuredSection):
     @classmethod
     def _validate_networks(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         return _normalize_networks(value)
+
+    @field_validator("otlp_endpoint")
+    @classmethod
+    def _validate_otlp_endpoint(cls, value: str | None) -> str | None:
+        return value if value is None else _normalize_urls((value,), "http://collector:4318")[0]
 
     @field_validator("pool_mode_overrides")
     @classmethod

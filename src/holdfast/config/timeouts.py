@@ -362,6 +362,8 @@ class ProxyTimeouts(BaseModel):
 
     min_reconnect_delay_ms: int = Field(10, ge=1, le=1000)
     """First delay after a refused server connection; doubled each time, and cut short by a cluster state change."""
+    span_flush_timeout_ms: int = Field(1000, ge=1, le=60_000)
+    """Time for which a proxy that stops waits for the OpenTelemetry collector to accept the remaining spans."""
     opt_out_retention_ms: int = Field(600_000, ge=1000, le=86_400_000)
     """Time for which a session that lowered synchronous_commit is reported after it was last seen."""
     commit_verification_threshold_ms: int = Field(50, ge=1, le=60_000)

@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from holdfast.model.latency import LATENCY_BOUNDS_S
 from holdfast.model.quarantine import QuarantineState
 from holdfast.monitoring.exposition import Metric, Samples, ms_to_seconds
 
 ProxyStatus = Mapping[str, Any]
 ValueGetter = str | Callable[[Any], Any]
 """Key in a part of the status, or a function that computes a value from that part."""
+
+NAMED_SERIES_MAX: Final = 500
+"""Number of databases, and of pools, that are exported under their own names. The others are summed as `OTHER`."""
+OTHER: Final = "(other)"
 
 
 def _metric_factory(
@@ -37,14 +42,30 @@ def _sample_classes(status: ProxyStatus) -> Samples:
             yield port, name, {**class_queue, "met": status["counters"][port]["classes"].get(name, {})}
 
 
+def _sample_latency(status: ProxyStatus) -> Samples:
+    return [(port, *item) for port, classes in status["latency"]["ports"].items() for item in classes.items()]
+
+
+def _sample_failures(status: ProxyStatus) -> Samples:
+    for port, name, histogram in _sample_latency(status):
+        yield from ((port, name, cause, histogram[f"failed_{cause}"]) for cause in ("service", "client"))
+
+
+def _sample_databases(status: ProxyStatus) -> Samples:
+    """Name the databases that were used first, so that each counter stays in its series."""
+    return [(name if i < NAMED_SERIES_MAX else OTHER, db) for i, (name, db) in enumerate(status["databases"].items())]
+
+
 def _sample_pools(status: ProxyStatus) -> Samples:
     """Skip databases that were never connected to, because a client could request any number of names."""
-    return [
-        (port, p["user"], p["database"], p["class"], p)
-        for port, pools in status["pools"].items()
-        for p in pools
-        if p["database"] in status["databases"]
-    ]
+    named: set[tuple[str, ...]] = set()
+    for port, pools in status["pools"].items():
+        for pool in pools:
+            if pool["database"] in status["databases"]:
+                labels = port, pool["user"], pool["database"], pool["class"]
+                if len(named) < NAMED_SERIES_MAX:
+                    named.add(labels)
+                yield *(labels if labels in named else (port, OTHER, OTHER, pool["class"])), pool
 
 
 def _sample_breakers(status: ProxyStatus) -> Samples:
@@ -83,7 +104,8 @@ _limiter_metric = _metric_factory(("port",), lambda status: status["admission"].
 _stale_cache_metric = _metric_factory(("port",), lambda status: status["stale_results"].items())
 _class_metric = _metric_factory(("port", "class"), _sample_classes)
 _pool_metric = _metric_factory(("port", "user", "database", "class"), _sample_pools)
-_database_metric = _metric_factory(("database",), lambda status: status["databases"].items())
+_database_metric = _metric_factory(("database",), _sample_databases)
+_failure_metric = _metric_factory(("port", "class", "cause"), _sample_failures)
 _breaker_metric = _metric_factory(("node",), _sample_breakers)
 _quarantine_metric = _metric_factory(("state",), _sample_quarantine)
 _standby_metric = _metric_factory(
@@ -96,6 +118,21 @@ PROXY_METRICS: Final = (
     _global_metric("dcs_connected", "dcs_connected", "1 if the proxy is connected to etcd."),
     _global_metric("epoch", "epoch", "Newest epoch known to the proxy."),
     _global_metric("clients", "clients", "Client connections."),
+    Metric(
+        "holdfast_proxy_transaction_duration_seconds",
+        "Time that clients waited for a transaction or a single statement, including hold and queue time and failures.",
+        ("port", "class"),
+        lambda status: [(port, name, (h["counts"], h["sum_s"])) for port, name, h in _sample_latency(status)],
+        LATENCY_BOUNDS_S,
+    ),
+    _failure_metric(
+        "transactions_failed_total", int, "Failed transactions and refused connections, by cause (service or client)."
+    ),
+    _global_metric(
+        "traces_rate_limited_total",
+        lambda status: status["tracing"]["rate_limited"],
+        "Sampled statements that got no span because of proxy.max_traced_statements_per_s.",
+    ),
     _database_metric(
         "transactions_total", "transactions", "Completed transactions, excluding reads_on_standbys_total."
     ),

@@ -46,6 +46,7 @@ from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perf
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserCredentials, UserRegistry
 from holdfast.proxy.protocol.proxy_commands import get_startup_route
+from holdfast.proxy.protocol.request_timer import RequestTimer, is_service_error
 from holdfast.proxy.replication.session import ReplicationSession, ReplicationSessions
 from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
@@ -138,6 +139,8 @@ class ProxyClient(asyncio.Protocol):
         self.session: ClientHandler | None = None
         self.connected_at_s = time.time() if snapshot is None else snapshot.connected_at_s
         self.output: ByteSink = self
+        self.timer: RequestTimer | None = None
+        """The session's timer, which sees the output of `write`, but not what the fast path sends to `output`."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the startup sequence, or continue it on the transport that the TLS handshake has created."""
@@ -209,6 +212,8 @@ class ProxyClient(asyncio.Protocol):
     def write(self, data: bytes) -> None:
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
+            if self.timer is not None:
+                self.timer.scan(data, time.monotonic())
 
     def pause_reading(self, pause: bool) -> None:
         if self._transport is None or self._transport.is_closing() or pause == self._is_paused:
@@ -254,11 +259,7 @@ class ProxyClient(asyncio.Protocol):
                 login = await self._receive_login()
                 if login is not None:
                     self._context.pending_logins.advance(self)
-                    await self._authenticate(login)
-                    self._check_client_limit(login)  # other clients may have authenticated meanwhile
-                    self._context.pending_logins.discard(self)
-                    login_timeout.reschedule(None)
-                    await self._start_session(login)
+                    await self._log_in(login, login_timeout)
                     return
         except ProtocolViolationError as violation:
             self._context.login_log_limit.write(
@@ -277,6 +278,29 @@ class ProxyClient(asyncio.Protocol):
         finally:
             del login_timeout  # it refers to the task, whose exception refers to this frame
         self._reject(report)
+
+    async def _log_in(self, login: StartupMessage, login_timeout: asyncio.Timeout) -> None:
+        """Authenticate and start the session. A login that the service cannot accept counts as a failed transaction."""
+        started_s, is_failure, is_authenticated = time.monotonic(), False, False
+        try:
+            await self._authenticate(login)
+            self._check_client_limit(login)  # other clients may have authenticated meanwhile
+            self._context.pending_logins.discard(self)
+            login_timeout.reschedule(None)
+            is_authenticated = True
+            await self._start_session(login)
+        except (_LoginRejectedError, HoldFailedError, ServerRefusedError) as error:
+            is_failure = is_service_error(error.report.sqlstate)
+            raise
+        except asyncio.CancelledError:  # the client has given up
+            is_failure = is_authenticated and not self._endpoint.can_serve()
+            raise
+        finally:
+            del login_timeout  # see `_run_startup`
+            if is_failure and get_replication_mode(login.parameters) is None:
+                histogram = self._endpoint.latency[self._endpoint.admission.create_permit(login).traffic_class]
+                histogram.add(time.monotonic() - started_s)
+                histogram.failed_service += 1
 
     async def _receive_login(self) -> StartupMessage | None:
         """Process startup packets up to the startup message; return None after a cancel request."""
@@ -530,7 +554,7 @@ class ProxyClient(asyncio.Protocol):
 
     def _activate_session(self, session: Session, server: ServerConnection | None, parameters: dict[str, str]) -> None:
         self._context.register_session(session)
-        self.session = session
+        self.session, self.timer = session, session.timer
         self._task = self._data_future = None  # saves memory on idle connections
         if isinstance(self._transport, SocketTransport):
             self.output = self._transport.socket

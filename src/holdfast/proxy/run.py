@@ -12,6 +12,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import partial
+from typing import Any
 
 import structlog
 from pydantic import JsonValue
@@ -26,6 +27,7 @@ from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
+from holdfast.model.latency import LATENCY_BOUNDS_S
 from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.model.topology import ProxyRecord
 from holdfast.model.traffic_series import TrafficSeries
@@ -33,6 +35,7 @@ from holdfast.monitoring.exposition import render_metrics
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.monitoring.tls_metrics import TLS_METRICS
+from holdfast.monitoring.tracing import create_span_writer
 from holdfast.pgwire import messages as m
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
@@ -70,6 +73,7 @@ from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
+from holdfast.proxy.session.statement_observer import StatementObserver
 from holdfast.proxy.session.transaction_replay import apply_replay_policy
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.primary_load import poll_activity, poll_load_during_ramp
@@ -103,6 +107,7 @@ class Proxy:
     ) -> None:
         self.users = users
         self.routing = Routing(settings.cluster.name)
+        self.observer = StatementObserver(create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name))
         self._apply_settings(settings)
         keys = DcsKeys(settings.cluster.name)
         self._health_record = LeasedRecord(dcs, settings.timeouts)
@@ -179,6 +184,7 @@ class Proxy:
                 self.quarantine,
                 self.replicas,
                 self.databases,
+                self.observer,
             )
             for kind in EndpointKind
         }
@@ -287,6 +293,7 @@ class Proxy:
         for client in list(self.clients):
             client.abort()  # discard output that the client has not read
         self._reactor.close()
+        await self.observer.close()
 
     def _accept_client(
         self, endpoint_kind: EndpointKind, sock: socket.socket, snapshot: SessionSnapshot | None = None
@@ -556,6 +563,7 @@ class Proxy:
         self.routing.agent_token.log_findings()
         self.routing.agent_tls = settings.tls
         self.settings, self.tls, self.uses_trust_auth = settings, tls, proxy.auth_type == "trust"
+        self.observer.configure(proxy.slow_query_ms, proxy.max_traced_statements_per_s)
         self.requires_tls = proxy.tls_mode in ("require", "verify-ca")
         return self.routing.configure_transport(proxy.server_sockets, server_tls)
 
@@ -576,6 +584,15 @@ class Proxy:
     def is_serving(self) -> bool:
         """Return whether writes can be served."""
         return self.endpoints[EndpointKind.WRITE].has_target()
+
+    def latency_status(self) -> dict[str, Any]:
+        """Return the histograms of each port, for the traffic classes of the policy and any former ones."""
+        classes = self.routing.policy.get_traffic_classes()
+        ports = {
+            kind.value: {name: endpoint.latency[name].status() for name in sorted({*classes, *endpoint.latency})}
+            for kind, endpoint in self.endpoints.items()
+        }
+        return {"bounds_s": list(LATENCY_BOUNDS_S), "ports": ports}
 
     def status(self) -> dict[str, object]:
         """Return the document that ``/status`` serves."""
@@ -605,6 +622,8 @@ class Proxy:
             "servers": dict(servers),
             "databases": self.databases.status(),
             "counters": {kind.value: endpoint.counters.status() for kind, endpoint in self.endpoints.items()},
+            "latency": self.latency_status(),
+            "tracing": {"enabled": self.observer.is_tracing, "rate_limited": self.observer.rate_limited_count},
             "pools": {kind.value: endpoint.pools.status() for kind, endpoint in self.endpoints.items()},
             "breakers": self.breakers.status(),
             "quarantine": self.quarantine.status(),

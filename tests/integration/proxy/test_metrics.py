@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.model.ramp import RampAction
 from holdfast.monitoring.exposition import render_metrics
-from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.monitoring.proxy_metrics import NAMED_SERIES_MAX, OTHER, PROXY_METRICS
 from tests.integration.proxy.test_admission import admission, set_policy
 from tests.support.metrics import parsed, scrape
 from tests.support.proxy.cluster import Cluster, Pair, until
@@ -67,3 +67,13 @@ async def test_nonexistent_database_creates_no_label(cluster: Cluster, shared_pr
         assert b"nowhere" not in proxy.metrics()
     finally:
         gc.enable()
+
+
+async def test_database_and_pool_labels_are_bounded(cluster: Cluster) -> None:
+    status = (await cluster.start()).status()
+    names = [f"tenant{number}" for number in range(NAMED_SERIES_MAX + 7)]
+    pool = {"user": "app", "class": "normal", "size": 1, "open": 0, "idle": 0, "waiting": 0, "nearly_full": 0}
+    status["databases"] = {name: {"transactions": 1, "transaction_ms": 0, "wait_ms": 0} for name in names}
+    status["pools"] = {"write": [{**pool, "database": name} for name in names]}
+    now = parsed(render_metrics(PROXY_METRICS, status).decode())
+    assert now["proxy_transactions_total", OTHER] == now["proxy_pool_size", "normal", OTHER, "write", OTHER] == 7

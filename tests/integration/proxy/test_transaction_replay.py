@@ -164,6 +164,7 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
             is_lost.set()
             await pair.cluster.serve(pair.n2, 2)
     assert get_results(pair) == {"replayed": len(REPLAYED), "mismatched": len(MISMATCHED)}
+    assert pair.proxy.latency_status()["ports"]["write"]["normal"]["failed_service"] == len(MISMATCHED)
     assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 10)],)]
     assert pair.n2.query("table counter", "app") == [(2,)]
 

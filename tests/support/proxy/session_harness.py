@@ -135,7 +135,7 @@ class SessionHarness:
             fall_back()
 
         self.session.fall_back = count  # type: ignore[method-assign]
-        self.client.session = self.session
+        self.client.session, self.client.timer, self.client.output = self.session, self.session.timer, self.sink
         self.backends: list[Backend] = []
         self.held_back = b""
         self.fast_batches = self.fallbacks = self.waits = self.admission_waits = self.admission_timeouts = 0

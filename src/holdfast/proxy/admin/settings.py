@@ -15,7 +15,7 @@ from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.pool.users import UserRegistry
 
-_LISTEN_ADDRESS: Final = ("proxy.host", "proxy.write_port", "proxy.read_port", "proxy.api_port")
+_NEEDS_RESTART: Final = ("proxy.host", "proxy.write_port", "proxy.read_port", "proxy.api_port", "proxy.otlp_endpoint")
 
 _SESSION_SETTINGS: Final = re.compile(
     "application_name|bytea_output|client_(encoding|min_messages)|datestyle|extra_float_digits|intervalstyle|search_path"
@@ -31,7 +31,7 @@ def is_session_setting(name: str) -> bool:
 
 def is_reloadable(name: str) -> bool:
     """Return whether a setting, given as ``section.key``, can change while the proxy runs."""
-    return name == "timeouts.hold_timeout_ms" or (name.startswith("proxy.") and name not in _LISTEN_ADDRESS)
+    return name == "timeouts.hold_timeout_ms" or (name.startswith("proxy.") and name not in _NEEDS_RESTART)
 
 
 def reload(proxy: ProxyView) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
@@ -54,6 +55,7 @@ from holdfast.proxy.pool.server_connection import (
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 from holdfast.proxy.protocol.prerequisites import build_import_probe
+from holdfast.proxy.protocol.request_timer import LatencyHistogram, RequestObserver
 from holdfast.proxy.reads.stale_cache import StaleCache
 from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.reads.standbys import ReadReplicaSet
@@ -98,6 +100,9 @@ class Endpoint:
     quarantine: Quarantine = field(default_factory=Quarantine)
     standbys: InitVar[ReadReplicaSet | None] = None
     databases: DatabaseRegistry = field(default_factory=DatabaseRegistry)
+    observer: RequestObserver = field(default_factory=RequestObserver)
+    latency: defaultdict[str, LatencyHistogram] = field(default_factory=lambda: defaultdict(LatencyHistogram))
+    """By traffic class. Only the policy can add a class."""
     replicas: ReadReplicaSet = field(init=False)
     counters: EndpointCounters = field(default_factory=EndpointCounters)
     interrupted_transactions: InterruptedTransactions = field(default_factory=InterruptedTransactions)

@@ -17,12 +17,15 @@ from holdfast.proxy.protocol.fast_batch cimport FastBatch
 from holdfast.proxy.protocol.state_base cimport SessionStateBase
 from holdfast.proxy.protocol.response_queue cimport ResponseQueue
 from holdfast.proxy.protocol.responses cimport ResponseTracker
+from holdfast.proxy.protocol.request_timer cimport RequestTimer
 from holdfast.proxy.protocol.requests cimport RequestTracker
 from holdfast.proxy.protocol.transaction_record cimport TransactionRecord
 
 
 cdef int _IDLE
 cdef int _HIDES_WARNINGS
+cdef int _HELD
+cdef int _QUEUED
 cdef int _NO_WRITES
 cdef int _CERTAIN_WRITES
 cdef double _SLOW_COMMIT_S
@@ -49,6 +52,7 @@ cdef class FastPath(QueuedSession):
     cdef public DatabaseStats _stats
     cdef public ResponseTracker replies
     cdef public object client_parser
+    cdef public RequestTimer timer
     cdef public Permit permit
     cdef public Py_ssize_t permit_version
     cdef public bint is_client_backlogged
@@ -69,9 +73,12 @@ cdef class FastPath(QueuedSession):
     cdef public PoolWaiter _reusable_waiter
     cdef public object _admission_future
 
+    @cython.locals(now_s=double)
     cdef on_data(self, Socket sock, bytes data)
 
-    cdef _dispatch_client_data(self, bytes data)
+    cdef _restart_timer(self, double now_s)
+
+    cdef _dispatch_client_data(self, bytes data, double now_s)
 
     @cython.locals(batch=FastBatch, now_s=double, response=bytes, catalog=CatalogCheckSchedule, activity=UnverifiedStatements, shape=Py_ssize_t, is_exempt=bint, is_first=bint)
     cdef _dispatch_server_data(self, bytes data)
@@ -83,8 +90,8 @@ cdef class FastPath(QueuedSession):
 
     cdef bint _is_known_available(self, double now_s) except -1
 
-    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, server=ServerConnectionBase, is_idle=bint, is_acquired=bint, now_s=double)
-    cdef bint _try_forward(self, bytes data) except -1
+    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, server=ServerConnectionBase, is_idle=bint, is_acquired=bint)
+    cdef bint _try_forward(self, bytes data, double now_s) except -1
 
     @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double)
     cpdef bint resume_after_admission(self) except -1

@@ -34,6 +34,7 @@ from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.message_actions import STREAMED_CLIENT_MESSAGES
 from holdfast.proxy.protocol.prerequisites import is_lone_begin
+from holdfast.proxy.protocol.request_timer import HELD, QUEUED, RequestTimer
 from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue
 from holdfast.proxy.protocol.responses import ResponseTracker
@@ -51,6 +52,8 @@ from holdfast.sql.commit_settings import HIDES_WARNINGS
 _IDLE = m.IDLE  # module-level copies become C variables when compiled
 _HIDES_WARNINGS = HIDES_WARNINGS
 _SLOW_COMMIT_S = SLOW_COMMIT_S
+_HELD = HELD
+_QUEUED = QUEUED
 _NO_WRITES = int(Writes.NONE)
 _CERTAIN_WRITES = int(Writes.CERTAIN)
 SINGLE_USE_VERSION = -1
@@ -100,7 +103,7 @@ class FastPath(QueuedSession):
         *("activity", "catalog", "client", "client_parser", "endpoint", "fast_batch", "is_client_backlogged"),
         *("is_fast_path_allowed", "login", "permit", "permit_version", "phase", "pool_handle", "read_router"),
         *("rejection", "replies", "requests", "retryable_batch", "sent_s", "server", "socket", "state"),
-        *("_token_suffix", "delayed_output", "record", "statement_started_ms"),
+        *("_token_suffix", "delayed_output", "record", "statement_started_ms", "timer"),
     )
 
     def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
@@ -118,6 +121,7 @@ class FastPath(QueuedSession):
         self._commit_tracker: TokenSource = endpoint.commit_tracker
         self._stale_cache: OptionalFeature = endpoint.stale_cache
         self._stats = endpoint.databases.get(login.database).stats
+        self.timer = RequestTimer(self, endpoint.observer)
         self.permit = self._create_permit()
         self.permit_version = endpoint.admission.version
         self.pool_handle: PoolHandle | None = endpoint.create_pool_handle(login, self.permit.traffic_class)
@@ -165,6 +169,10 @@ class FastPath(QueuedSession):
         """Return the server connection to its pool, unless a transaction or session state still needs it."""
         raise NotImplementedError
 
+    def _is_client_waiting(self) -> bool:
+        """Return whether the general path has yet to answer earlier input."""
+        raise NotImplementedError
+
     def _process_client_data(self, data: bytes) -> None:
         raise NotImplementedError
 
@@ -193,6 +201,7 @@ class FastPath(QueuedSession):
     def _create_permit(self, requested_class: str = "") -> Permit:
         permit = self.endpoint.admission.create_permit(self.login, requested_class)
         permit.holder, permit.stats = self, self._stats
+        self.timer.histogram = self.endpoint.latency[permit.traffic_class]
         return permit
 
     def renew_permit(self, requested_class: str = "") -> None:
@@ -229,27 +238,37 @@ class FastPath(QueuedSession):
 
     def on_data(self, sock: Socket, data: bytes) -> None:
         if sock is self.socket:
-            self._dispatch_client_data(data)
+            now_s = syscalls.monotonic()
+            self._restart_timer(now_s)
+            self._dispatch_client_data(data, now_s)
         else:
             self._dispatch_server_data(data)
 
     def on_client_data(self, data: bytes) -> None:
+        self._restart_timer(syscalls.monotonic())
         if self.read_router is None or not self.read_router.try_handle(data):
-            self._dispatch_client_data(data)
+            self._dispatch_client_data(data, syscalls.monotonic())
+
+    def _restart_timer(self, now_s: float) -> None:
+        """Exclude the time up to now from the latency, unless the client has been waiting for a response."""
+        if self.fast_batch.data:
+            return
+        if (self._is_fast_path_ready and not self.timer.request) or not self._is_client_waiting():
+            self.timer.restart(now_s)
 
     def forward_to_primary(self, data: bytes) -> None:
         """Process client data that the read router has declined."""
-        self._dispatch_client_data(data)
+        self._dispatch_client_data(data, syscalls.monotonic())
 
     def on_server_data(self, data: bytes) -> None:
         self._dispatch_server_data(data)
 
-    def _dispatch_client_data(self, data: bytes) -> None:
+    def _dispatch_client_data(self, data: bytes, now_s: float) -> None:
         self._stats.received_bytes += len(data)
         if (
             not self.fast_batch.data
             and (self._is_fast_path_ready or self._check_fast_path_ready())
-            and self._try_forward(data)
+            and self._try_forward(data, now_s)
         ):
             return
         if self._stale_cache.is_enabled and not self.fast_batch.data and self._try_serve_stale(data):
@@ -285,12 +304,14 @@ class FastPath(QueuedSession):
                     if self.socket is not None:
                         self.socket.write(response)
                     else:
-                        self.client.write(response)
+                        self.client.output.write(response)
+                    self.timer.output_s = now_s
                     if self._result_recorder is not None and not self._result_recorder.add(response):
                         self._result_recorder = None
                     if self.record is not None:
                         self.record.add_response(response, self.sent_s, now_s)
                 if batch.is_done:
+                    self.timer.finish(batch.status, batch.data if batch.is_simple else batch.sql, now_s)
                     self._complete_batch(batch, now_s)
                     if self.read_router is not None:
                         self.read_router.on_primary_response()
@@ -346,7 +367,7 @@ class FastPath(QueuedSession):
         )
         return self._is_fast_path_ready
 
-    def _try_forward(self, data: bytes) -> bool:
+    def _try_forward(self, data: bytes, now_s: float) -> bool:
         """Send or queue ``data`` if it is a common batch; return False if the general path must handle it."""
         batch, pool_handle, server = self.fast_batch, self.pool_handle, self.server
         is_acquired = False
@@ -359,10 +380,10 @@ class FastPath(QueuedSession):
         elif self.state.stale and batch.bind_end and batch.name in self.state.stale:
             batch.reset()
             return False
-        now_s = syscalls.monotonic()
         if self._needs_general_path():
             batch.reset()
             return False
+        self.timer.request = data
         is_idle = self.replies.queue.status == _IDLE
         if is_idle and server is not None:
             if not self._route_cache.lease_deadline.is_valid_at(now_s):
@@ -387,6 +408,7 @@ class FastPath(QueuedSession):
                     self._waiter = hold_in_pool_queue(self.endpoint, pool_handle.pool, self, self.permit.traffic_class)
                 if self._waiter is not None:
                     self._is_unused = False
+                    self.timer.enter(_HELD if self._waiter.is_held else _QUEUED, now_s)
                     if self._waiter.is_held:
                         pool_handle.pool.offer_free_slots()
                     return True
@@ -411,6 +433,7 @@ class FastPath(QueuedSession):
         admission = self.endpoint.admission
         if self.permit.is_admitted or self.permit_version != admission.version or admission.try_admit(self.permit):
             return False
+        self.timer.enter(_QUEUED, syscalls.monotonic())
         decision = admission.enqueue(self.permit)
         if isinstance(decision, m.ErrorReport):
             self._on_admission_rejected(decision)
@@ -484,6 +507,7 @@ class FastPath(QueuedSession):
             self.statement_started_ms = now_s * 1000
             permit.mark_active(self.statement_started_ms)
         self.sent_s = now_s
+        self.timer.on_sent(server, now_s)
         if self._throttle.is_counting:
             self._throttle.count(permit, batch.data if batch.is_simple else batch.sql, 5 * batch.is_simple, is_idle)
         if self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES:

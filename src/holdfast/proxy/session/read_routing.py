@@ -36,6 +36,7 @@ from holdfast.proxy.protocol.proxy_commands import (
     get_wait_for_token,
     is_setting_command,
 )
+from holdfast.proxy.protocol.request_timer import QUEUED
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.protocol.standby_read import (
     SERVER_SPECIFIC_PARAMETERS,
@@ -284,7 +285,8 @@ class ReadRouter:
             self._send(data, replica, server, sent)
             return True
         if may_wait and readable and not caught_up and not self._is_token_replayed(readable):
-            self._data = data
+            self._data = self._session.timer.request = data
+            self._session.timer.enter(QUEUED, time.monotonic())
             self._wait_task = asyncio.get_running_loop().create_task(self._wait_for_replay())
             return True
         self._count_on_primary(readable, caught_up)
@@ -293,6 +295,8 @@ class ReadRouter:
     def _send(self, data: bytes, replica: ReadReplica, server: ServerConnection, sent: StandbyRequest) -> None:
         self._data, self._replica, self._server, self._sent = data, replica, server, sent
         self._response, self._sent_s = StandbyResponse(sent), time.monotonic()
+        self._session.timer.request = data
+        self._session.timer.on_sent(server, self._sent_s)
         replica.active_reads[server] = self._response
         server.attach(self)
         server.pause_reading(self._session.is_client_backlogged)
@@ -363,7 +367,7 @@ class ReadRouter:
             self._retry_on_primary(response)
             return
         if out:
-            self._client.output.write(out)
+            self._client.write(out)
         if response.is_complete:
             self._complete_read(response)
 
@@ -465,6 +469,7 @@ class ReadRouter:
 
     def _forward_to_primary(self, data: bytes) -> None:
         self._restore_unnamed(data)
+        self._session.timer.server = None
         self._session.forward_to_primary(data)
         self._resume_client_input()
 

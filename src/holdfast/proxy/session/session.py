@@ -47,6 +47,7 @@ from holdfast.proxy.protocol.message_actions import (
 )
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
+from holdfast.proxy.protocol.request_timer import HELD, QUEUED
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.state_base import EMPTY_SET
@@ -134,6 +135,24 @@ class Session(FastPath):
             and not (self._is_discarding or self._withheld_data or self.replay)
         )
 
+    def _is_client_waiting(self) -> bool:
+        queue = self.replies.queue
+        if queue.is_copying_in:
+            return False
+        if not self.timer.request:  # only a pipelined request can be in progress
+            return queue.head is not None and self.replay is None and not all(r.is_hidden for r in queue.pending())
+        return bool(
+            queue.head
+            or self._wait_task
+            or self.replay
+            or self._state_check.inspection
+            or (self.read_router is not None and self.read_router.is_active)
+        )
+
+    def _begin_wait(self, phase: int) -> None:
+        if self.response_queue.head is None:  # otherwise the timer belongs to a running request
+            self.timer.enter(phase, time.monotonic())
+
     @property
     def server_parameters(self) -> dict[str, str]:
         return self.login.parameters
@@ -164,6 +183,7 @@ class Session(FastPath):
 
     def on_hold_started(self) -> None:
         """Give up the admission permit, which is useless without a server and which other clients may need."""
+        self._begin_wait(HELD)
         self.endpoint.admission.defer(self.permit)
 
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
@@ -263,6 +283,8 @@ class Session(FastPath):
 
         Idempotent, because Terminate and the closing of the socket both lead here.
         """
+        if not (self.fast_batch.data or self._is_client_waiting()):
+            self.timer.restart(time.monotonic())
         if self.read_router is not None:
             self.read_router.abandon()
         if self.phase is SessionPhase.CLOSED:
@@ -274,6 +296,7 @@ class Session(FastPath):
         if self.record is not None:
             self.record.clear()
         self._state_check.end()
+        self.timer.close(time.monotonic())
         if self._wait_task is not None:
             self._cancel_wait(self._wait_task)
             self._wait_task = None
@@ -300,11 +323,15 @@ class Session(FastPath):
 
     def terminate(self, report: m.ErrorReport | None) -> None:
         """Close both connections, sending ``report`` to the client first."""
+        if report is not None:
+            self.timer.fail(report.sqlstate)
         self.on_client_lost()
         self.client.close(report)
 
     def on_client_backpressure(self, is_backlogged: bool) -> None:
         self.is_client_backlogged = is_backlogged
+        if not is_backlogged and self.timer.request:
+            self.timer.restart(time.monotonic())
         if self.server is not None:
             self.server.pause_reading(is_backlogged)
         if self.read_router is not None:
@@ -389,6 +416,8 @@ class Session(FastPath):
             return MessageAction.END
         if self._is_discarding:
             return self._discard(kind, buffer, start, end)
+        if kind in WORK_STARTING_MESSAGES and not (self.timer.request or self.replay or self.response_queue.head):
+            self.timer.request = buffer[start:]
         if self.rejection is not None and kind in WORK_STARTING_MESSAGES:
             refusal, self.rejection = self.rejection, None
             if self.response_queue.head is None:
@@ -480,6 +509,8 @@ class Session(FastPath):
 
     def _forward(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
         self._preflight.is_proxy_batch = False
+        if self.timer.phase or self.timer.server is None:
+            self.timer.on_sent(self.server, time.monotonic())
         self.record_for_replay(buffer[start:end])
         injected = None
         if self._retry is not None:
@@ -633,6 +664,7 @@ class Session(FastPath):
         if self.phase is not SessionPhase.CLOSED:
             self.phase = phase
         self._wait_started_s = time.monotonic()
+        self._begin_wait(HELD if phase is SessionPhase.RESOLVING_OUTCOME else QUEUED)
         self._wait_task = asyncio.get_running_loop().create_task(wait)
         self._wait_task.add_done_callback(self._on_wait_done)
 
@@ -657,6 +689,7 @@ class Session(FastPath):
         record_request(self, data)
         self.client_parser.append(data)
         self._start_wait_task(self._acquire_server(waiter))
+        self._begin_wait(HELD if waiter.is_held else QUEUED)
         pool = self.pool
         if self._wait_task is not None and pool is not None:
             self._wait_task.add_done_callback(lambda task: self._abandon_waiter(waiter, pool))
@@ -878,6 +911,7 @@ class Session(FastPath):
 
         A commit is never canceled: if it is waiting for synchronous standbys, it would report success without them.
         """
+        self.timer.is_cancelled = True
         if self.read_router is not None and self.read_router.is_active:
             return self.read_router.cancel()
         self.fall_back()
@@ -1006,6 +1040,8 @@ class Session(FastPath):
 
     def _track_response(self, data: bytes) -> None:
         replies, is_pending = self.replies, self.response_queue.head is not None
+        if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
+            self._identify_pipelined_request()
         out = replies.feed(data)
         if out:
             if self.retryable_batch:
@@ -1053,6 +1089,10 @@ class Session(FastPath):
         elif self.state.prepared_by_sql and self.response_queue.is_idle and self.is_unblocked():
             self._preflight.record_sql_shapes()
 
+    def _identify_pipelined_request(self) -> None:
+        if self._is_client_waiting() and (running := self.get_running_statement()) is not None:
+            self.timer.request, self.timer.server = m.query(running[0]), self.server
+
     def _forward_fatal_error(self, report: m.ErrorReport | None) -> bool:
         """End the session with the server's own error if that was meant for it; return whether it was."""
         server = self.server
@@ -1090,6 +1130,7 @@ class Session(FastPath):
         if server is None:
             return
         server.drop()
+        self.timer.enter(HELD, time.monotonic())
         if self._state_check.inspection is not None and not self.client_parser.is_empty:
             asyncio.get_running_loop().call_soon(self._process_client_data, b"")
         is_abort_final = not may_have_untracked_effects(self)

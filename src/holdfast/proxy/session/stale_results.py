@@ -55,6 +55,7 @@ class StaleResults:
         result = self._find_stale_result(data)
         if result is None:
             return False
+        session.timer.request = data
         session.client.write(result)
         return True
 

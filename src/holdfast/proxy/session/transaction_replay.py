@@ -29,6 +29,7 @@ from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefuse
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, normalize, plan_replay
+from holdfast.proxy.protocol.request_timer import HELD
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, ResponseQueue
 from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.session.client_connection import ClientConnection
@@ -319,6 +320,7 @@ class TransactionReplay:
         session.client_parser.take()
         session.client_parser.append(self._held_input)
         session.delayed_output = self._delayed_output
+        session.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
         self._report_loss()
         self._host.resume_input()
 

@@ -1,0 +1,101 @@
+"""The slow-query log, and the choice of the requests for which spans are exported."""
+
+from __future__ import annotations
+
+import math
+from itertools import filterfalse
+from typing import Final
+
+import structlog
+
+from holdfast.monitoring.tracing import SpanWriter, TimedStatement
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_upcoming
+from holdfast.proxy.protocol.request_timer import RequestObserver, RequestTimer
+from holdfast.proxy.session.fast_path import FastPath
+from holdfast.sql.fingerprint import fingerprint
+from holdfast.sql.sqlcommenter import TraceParent, parse_traceparent
+from holdfast.system.log_limit import LogRateLimiter
+
+log = structlog.get_logger(__name__)
+
+SAMPLE_INTERVAL_S: Final = 1.0
+"""Interval between the spans of requests that are not slow and have no trace context."""
+_SLOW_EVENT: Final = "statement.slow"
+
+
+class StatementObserver(RequestObserver):
+    """The observer of all sessions of a proxy. Rate limits apply before a statement's text is normalized."""
+
+    def __init__(self, spans: SpanWriter | None) -> None:
+        super().__init__()
+        self._spans, self.is_tracing = spans, spans is not None
+        self.rate_limited_count = 0
+        """Statements that got no span because of ``proxy.max_traced_statements_per_s``."""
+        self._log_limit = LogRateLimiter()
+        self._spans_per_s = 0
+        self._window_ends_s, self._window_count = -math.inf, 0
+
+    def configure(self, slow_query_ms: int, spans_per_s: int) -> None:
+        self.slow_s, self._spans_per_s = slow_query_ms / 1000 or math.inf, spans_per_s
+
+    async def close(self) -> None:
+        spans, self._spans, self.is_tracing = self._spans, None, False
+        if spans is not None:
+            await spans.close()
+
+    def observe(self, timer: RequestTimer, now_s: float) -> None:
+        is_slow = timer.hold_s + timer.queue_s + timer.execution_s >= self.slow_s
+        is_logged = is_slow and self._log_limit.try_acquire(_SLOW_EVENT)
+        if not (is_logged or self.is_tracing):
+            return
+        sql = _find_text(timer)
+        parent = parse_traceparent(sql)
+        is_traced = self.is_tracing and self._try_sample(parent, is_slow, now_s)
+        if not (is_logged or is_traced):
+            return
+        statement = _describe(timer, sql)
+        if is_traced and self._spans is not None:
+            self._spans.write(statement, parent)
+        if is_logged:
+            trace = {} if parent is None else {"trace_id": f"{parent.trace_id:032x}"}
+            self._log_limit.emit(log.warning, _SLOW_EVENT, **statement.to_log_fields(), **trace)
+
+    def _try_sample(self, parent: TraceParent | None, is_slow: bool, now_s: float) -> bool:
+        is_due = now_s >= self.next_sample_s
+        if not (is_slow or is_due if parent is None else parent.is_sampled):
+            return False
+        if is_due and parent is None:
+            self.next_sample_s = now_s + SAMPLE_INTERVAL_S
+        if now_s >= self._window_ends_s:
+            self._window_ends_s, self._window_count = now_s + 1, 0
+        self._window_count += 1
+        self.rate_limited_count += self._window_count > self._spans_per_s
+        return self._window_count <= self._spans_per_s
+
+
+def _find_text(timer: RequestTimer) -> bytes:
+    """Return the request's first statement, apart from a BEGIN that a driver has sent with it."""
+    texts = list_upcoming(timer.request, 0, timer.session.requests.texts)
+    if not texts and timer.request[:1] == bytes((m.PARSE,)):  # the statement is only being prepared
+        texts = timer.request[HEADER_BYTES:].split(b"\0", 2)[1:2]
+    return next(filterfalse(is_lone_begin, texts), texts[0] if texts else b"")
+
+
+def _describe(timer: RequestTimer, sql: bytes) -> TimedStatement:
+    session: FastPath = timer.session
+    client, server = session.client.build_identity(session.login), timer.server
+    query_id, text = fingerprint(sql)
+    return TimedStatement(
+        query=text,
+        query_id=query_id,
+        client=client,
+        port=session.endpoint.kind.value,
+        traffic_class=session.permit.traffic_class,
+        server=None if server is None else (server.target.node, server.target.host, server.target.port),
+        sqlstate=timer.sqlstate,
+        hold_s=timer.hold_s,
+        queue_s=timer.queue_s,
+        execution_s=timer.execution_s,
+    )
