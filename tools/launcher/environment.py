@@ -93,7 +93,7 @@ def create_env_root(env_root: str) -> str:
 
 
 def list_locks(kind: str) -> "list[str]":
-    """Return the lock files of an environment. Encryption and S3 are left out without glibc, for lack of wheels."""
+    """Return the lock files of an environment. The optional extras are left out without glibc, for lack of wheels."""
     try:
         has_extras = kind == RUN and bool(os.confstr("CS_GNU_LIBC_VERSION"))
     except (OSError, ValueError):
