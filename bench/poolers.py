@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 from peers import PeerProgram
-from results import COMPILED, HAPROXY, INTERPRETED, PGBOUNCER, RELAY, RELAY_URING
+from results import COMPILED, HAPROXY, PGBOUNCER, RELAY, RELAY_URING
 
 from holdfast.config.toml_writer import to_toml
 from holdfast.sandbox import prerequisites
@@ -156,7 +156,7 @@ class PoolerLauncher:
         directory = self._pooler_env.scratch / f"{name}-{port}"
         directory.mkdir()
         environ = dict(os.environ)
-        if name in (COMPILED, INTERPRETED):
+        if name in self._sources:
             command = self._configure_holdfast(directory, pooling, port, api_port)
             environ["PYTHONPATH"] = str(self._sources[name])
         else:

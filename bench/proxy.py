@@ -37,6 +37,7 @@ from results import (
     HOLDFAST_BUILDS,
     INTERPRETED,
     PGBOUNCER,
+    PREVIOUS,
     RELAY,
     RELAY_URING,
     UNPOOLED,
@@ -119,7 +120,9 @@ def find_poolers(arguments: argparse.Namespace, scratch: Path) -> tuple[dict[str
                 programs[name] = relay
         elif name in HOLDFAST_BUILDS and (copy := copy_sources(name, scratch)) is not None:
             sources[name] = copy
-    if BASELINE not in programs:
+    if arguments.previous is not None:
+        sources[PREVIOUS] = arguments.previous.resolve()
+    elif BASELINE not in programs:
         print(f"{BASELINE} is not measured, so no ratios are reported", file=sys.stderr)
     return programs, sources
 
@@ -137,6 +140,7 @@ def parse_args() -> argparse.Namespace:
         help="TLS between clients and proxy: off, on or off,on",
     )
     add("--poolers", type=_choice_list(POOLERS), default=list(DEFAULT_POOLERS), help=f"list of: {', '.join(POOLERS)}")
+    add("--previous", type=Path, help="compiled src directory of another revision, to which all ratios then refer")
     add("--pooling", choices=POOLING, help="pool mode for all cases (default: session for prepared, else transaction)")
     add("--pool-size", type=int, default=16, help="server connections with transaction pooling")
     add("--sockets", action="store_true", help="connect to the server by Unix socket (Holdfast and PgBouncer)")
@@ -151,6 +155,10 @@ def parse_args() -> argparse.Namespace:
     arguments = parser.parse_args()
     if arguments.seconds < 1 or arguments.rounds < 1:
         parser.error("--seconds and --rounds must be at least 1")
+    if arguments.previous is not None:
+        if not any(arguments.previous.glob("holdfast/proxy/session/*.so")):
+            parser.error(f"--previous has no compiled proxy: run its tools/compile.py --root {arguments.previous}")
+        arguments.poolers.append(PREVIOUS)
     return arguments
 
 

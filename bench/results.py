@@ -13,6 +13,8 @@ COMPILED, INTERPRETED, PGBOUNCER, HAPROXY, DIRECT = "compiled", "plain", "pgboun
 """Names of the measured targets. "plain" is the uncompiled proxy; "direct" connects without a proxy."""
 RELAY, RELAY_URING = "relay", "relay-uring"
 """The minimal TCP relay `relay.c`, with epoll and with io_uring."""
+PREVIOUS = "previous"
+"""The proxy of another revision. If it is measured, it replaces `BASELINE` in the ratios of each case."""
 HOLDFAST_BUILDS = (COMPILED, INTERPRETED)
 UNPOOLED = (HAPROXY, RELAY, RELAY_URING, DIRECT)
 """Targets that need one server connection per client and are not measured with TLS."""
@@ -108,7 +110,8 @@ def compute_ratios(samples: Iterable[BenchSample], metric: str) -> dict[tuple[Be
     Rounds in which the baseline is missing or 0 are omitted.
     """
     samples = list(samples)
-    bases = {(s.case, s.round): float(getattr(s, metric)) for s in samples if s.pooler == BASELINE}
+    baseline = PREVIOUS if any(sample.pooler == PREVIOUS for sample in samples) else BASELINE
+    bases = {(s.case, s.round): float(getattr(s, metric)) for s in samples if s.pooler == baseline}
     result: dict[tuple[BenchCase, str], list[float]] = {}
     for sample in samples:
         base = bases.get((sample.case, sample.round))
