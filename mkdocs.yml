@@ -43,6 +43,7 @@ nav:
       - admin/security.md
       - admin/doctor.md
       - admin/monitoring.md
+      - admin/tracing.md
       - admin/http-api.md
       - admin/pooling.md
       - admin/overload.md
