@@ -44,6 +44,7 @@ nav:
       - admin/doctor.md
       - admin/monitoring.md
       - admin/tracing.md
+      - admin/first-response.md
       - admin/http-api.md
       - admin/pooling.md
       - admin/overload.md
@@ -55,6 +56,11 @@ nav:
       - admin/pgbouncer.md
   - Runbooks:
       - runbooks/alerts.md
+      - runbooks/primary-outage.md
+      - runbooks/high-latency.md
+      - runbooks/rising-lag.md
+      - runbooks/disk-exhaustion.md
+      - runbooks/memory-and-connections.md
       - runbooks/lost-transactions.md
       - runbooks/dcs-loss.md
   - Applications:

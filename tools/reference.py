@@ -35,6 +35,7 @@ from holdfast.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.monitoring.statistics.metrics import STATISTICS_METRICS
 from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.proxy.status import create_status_server
+from holdfast.response.metrics import RESPONSE_METRICS
 from holdfast.system.http_server import HttpServer
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -242,6 +243,7 @@ def render_metrics_page() -> str:
         ("Proxies", PROXY_METRICS),
         ("Agents and witnesses", NODE_METRICS),
         ("Server and host statistics of agents", STATISTICS_METRICS),
+        ("First response of agents", RESPONSE_METRICS),
         ("The primary's agent", BACKUP_METRICS),
         ("All processes", (*POLICY_METRICS, *TLS_METRICS)),
     )

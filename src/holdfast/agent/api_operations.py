@@ -20,6 +20,7 @@ from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.role_lookup import RoleLookup
 from holdfast.model.server_activity import ServerActivity
 from holdfast.model.topology import ClusterTopology
+from holdfast.response.types import NodeEvidence
 from holdfast.tuning.statements.types import ClusterStatements
 
 
@@ -54,6 +55,7 @@ OPERATIONS: Final = {
     "GET /activity": Operation(
         "Sample the backends that need a CPU or a disk, and return what the proxies throttle.", response=ServerActivity
     ),
+    "GET /evidence": Operation("Sample the server for a second, for `holdfast diagnose`.", response=NodeEvidence),
     "GET /role": Operation(
         "Return a role's SCRAM secret and the HBA rules. Internal to the proxies, which use `api.auth_token_file`.",
         {"name": "Name of the role."},

@@ -16,7 +16,7 @@ from holdfast.admission.quarantine import apply_operator_decision
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
-from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
+from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry
@@ -270,7 +270,7 @@ class ClusterControl:
         cluster_state = self._dcs_cache.cluster_state
         if o is None or cluster_state is None:
             return False, NOT_READY_MESSAGE
-        if self._dcs_cache.policy.promotion is not PromotionMode.APPROVED:
+        if not self._dcs_cache.policy.needs_approval:
             return False, "failovers need no approval: the policy has promotion = automatic"
         leader = cluster_state.committed.leader.node
         if cluster_state.phase is not EpochPhase.SERVING or o.suspected_since_ms is None:

@@ -11,7 +11,6 @@ import structlog
 from holdfast.admission.crash_attribution import MIB
 from holdfast.admission.quarantine import exceeds_memory_limit, is_execution_of, is_expired, refuse_for_memory
 from holdfast.api.service import AgentContext
-from holdfast.config.policy import QuarantineMode
 from holdfast.model.errors import DcsUnavailableError, PostgresError, StoredStateError
 from holdfast.model.quarantine import QuarantinedQuery
 from holdfast.postgres.crashes import CrashMonitor
@@ -49,7 +48,7 @@ class ProbationMemoryLimiter:
             for key, query in self.queries.items()
             if exceeds_memory_limit(query, largest_bytes) and not is_expired(query, now_ms, duration_ms)
         }
-        if not limited or agent.policy.quarantine is QuarantineMode.OFF:
+        if not limited or not agent.policy.quarantines_queries:
             return
         ((max_text_bytes,),) = await self.instance.get_session("activity").fetch(_TEXT_SIZE_QUERY)
         terminated = {}

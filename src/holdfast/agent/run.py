@@ -62,6 +62,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
+from holdfast.response import service as response
 from holdfast.security.tokens import Tokens
 from holdfast.system import systemd
 from holdfast.system.files import remove_durably
@@ -105,10 +106,9 @@ async def run_node(
     server.seed = Seeder(agent, instance, backups.archiver).seed
     slots = _create_slot_service(agent, instance, token, configuration)
     statistics = StatisticsService(instance)
+    responder = _create_responder(agent, instance, backups.service, warmer)
     services = (
-        slots,
-        statistics,
-        *backups,
+        *(responder, slots, statistics, *backups),
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
         (statement_monitor := statements.StatementMonitor(instance)),
@@ -127,10 +127,11 @@ async def run_node(
     )
     routes = build_service_routes(
         settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots,
-        statistics=statement_monitor,
+        statistics=statement_monitor, responder=responder,
     )  # fmt: skip
     try:
-        api = _create_node_api(agent, server, token, routes, backups.service.render_metrics, statistics.render_metrics)
+        metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
+        api = _create_node_api(agent, server, token, routes, *metrics)
         remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
         return await _run_until_stopped(process, api, remove_request, *(service.run for service in services))
     finally:
@@ -169,6 +170,15 @@ def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> 
     rescuer = rescue.RescueService(agent, instance, archiver, job_runner, token, report_findings)
     agent.report_extensions.append(rescuer.extend_report)
     return _BackupServices(job_runner, archiver, service, rescuer)
+
+
+def _create_responder(
+    agent: Agent, instance: Instance, backups: backup.BackupService, warmer: prewarm.PrewarmService
+) -> response.FirstResponder:
+    report = partial(agent.findings.replace, "first response")
+    responder = response.FirstResponder(agent, instance, lambda: agent.observation, agent.build_report, report)
+    backups.is_paused = warmer.is_paused = responder.pauses_background_work
+    return responder
 
 
 def _create_slot_service(
@@ -214,6 +224,7 @@ def build_service_routes(
     slots: cdc.SlotService | None = None,
     *,
     statistics: statements.StatementMonitor | None = None,
+    responder: response.FirstResponder | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     if isinstance(settings, NodeSettings):
@@ -241,7 +252,8 @@ def build_service_routes(
         build_quorum_lsn_route(instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),
-        *activity.build_routes(instance),
+        *activity.build_routes(instance, lambda: None if responder is None else responder.get_write_restriction()),
+        response.build_route(responder),
         statements.build_route(statistics),
         *cdc.build_routes(slots),
         *lost.build_routes(None if instance is None else instance.state_dir),

@@ -82,6 +82,9 @@ class BackupService:
         self._epoch = self._epoch_seen_ms = 0
         self._wake = asyncio.Event()
         self._has_cleaned_up = asyncio.Event()
+        self.is_paused: Callable[[], bool] = lambda: False
+        """True while the node has no resources for a scheduled test restore. Backups continue."""
+        self._scheduled_test_id = ""
         for kind, function, access in (
             (JobKind.BACKUP, self._back_up, JobAccess.WRITE),
             (JobKind.DUMP, self._dump, JobAccess.WRITE),
@@ -120,6 +123,8 @@ class BackupService:
 
     async def _evaluate(self) -> None:
         agent = self._agent
+        if self.is_paused():
+            self._runner.cancel(self._scheduled_test_id, "the node is short of resources: see `holdfast diagnose`")
         is_primary = agent.serves_writes()
         if not is_primary:
             self._report_findings([])
@@ -133,8 +138,11 @@ class BackupService:
             return
         if is_primary:
             self._report_findings(list(rules.list_findings(self._build_view(), is_scheduled=self._settings.scheduled)))
-        if self._settings.scheduled and (kind := rules.find_due_job(self._build_view())) is not None:
-            await self._runner.start(kind, {"is_scheduled": True})
+        kind = rules.find_due_job(self._build_view()) if self._settings.scheduled else None
+        if kind is not None and not (kind is JobKind.VERIFICATION and self.is_paused()):
+            job = await self._runner.start(kind, {"is_scheduled": True})
+            if job.kind == JobKind.VERIFICATION and job.parameters == {"is_scheduled": True}:
+                self._scheduled_test_id = job.id
 
     def _build_view(self) -> rules.ScheduleInput:
         agent, archive = self._agent, self._archiver.state

@@ -24,6 +24,7 @@ _COMMANDS = {
     "config": "holdfast.cli.config:config",
     "dcs": "holdfast.cli.dcs:dcs",
     "demo": "holdfast.cli.demo:demo",
+    "diagnose": "holdfast.cli.diagnose:diagnose",
     "doctor": "holdfast.cli.doctor:doctor",
     "down": "holdfast.cli.up:down",
     "drill": "holdfast.cli.drill:drill",

@@ -11,6 +11,7 @@ from pydantic import Field, ValidationError, ValidationInfo, field_validator
 from holdfast.config import traffic_classes, validation
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError, StoredStateError
+from holdfast.model.first_response import IncidentKind
 from holdfast.model.json_record import check_format
 from holdfast.model.quarantine import FINGERPRINT_DIGITS
 
@@ -100,6 +101,9 @@ class Policy(validation.DynamicSettings):
     """Maintenance mode: agents do not start, stop, promote or rejoin servers."""
     nodes: dict[NodeName, NodeTags] = Field({})
     """Per-node policy, by node name."""
+    first_response_disabled: tuple[IncidentKind, ...] = ()
+    """Incidents that get no automatic action: a list of `primary-outage` (a failover then needs approval),
+    `high-latency`, `rising-lag`, `disk-exhaustion` and `memory-and-connections`."""
     admission: bool = True
     """Enable admission control in the proxies: throttling, concurrency limits, quotas and the ramp."""
     max_concurrent_statements: int | None = Field(None, ge=1, le=100_000)
@@ -189,6 +193,19 @@ class Policy(validation.DynamicSettings):
     def is_readable(self, node: str) -> bool:
         return self.get_tags(node).readable
 
+    def responds_to(self, incident: IncidentKind) -> bool:
+        """Return whether the automatic actions for an incident are allowed."""
+        return incident not in self.first_response_disabled
+
+    @property
+    def needs_approval(self) -> bool:
+        """True if a failover waits for ``holdfast approve``."""
+        return self.promotion is PromotionMode.APPROVED or not self.responds_to(IncidentKind.PRIMARY_OUTAGE)
+
+    @property
+    def quarantines_queries(self) -> bool:
+        return self.quarantine is not QuarantineMode.OFF and self.responds_to(IncidentKind.MEMORY_AND_CONNECTIONS)
+
     def get_route(self, user: str, database: str) -> ReadRoute:
         """Return a session's default read route; the most specific override applies."""
         for name in (f"{user}@{database}", user, f"@{database}"):
@@ -273,6 +290,14 @@ class Policy(validation.DynamicSettings):
         if entries and info.field_name == "transaction_replay" and info.data.get("commit_tracking") is False:
             raise ValueError("should be empty while commit_tracking is false")
         return tuple(entries)
+
+    @field_validator("first_response_disabled", mode="before")
+    @classmethod
+    def _parse_incidents(cls, value: object) -> tuple[IncidentKind, ...]:
+        names = [name.strip() for name in value.split(",")] if isinstance(value, str) else value
+        if not isinstance(names, list | tuple) or not all(name in list(IncidentKind) for name in names):
+            raise ValueError(f"should be a list of {', '.join(IncidentKind)}")
+        return tuple(kind for kind in IncidentKind if kind in names)
 
     @field_validator("backup_time_utc")
     @classmethod

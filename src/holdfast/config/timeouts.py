@@ -228,6 +228,14 @@ class Timeouts(Section):
     """Duration of the leader lease with which an asynchronous primary bridges a planned restart of its agent."""
     config_status_interval_ms: ClassVar[int] = 10_000
     """Interval between checks for a pending restart that was caused outside Holdfast."""
+    response_interval_ms: ClassVar[int] = 2000
+    """Interval at which an agent checks free space, memory and lag for the first response."""
+    min_response_interval_ms: ClassVar[int] = 250
+    """That interval when a volume has little free space."""
+    evidence_sample_interval_ms: ClassVar[int] = 200
+    """Interval between the samples of the sessions for `holdfast diagnose`."""
+    evidence_timeout_ms: ClassVar[int] = 10_000
+    """Time for an agent to return those samples."""
     deadlock_check_interval_ms: ClassVar[int] = 2000
     """Interval at which the primary's agent checks for new deadlocks."""
     prewarm_interval_ms: ClassVar[int] = 60_000

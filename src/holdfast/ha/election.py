@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from holdfast.config.policy import PromotionMode
 from holdfast.ha.actions import (
     Action,
     CancelSwitchover,
@@ -182,7 +181,7 @@ def _describe_failure(o: Observation, state: ClusterState) -> tuple[str, str]:
 
 def _on_leader_failed(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     reason, summary = _describe_failure(o, state)
-    if o.policy.promotion is PromotionMode.APPROVED and o.approved_epoch != state.epoch:
+    if o.policy.needs_approval and o.approved_epoch != state.epoch:
         text = f"{summary}: a failover waits for `holdfast approve`, as the policy asks"
         return (ReportWait(text, WaitCondition.APPROVAL),)
     return _try_open_epoch(o, state, reason, summary)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from holdfast.config.policy import Policy, PromotionMode
+from holdfast.config.policy import Policy
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
 from holdfast.ha.durability import WalLossLimit, compute_num_sync, is_async, lease_duration_ms
@@ -223,7 +223,7 @@ def _find_failover_blockers(snapshot: ClusterSnapshot, survivors: NodeReports) -
 
 def _find_failover_delays(snapshot: ClusterSnapshot) -> list[str]:
     messages = []
-    if snapshot.policy.promotion is PromotionMode.APPROVED:
+    if snapshot.policy.needs_approval:
         messages.append("the policy requires approval: a failover waits for `holdfast approve`")
     if not snapshot.cluster_state.committed.quorum.num_sync:
         length_ms = lease_duration_ms(snapshot.lease, snapshot.timeouts)

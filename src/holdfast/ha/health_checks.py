@@ -114,7 +114,6 @@ STALE_DATA = frozenset({
 })  # fmt: skip
 """The standby does not keep up with the primary."""
 
-_CONFLICT_WAITS = ("IPC/RecoveryConflict", "Lock/", "BufferPin/")
 _WAL_WAITS = ("/RecoveryWalStream", "/RecoveryRetrieveRetryInterval")
 
 
@@ -240,7 +239,7 @@ class HealthChecks:
             yield _C.REPLAY_PAUSED.describe(detail)
         elif recovery.apply_delay_ms:
             yield _C.REPLAY_DELAYED.describe(detail)
-        elif catch_up_ms and recovery.wait_event.startswith(_CONFLICT_WAITS):
+        elif catch_up_ms and recovery.has_conflict:
             yield _C.REPLAY_CONFLICT.describe(detail)
         elif recovery.wait_event.endswith(_WAL_WAITS) and not self._replay.target_moved:
             return  # the received WAL ends in the middle of a record

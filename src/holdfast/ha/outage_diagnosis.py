@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from holdfast.config.policy import PromotionMode
 from holdfast.ha.failover_blockers import (
     DEGRADE_HINT,
     FailoverBlocker,
@@ -40,7 +39,7 @@ def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
             f"{subject.node} has failed, and the cluster is paused by policy", (), "`holdfast resume`"
         )
     if leader is not None:
-        if snapshot.policy.promotion is PromotionMode.APPROVED:
+        if snapshot.policy.needs_approval:
             message = f"{subject.node} has failed, and the policy requires approval for a failover"
             return FailoverBlocker(message, (), "`holdfast approve`")
         majority_blocker = _find_majority_blocker(snapshot, leader)

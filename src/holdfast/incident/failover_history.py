@@ -301,6 +301,9 @@ _FAILOVER_TEMPLATES = {
     "{queued} were queued in the previous step",
     "throttle.started": "found that {subject} needs throttling (throttling={mode})",
     "throttle.ended": "found that {subject} no longer needs throttling",
+    "response.started": "began the automatic action {action}: {message}",
+    "response.ended": "ended the automatic action {action}",
+    "response.stopped": "stopped a statement of {session}",
     "ramp.ended": "ended the ramp after {duration_ms} ms",
     "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
     "{duration_ms} ms",

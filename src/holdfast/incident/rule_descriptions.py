@@ -4,6 +4,7 @@ from holdfast.admission.ramp import RULES as RAMP_RULES
 from holdfast.ha.election import COORDINATION_TABLE
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast.ha.rules import NODE_RULES
+from holdfast.model.first_response import RULES as RESPONSE_RULES
 from holdfast.outcome.application_token_rules import APP_TOKEN_RULES
 from holdfast.outcome.commit_token_rules import TOKEN_RULES
 from holdfast.outcome.rules import RULES as OUTCOME_RULES
@@ -16,6 +17,7 @@ _DESCRIPTIONS = {
     **{rule_id: description for rule_id, (_, description) in ALL_OUTCOME_RULES.items()},
     **RAMP_RULES,
     **LIMIT_RULES,
+    **RESPONSE_RULES,
     **{rule.id: rule.description for rule in NODE_RULES.values()},
 }
 

@@ -50,6 +50,11 @@ class RecoveryState:
     apply_delay_ms: int = 0
     wait_event: str = ""
 
+    @property
+    def has_conflict(self) -> bool:
+        """True if replay waits for a query."""
+        return self.wait_event.startswith(("IPC/RecoveryConflict", "Lock/", "BufferPin/"))
+
 
 @dataclass(frozen=True, slots=True)
 class ArchiverState:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from holdfast.model.first_response import WriteRestriction
 from holdfast.model.json_record import JsonRecord
 
 ACTIVITY_PATH: Final = "/activity"
@@ -35,6 +36,7 @@ class ServerActivity(JsonRecord):
     loads: dict[int, float]
     """The load of each backend, including its parallel workers, by process ID."""
     reports: tuple[ThrottleReport, ...] = ()
+    write_restriction: WriteRestriction | None = None
 
     @property
     def load(self) -> float:

@@ -21,6 +21,7 @@ def describe_restrictions(proxy_status: Mapping[str, Any], texts: Mapping[str, s
     """Describe the restrictions in a proxy's ``/status``. ``texts`` has the throttled queries by fingerprint."""
     return (
         *(f"WARNING proxy: {finding}" for finding in proxy_status.get("findings", ())),
+        *_describe_logins(proxy_status.get("login_storm_waiters", 0)),
         *_describe_breakers(proxy_status["breakers"]),
         *_describe_quarantine(proxy_status["quarantine"]),
         *_describe_throttling(proxy_status.get("throttling", {}), texts or {}),
@@ -33,6 +34,11 @@ def describe_restrictions(proxy_status: Mapping[str, Any], texts: Mapping[str, s
             for text in _describe_pool(port, pool)
         ),
     )
+
+
+def _describe_logins(waiters: int) -> Iterator[str]:
+    if waiters:
+        yield f"LOGINS are paced: up to {waiters} clients were logging in at once"
 
 
 def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[str]:

@@ -168,6 +168,8 @@ class ConfigWriter:
         """OS user for peer authentication of the agent, set while the superuser password does not match its file."""
         self.needs_feedback = False
         """True while the server has logical slots, whose catalog rows its primary must keep."""
+        self.recycles_wal = True
+        """False while free space is low, so that checkpoints return WAL segments to the file system."""
         self.is_dumping = False
         """True while pg_dump runs, whose snapshot the primary must not remove rows from."""
         self.configure(settings, ClusterConfig())
@@ -271,6 +273,7 @@ class ConfigWriter:
             "primary_slot_name": slot,
             **self.tls.parameters,
             **({"hot_standby_feedback": "on"} if self.needs_feedback or self.is_dumping else {}),
+            **({} if self.recycles_wal else {"wal_recycle": "off"}),
         }
         delays = dict.fromkeys(_STANDBY_DELAY_SETTINGS, "0") if runtime.cancel_conflicts else {}
         restricted = {"wal_level": "replica", "synchronous_commit": "on"}

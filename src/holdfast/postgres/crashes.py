@@ -123,7 +123,7 @@ def _sample_memory(
         if is_due and earned_s > 0:
             started_s = time.thread_time()
             titles = read_child_titles(postmaster_pid, known=titles)
-            history.record(sizes_bytes := _read_private_bytes(titles), 1000 * now_s)
+            history.record(sizes_bytes := read_private_bytes(titles), 1000 * now_s)
             on_scan(sizes_bytes)
             scanned_s, scanned_kib, credit_s = now_s, used_kib, earned_s - (time.thread_time() - started_s)
             if (counted := _count_oom_kills()) != oom_kills:
@@ -134,7 +134,7 @@ def _sample_memory(
     return history.find_responsible(1000 * now_s, out_of_memory=is_memory_low)
 
 
-def _read_private_bytes(titles: Mapping[int, str]) -> dict[int, int]:
+def read_private_bytes(titles: Mapping[int, str]) -> dict[int, int]:
     """Return private resident bytes by backend, including its parallel workers."""
     sizes_bytes: Counter[int] = Counter()
     for pid, title in titles.items():

@@ -118,6 +118,14 @@ def build_connection_limit_error(text: str, hold_timeout_ms: int) -> m.ErrorRepo
     return _build_retryable_error("53300", text, advice)
 
 
+def build_writes_rejected_error(reason: str) -> m.ErrorReport:
+    hint = (
+        "The statement was not executed. Reads, DELETE, TRUNCATE, DROP and VACUUM still work, and writes resume when "
+        "space is free. `holdfast diagnose` names the cause."
+    )
+    return m.error("53100", f"statements that add data are rejected: {reason}", hint=hint)
+
+
 def build_database_paused_error(database: str, hold_timeout_ms: int) -> m.ErrorReport:
     text = f'database "{database}" is paused, and the statement waited for {hold_timeout_ms} ms'
     advice = 'Run RESUME in the admin console (database "pgbouncer") to end the pause.'

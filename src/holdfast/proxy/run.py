@@ -27,6 +27,7 @@ from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
+from holdfast.model.first_response import IncidentKind
 from holdfast.model.latency import LATENCY_BOUNDS_S
 from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.model.topology import ProxyRecord
@@ -139,7 +140,7 @@ class Proxy:
         self.clients: set[ProxyClient] = set()
         self._sessions: dict[int, Session] = {}
         self._replay_policy: tuple[str, ...] = ()
-        self.login_throttle = LoginThrottle()
+        self.login_throttle = LoginThrottle(record_event=self._record_event)
         self._parameter_cache: dict[Hashable, dict[str, str]] = {}
         self._cancel_tasks: set[asyncio.Task[None]] = set()
         self.process_ids: Iterator[int] = itertools.count(1)
@@ -385,6 +386,7 @@ class Proxy:
             endpoint.throttle.apply_policy(self.routing.policy)
             endpoint.stale_cache.apply_policy(self.routing.policy)
         self.quarantine.apply_policy(self.routing.policy)
+        self.login_throttle.is_enabled = self.routing.policy.responds_to(IncidentKind.MEMORY_AND_CONNECTIONS)
         self.endpoints[EndpointKind.WRITE].commit_tracker.apply_policy()
         if self._replay_policy != self.routing.policy.transaction_replay:
             self._replay_policy = self.routing.policy.transaction_replay
@@ -618,6 +620,7 @@ class Proxy:
             "findings": [str(finding) for finding in findings],
             "clients": len(self.clients),
             "unauthenticated": {"connections": len(self.pending_logins), "evicted": self.pending_logins.evicted},
+            "login_storm_waiters": self.login_throttle.storm_waiters,
             "held": {kind.value: endpoint.held_count for kind, endpoint in self.endpoints.items()},
             "servers": dict(servers),
             "databases": self.databases.status(),

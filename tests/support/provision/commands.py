@@ -9,6 +9,7 @@ from __future__ import annotations
 ROUTINE = (
     ("status", "health +ok"),
     ("doctor", "etcd: \\d+ passed"),
+    ("diagnose || test $? = 1", "no problem was found\\n|runbook: "),
     ("check failover", "pg-prod-0"),
     ("slots", "has no logical slots"),
     ("check consistency", "pg-prod-0"),

@@ -76,13 +76,17 @@ def list_executed(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> It
             yield first if kind == m.QUERY else parsed.get(second, texts.get(second, b""))
 
 
-def list_upcoming(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> list[bytes]:
-    """Return the texts of `list_executed`, and those that will follow before the client waits for ReadyForQuery."""
+def list_upcoming(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, one_batch: bool = False) -> list[bytes]:
+    """Return the texts of `list_executed`, and those that will follow before the client waits for ReadyForQuery.
+
+    Unless ``one_batch`` is set, they include the batch after a lone BEGIN.
+    """
     executed, messages = list(list_executed(buffer, start, texts)), list(_split_batch(buffer, start))
     if messages and messages[-1][0] not in _ENDS_BATCH:
         return executed + [body.split(b"\0", 1)[-1].partition(b"\0")[0] for kind, body in messages if kind == m.PARSE]
     end = start + sum(HEADER_BYTES + len(body) for _, body in messages)
-    return executed + list(list_executed(buffer, end, texts)) if executed and is_lone_begin(executed[-1]) else executed
+    continues = executed and not one_batch and is_lone_begin(executed[-1])
+    return executed + list(list_executed(buffer, end, texts)) if continues else executed
 
 
 def is_lone_begin(sql: bytes) -> bool:

@@ -18,6 +18,7 @@ from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.proxy.errors import build_writes_rejected_error
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerHandler, ServerUnavailableError
 from holdfast.proxy.protocol.commit_tracking import Writes
 from holdfast.proxy.protocol.fast_batch import iter_messages
@@ -35,6 +36,7 @@ from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.sql.readonly import is_read_only
 from holdfast.sql.session_effects import PinReason
+from holdfast.sql.space_usage import adds_data
 
 _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ERROR, m.READY_FOR_QUERY))
 _WITHHELD_BYTES_MAX: Final = 32 << 20
@@ -42,6 +44,8 @@ _WITHHELD_BYTES_MAX: Final = 32 << 20
 _BEGIN_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"BEGIN\0")
 _BATCH_ENDS: Final = frozenset((m.QUERY, m.SYNC))
 _QUERY_CANCELED: Final = "57014"
+_MIN_WRITE_S, _MAX_WRITE_DELAY_S = 0.001, 5.0
+_UNDELAYED_CLASS: Final = "critical"
 _DEADLOCK_ERROR: Final = m.error(
     "40P01",
     "canceling statement because its executions keep deadlocking",
@@ -53,7 +57,10 @@ _DEADLOCK_ERROR: Final = m.error(
 class SessionThrottling:
     """A session's interface to `Throttle`. It is created when the session first meets a throttled query."""
 
-    __slots__ = ("_interruption", "_is_query_running", "_resume", "_session", "_waiter", "preamble", "throttle_permit")
+    __slots__ = (
+        *("_interruption", "_is_delayed", "_is_query_running", "_is_writing", "_resume", "_session", "_waiter"),
+        *("_write_s", "preamble", "throttle_permit"),
+    )
 
     def __init__(self, session: FastPath, resume: Callable[[], object]) -> None:
         """``resume`` makes the session process its buffered input."""
@@ -64,6 +71,9 @@ class SessionThrottling:
         self._waiter: asyncio.Future[m.ErrorReport | None] | None = None
         self._is_query_running = False  # the batch has the query itself, not just a statement that leads to it
         self._interruption: _Interruption | None = None
+        self._is_writing = self._is_delayed = False
+        self._write_s = 0.0
+        """Duration of the session's writes since its last delay."""
 
     def must_wait(self, kind: int, buffer: bytes, start: int) -> bool:
         """Return whether the session must call `wait` before it forwards the message at ``start``."""
@@ -74,6 +84,8 @@ class SessionThrottling:
             return False
         if queue.status == m.IN_FAILED_TRANSACTION or not (session.server is None or session.server.target.is_primary):
             return False
+        if self._restricts_write(buffer, start):
+            return self._step_aside()
         texts = list_upcoming(buffer, start, session.requests.texts)
         if (held := throttle_permit.limit) is not None:
             self._is_query_running = any(throttle.is_query_of(held, sql) for sql in texts)
@@ -82,7 +94,7 @@ class SessionThrottling:
         limit, sql = next((pair for pair in limits if pair[0] is not None), (None, b""))
         if limit is None:
             return False
-        preamble, throttle_permit.has_locks = self._find_preamble(), self._may_block_others()
+        throttle_permit.has_locks = self._may_block_others()
         if limit.rule is ThrottleRule.DEADLOCKS and throttle_permit.has_locks:
             return False
         self._is_query_running = throttle.is_query_of(limit, sql)
@@ -93,9 +105,39 @@ class SessionThrottling:
         self._waiter = asyncio.get_running_loop().create_future()
         if result is not False:
             self._waiter.set_result(result)
-        if preamble is not None:
-            session.endpoint.admission.defer(permit)
-            session.release_pooled_server()
+        return self._step_aside()
+
+    def _step_aside(self) -> bool:
+        """Release the permit and the pooled connection for the time of the wait, if possible. Return True."""
+        if self._find_preamble() is not None:
+            self._session.endpoint.admission.defer(self._session.permit)
+            self._session.release_pooled_server()
+        return True
+
+    def _restricts_write(self, buffer: bytes, start: int) -> bool:
+        """Prepare the rejection or the delay of a batch that adds data, if the primary's agent asks for it.
+
+        A transaction is delayed once, before it has locks, and in proportion to the session's earlier writes. Short
+        transactions therefore wait far less than a bulk load.
+        """
+        session, restriction = self._session, self._session.endpoint.throttle.write_restriction
+        if restriction is None:
+            self._write_s = 0.0
+            return False
+        if not any(map(adds_data, list_upcoming(buffer, start, session.requests.texts, one_batch=True))):
+            return False
+        loop = asyncio.get_running_loop()
+        if restriction.slowdown is None:
+            self._waiter = loop.create_future()
+            self._waiter.set_result(build_writes_rejected_error(restriction.reason))
+            return True
+        if self._is_delayed or session.permit.traffic_class == _UNDELAYED_CLASS or self._may_block_others():
+            self._is_writing = True
+            return False
+        delay_s = min(_MAX_WRITE_DELAY_S, restriction.slowdown * max(_MIN_WRITE_S, self._write_s))
+        self._is_delayed, self._write_s = True, 0.0
+        self._waiter = waiter = loop.create_future()
+        loop.call_later(delay_s, lambda: waiter.done() or waiter.set_result(None))
         return True
 
     def _may_block_others(self) -> bool:
@@ -189,6 +231,9 @@ class SessionThrottling:
     def on_batch_end(self, *, is_idle: bool) -> None:
         """Release the permit after the throttled query, or at the end of a transaction that never reached it."""
         session, limit = self._session, self.throttle_permit.limit
+        if self._is_writing:
+            self._write_s += time.monotonic() - session.sent_s
+        self._is_writing, self._is_delayed = False, self._is_delayed and not is_idle
         if limit is not None and (self._is_query_running or is_idle):
             if self._is_query_running:
                 duration_ms = (time.monotonic() - session.sent_s) * 1000

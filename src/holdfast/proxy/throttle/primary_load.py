@@ -10,7 +10,6 @@ import aiohttp
 import structlog
 
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
-from holdfast.config.policy import ThrottlingMode
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.errors import HoldfastError, IncompatibleVersionError
 from holdfast.model.server_activity import ACTIVITY_PATH, ServerActivity
@@ -55,8 +54,12 @@ async def poll_activity(throttle: Throttle, admission: Admission, routing: Routi
     async with create_session(routing.agent_tls, aiohttp.ClientTimeout()) as session:
         while True:
             is_active = throttle.is_counting or limiter.in_flight or limiter.completed != completed
-            completed, is_enabled = limiter.completed, throttle.mode is not ThrottlingMode.OFF
-            throttle.update(await _fetch_activity(session, throttle, routing) if is_active and is_enabled else None)
+            completed, epoch, activity = limiter.completed, admission.epoch, None
+            if is_active or throttle.write_restriction is not None:
+                activity = await _fetch_activity(session, throttle, routing)
+            if activity is not None:
+                throttle.restrict_writes(activity.write_restriction, epoch)
+            throttle.update(activity)
             pause_ms = (
                 timeouts.saturated_activity_interval_ms
                 if throttle.needs_frequent_samples

@@ -133,7 +133,7 @@ class Quarantine(OptionalFeature):
 
     @property
     def _is_enabled_by_policy(self) -> bool:
-        return self._policy.quarantine is not QuarantineMode.OFF
+        return self._policy.quarantines_queries
 
     def _sync_entries(self) -> None:
         """Match the entries to the records and the policy, and wake the waiters of released queries."""

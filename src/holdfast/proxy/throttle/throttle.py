@@ -23,6 +23,7 @@ from holdfast.admission.rejection import RETRY_MAX_MS, compute_retry_ms
 from holdfast.admission.service_level import MIN_BUDGET_SHARE, QUIET_SHARE, TARGET_RATIO, ServiceMonitor, adjust_budget
 from holdfast.config.policy import Policy, ThrottlingMode
 from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.first_response import IncidentKind, WriteRestriction
 from holdfast.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.pgwire import messages as m
 from holdfast.proxy.pool.server_connection import ServerConnection
@@ -124,6 +125,8 @@ class Throttle(StatementCounter):
         """By throttled class, the last time at which it had too much work."""
         self._deadlocks: dict[QueryKey, tuple[int, int]] = {}
         self._activity = ServerActivity(1, {})
+        self._restriction: WriteRestriction | None = None
+        self._restriction_epoch, self._restriction_ms = 0, -math.inf
         self._budget = self._class_limit = 1.0
         self._sampled_counts = self._earlier_counts = self._later_counts = self.executions[:]
         self._sampled_ms = self._controlled_ms = self._rotated_ms = _now_ms()
@@ -133,6 +136,8 @@ class Throttle(StatementCounter):
 
     def apply_policy(self, policy: Policy) -> None:
         mode = policy.throttling if policy.admission else ThrottlingMode.OFF
+        if mode is ThrottlingMode.ON and not policy.responds_to(IncidentKind.HIGH_LATENCY):
+            mode = ThrottlingMode.OBSERVE
         if mode is not self.mode:
             self._release_all()
             self._monitors.clear()
@@ -149,10 +154,21 @@ class Throttle(StatementCounter):
         usages = self._estimator.usages.values() if self.is_counting else ()
         return self.has_limits or any(usage.running > 1 and usage.cost_ms >= EXPENSIVE_MS / 2 for usage in usages)
 
+    @property
+    def write_restriction(self) -> WriteRestriction | None:
+        """The restriction that the current primary's agent asks for. It lapses if the agent stops responding."""
+        is_recent = _now_ms() - self._restriction_ms <= _TIMEOUTS.activity_timeout_ms
+        return self._restriction if is_recent and self._restriction_epoch == self._admission.epoch else None
+
+    def restrict_writes(self, restriction: WriteRestriction | None, epoch: int) -> None:
+        self._restriction, self._restriction_epoch, self._restriction_ms = restriction, epoch, _now_ms()
+
     # The sessions' interface
 
     def find_limit(self, permit: Permit, sql: bytes) -> QueryLimit | None:
         """Return the limit that applies to a statement, if any."""
+        if self.mode is not ThrottlingMode.ON:
+            return None
         key = QueryKey(permit.traffic_class, self.hash_statement(sql, 0))
         query = self._by_key.get(key)
         if query is None and permit.is_suspect:
@@ -255,6 +271,7 @@ class Throttle(StatementCounter):
         """Apply a sample of the primary's activity, or the failure to get one."""
         now_ms = _now_ms()
         if self.mode is ThrottlingMode.OFF:
+            self._update_tables()
             return
         if activity is not None:
             self._apply_sample(activity, now_ms)
@@ -513,8 +530,9 @@ class Throttle(StatementCounter):
 
     def _update_tables(self) -> None:
         self.is_counting = self.has_limits or _now_ms() - self._overloaded_ms < _COUNTING_MS
-        self.is_enforcing = bool(self._queries) and self.mode is ThrottlingMode.ON
-        self.throttled = bytearray(HASH_BUCKETS)
+        restricts_writes = self.write_restriction is not None
+        self.is_enforcing = restricts_writes or (bool(self._queries) and self.mode is ThrottlingMode.ON)
+        self.throttled = bytearray((restricts_writes,)) * HASH_BUCKETS  # only the general path recognizes writes
         for key in self._by_key:
             self.throttled[key.statement_hash % HASH_BUCKETS] = 1
 

@@ -53,6 +53,7 @@ class PrewarmService:
         self._leader_epoch = 0
         self._reported_reasons: set[str] = set()
         """Missing-extension messages already recorded in the event log."""
+        self.is_paused: Callable[[], bool] = lambda: False
         self.hot_blocks = ""
         self.report: CacheReport | None = None
 
@@ -68,7 +69,8 @@ class PrewarmService:
                     self._reported_reasons.clear()
                     continue
                 try:
-                    await self._run_iteration()
+                    if not self.is_paused():
+                        await self._run_iteration()
                 except ExtensionMissingError as missing:
                     self._publish_report(CacheReport(), [missing])
                 except (PostgresError, OSError, TimeoutError) as error:
@@ -135,7 +137,7 @@ class PrewarmService:
         missing_extensions: dict[str, ExtensionMissingError] = {}
         for batch in uncached.batches:
             rate, started_ms = self._rate_mib_per_s(), monotonic_ms()
-            if not rate or not should_continue() or started_ms >= end_ms:
+            if not rate or self.is_paused() or not should_continue() or started_ms >= end_ms:
                 break
             if batch.database in missing_extensions:
                 continue

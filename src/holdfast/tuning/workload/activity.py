@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -13,6 +14,7 @@ from aiohttp import web
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.config.timeouts import THROTTLE_REPORT_TTL_S
 from holdfast.model.errors import ConfigurationError, HoldfastError, StoredStateError
+from holdfast.model.first_response import WriteRestriction
 from holdfast.model.server_activity import ACTIVITY_PATH, ServerActivity, ThrottleReport
 from holdfast.postgres.instance import Instance
 from holdfast.system.procfs import read_kernel_file, read_process_state
@@ -53,7 +55,9 @@ def count_cpus(pid: int) -> float:
     return cpus
 
 
-def build_routes(instance: Instance | None) -> list[ServiceRoute]:
+def build_routes(
+    instance: Instance | None, get_restriction: Callable[[], WriteRestriction | None]
+) -> list[ServiceRoute]:
     """Return the routes for a node's server, or for a witness if ``instance`` is None."""
     reports: dict[str, tuple[float, ThrottleReport]] = {}
 
@@ -74,7 +78,7 @@ def build_routes(instance: Instance | None) -> list[ServiceRoute]:
             return build_error_response(error)
         except OSError as error:
             return build_error_response(HoldfastError(f"could not inspect the postmaster: {error.strerror}"))
-        activity = ServerActivity(cpus, loads, tuple(report for _, report in reports.values()))
+        activity = ServerActivity(cpus, loads, tuple(report for _, report in reports.values()), get_restriction())
         return web.json_response(body=activity.to_json())
 
     return [ServiceRoute(method, ACTIVITY_PATH, handle) for method in ("GET", "POST")]
