@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from holdfast.drill.backup.context import BackupDrill, BackupDrillResult, RepositoryKind
     from holdfast.drill.cdc.scenario import CdcDrill, CdcResult
     from holdfast.drill.replay.scenario import ReplayDrill, ReplayResult
+    from holdfast.drill.response.context import ResponseDrill, ResponseResult
     from holdfast.drill.results.archive import ArchiveEntry
     from holdfast.drill.scenario import Drill
 
@@ -48,14 +49,23 @@ def _load_catalogue() -> dict[str, Drill]:
     return CATALOGUE
 
 
-def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill | ReplayDrill]:
+def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill | ReplayDrill | ResponseDrill]:
     """Return the drills that build their own servers."""
     from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
     from holdfast.drill.cdc.scenario import CDC_FAILOVER
     from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
+    from holdfast.drill.response.disk_filling import DISK_FILLING
+    from holdfast.drill.response.lag_rising import LAG_RISING
 
-    return {**ADOPTION_DRILLS, **BACKUP_DRILLS, CDC_FAILOVER.name: CDC_FAILOVER, REPLAY_DRILL: TRANSACTION_REPLAY}
+    return {
+        **ADOPTION_DRILLS,
+        **BACKUP_DRILLS,
+        CDC_FAILOVER.name: CDC_FAILOVER,
+        REPLAY_DRILL: TRANSACTION_REPLAY,
+        DISK_FILLING.name: DISK_FILLING,
+        LAG_RISING.name: LAG_RISING,
+    }
 
 
 def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
@@ -179,17 +189,23 @@ def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryK
     from holdfast.drill.adoption.scenario import run_adoption_drill
     from holdfast.drill.backup.context import BackupDrill, run_backup_drill
     from holdfast.drill.cdc.scenario import CdcDrill, run_cdc_drill
+    from holdfast.drill.hosts.namespaces import enter_namespace
     from holdfast.drill.replay.scenario import DEFAULT_CRASHES, ReplayDrill, run_replay_drill
+    from holdfast.drill.response.context import ResponseDrill
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
     scenario = _load_scenarios()[name]
-    result: AdoptionResult | BackupDrillResult | CdcResult | ReplayResult
+    result: AdoptionResult | BackupDrillResult | CdcResult | ReplayResult | ResponseResult
     if isinstance(scenario, BackupDrill):
         result = run_async(run_backup_drill(scenario, repository, drill_args.seed, steps, drill_args.report_dir))
     elif isinstance(scenario, CdcDrill):
         result = run_async(run_cdc_drill(steps))
+    elif isinstance(scenario, ResponseDrill):
+        if scenario.needs_hosts:
+            enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
+        result = run_async(scenario.run(steps))
     elif isinstance(scenario, ReplayDrill):
         result = run_async(run_replay_drill(steps, crashes or DEFAULT_CRASHES))
     else:
