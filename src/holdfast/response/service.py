@@ -181,7 +181,7 @@ class FirstResponder:
     async def _examine_server(self) -> None:
         """During a shortage, keep its cause up to date, and stop the statements that would make the server fail."""
         while True:
-            await asyncio.sleep(2 * self._choose_interval_s())
+            await asyncio.sleep(self._choose_interval_s())
             is_short = any(volume.needs_attention for volume in self._volumes.values())
             if not is_short:
                 self._space = None
