@@ -45,6 +45,7 @@ nav:
       - admin/monitoring.md
       - admin/tracing.md
       - admin/first-response.md
+      - admin/console.md
       - admin/http-api.md
       - admin/pooling.md
       - admin/overload.md

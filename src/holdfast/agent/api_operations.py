@@ -71,6 +71,10 @@ OPERATIONS: Final = {
         },
         response=ClusterStatements,
     ),
+    "GET /console/state": Operation("Return the data that the web console shows. Internal to the console."),
+    "GET /console/report": Operation(
+        "Return an incident report as `html`. Internal to the console.", {"incident": "Number of the incident."}
+    ),
     "GET /hot": Operation("Return the list of blocks that standbys prewarm.", media_type="text/plain"),
     "GET /slots": Operation("Return the logical slots. Only the primary's agent answers.", response=SlotsReport),
     "POST /slots/sync": Operation("Exchange the state of the logical slots. Internal to the agents."),

@@ -11,7 +11,12 @@ from typing import Any, Protocol
 from aiohttp import web
 
 from holdfast.agent.api_operations import OPERATIONS
-from holdfast.agent.operator_requests import CURRENT_REQUESTER, NOT_READY_MESSAGE, ClusterControl
+from holdfast.agent.operator_requests import (
+    CONCURRENT_CHANGE_MESSAGE,
+    CURRENT_REQUESTER,
+    NOT_READY_MESSAGE,
+    ClusterControl,
+)
 from holdfast.api.openapi import add_openapi_page
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.config.settings import ApiSettings
@@ -22,7 +27,7 @@ from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnviron
 from holdfast.model.event import Event, HlcTimestamp
 from holdfast.model.node_report import NodeReport
 from holdfast.model.replication_progress import ReplicationProgress
-from holdfast.model.requester import CLOCK_HEADER, ORIGIN_HEADER, USER_HEADER, Requester
+from holdfast.model.requester import CLOCK_HEADER, EPOCH_HEADER, ORIGIN_HEADER, USER_HEADER, Requester
 from holdfast.model.role_lookup import ROLE_PATH
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.monitoring.agent_metrics import NODE_METRICS, NodeMetricsSource
@@ -208,6 +213,9 @@ class AgentApi:
             if not isinstance(body, dict):
                 message = 'the body must be a JSON object, such as {"target": "n2"} or {}'
                 return web.json_response({"ok": False, "message": message}, status=400)
+            epoch = str(self._backend.control.epoch)
+            if request.headers.get(EPOCH_HEADER, epoch) != epoch:
+                return web.json_response({"ok": False, "message": CONCURRENT_CHANGE_MESSAGE}, status=409)
             context_token = CURRENT_REQUESTER.set(_identify_requester(request))
             try:
                 ok, message = await operation(body)

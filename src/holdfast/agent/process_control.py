@@ -51,7 +51,7 @@ class ProcessControl:
         configuration: ConfigService | None = None,
     ) -> None:
         self.voter = voter
-        self._settings = settings
+        self.settings = settings
         self._read_settings = read_settings or (lambda: settings)
         self._configuration = configuration
         self.should_reexecute = False
@@ -81,7 +81,7 @@ class ProcessControl:
         systemd.notify_stopping()
         try:
             if isinstance(self.voter, Agent) and not (is_repeated or self.should_reexecute):
-                async with asyncio.timeout(self._settings.timeouts.shutdown_switchover_timeout_ms / 1000):
+                async with asyncio.timeout(self.settings.timeouts.shutdown_switchover_timeout_ms / 1000):
                     await self.voter.switch_over_for_shutdown()
         except TimeoutError:
             log.warning("shutdown.switchover_timed_out")
@@ -90,7 +90,7 @@ class ProcessControl:
 
     async def _read_changes(self) -> tuple[VoterSettings, list[str]]:
         requested = await asyncio.to_thread(self._read_settings)
-        return merge_reloadable(self._settings, requested, lambda name: name.startswith(_RELOADABLE))
+        return merge_reloadable(self.settings, requested, lambda name: name.startswith(_RELOADABLE))
 
     async def _reload_on_signal(self) -> None:
         async with self._lock:
@@ -107,7 +107,7 @@ class ProcessControl:
             log.error("settings.reload_failed", error=str(error))
             self.voter.findings.replace("reload", describe_failed_reload(error))
             raise
-        self._settings = settings
+        self.settings = settings
         self.voter.reconfigure(settings)
         log.info("settings.reloaded", needs_restart=deferred)
         name = settings.node.name if isinstance(settings, NodeSettings) else settings.witness.name
@@ -150,7 +150,7 @@ class ProcessControl:
                 await self._configuration.reconfigure(settings.postgres, dry_run=True)
             except ConfigurationError as error:
                 return f"the [postgres] section of its configuration file is invalid: {error}"
-        timeouts, command = self._settings.timeouts, [*daemon.get_own_command(), "--check"]
+        timeouts, command = self.settings.timeouts, [*daemon.get_own_command(), "--check"]
         result = await run_command(command, {}, timeouts.config_check_timeout_ms / 1000, timeouts.kill_timeout_ms)
         return None if result.ok else f"the installed version of Holdfast would not start: {result.message}"
 

@@ -72,6 +72,8 @@ from holdfast.tuning.statements import service as statements
 from holdfast.tuning.workload import activity
 from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
 from holdfast.tuning.workload.service import ClassLimitEnforcer
+from holdfast.web.service import ConsoleService
+from holdfast.web.site import build_site
 
 log = structlog.get_logger(__name__)
 
@@ -227,16 +229,11 @@ def build_service_routes(
     responder: response.FirstResponder | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
-    if isinstance(settings, NodeSettings):
-        name, address = settings.node.name, AgentAddress(settings.api.url, settings.postgres.port)
-        itself = ClusterTopology(settings.cluster.name, nodes=(name,), addresses={name: address})
-    else:
-        name, address = settings.witness.name, AgentAddress(settings.api.url)
-        itself = ClusterTopology(settings.cluster.name, witnesses=(name,), addresses={name: address})
-    configured = settings.cluster.to_topology().merge(itself)
+    name = settings.node.name if isinstance(settings, NodeSettings) else settings.witness.name
+    get_topology = _follow_topology(settings, voter)
 
     async def handle_topology(request: web.Request) -> web.Response:
-        return web.json_response(body=voter.control.build_topology(configured).to_json())
+        return web.json_response(body=get_topology().to_json())
 
     def get_environment() -> WorkerEnvironment:
         assert instance is not None
@@ -254,6 +251,7 @@ def build_service_routes(
         doctor.build_route(settings),
         *activity.build_routes(instance, lambda: None if responder is None else responder.get_write_restriction()),
         response.build_route(responder),
+        *ConsoleService(settings, get_topology).routes,
         statements.build_route(statistics),
         *cdc.build_routes(slots),
         *lost.build_routes(None if instance is None else instance.state_dir),
@@ -265,6 +263,18 @@ def build_service_routes(
         *rescue.build_routes(None if backups is None else backups.rescuer),
         backup.build_route(None if backups is None else backups.service),
     ]
+
+
+def _follow_topology(settings: NodeSettings | WitnessSettings, voter: Agent | Witness) -> Callable[[], ClusterTopology]:
+    """Return a function that gives the cluster's processes from the voter's cache."""
+    if isinstance(settings, NodeSettings):
+        name, address = settings.node.name, AgentAddress(settings.api.url, settings.postgres.port)
+        itself = ClusterTopology(settings.cluster.name, nodes=(name,), addresses={name: address})
+    else:
+        name, address = settings.witness.name, AgentAddress(settings.api.url)
+        itself = ClusterTopology(settings.cluster.name, witnesses=(name,), addresses={name: address})
+    configured = settings.cluster.to_topology().merge(itself)
+    return lambda: voter.control.build_topology(configured)
 
 
 def _create_server(settings: NodeSettings) -> tuple[Server, str]:
@@ -345,6 +355,7 @@ async def _run_until_stopped(
     voter = process.voter
     # asyncio keeps a buffer of this size, by default 256 kB, for each TLS connection and allocates one for each read.
     asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
+    api.server.site = build_site(_follow_topology(process.settings, voter), process.settings.api.scheme)
     await api.start()
     process.install_signal_handlers()
     systemd.notify_ready()

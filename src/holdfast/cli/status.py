@@ -109,6 +109,7 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
         *_render_voters(snapshot),
         *(f"write       {proxy.write_address}    read  {proxy.read_address}" for proxy in snapshot.proxies),
         *_format_section("metrics", [f"{url}  {name}" for name, url in snapshot.metrics.items()]),
+        *_format_section("console", list(snapshot.consoles)),
     )
 
 

@@ -46,6 +46,11 @@ def up(directory: Path, nodes: int | None, witness: bool, tls: bool, port: int |
     click.echo("" if started else "The cluster is already running.\n")
     click.echo(f"write  {description['write_dsn_hint']}\nread   {description['read_dsn_hint']}")
     click.echo(f"\nThe password of role app is in {description['app_password_file']}.")
+    certificate = " The browser needs a client certificate: see docs/admin/console.md."
+    click.echo(
+        f"The web console is at {description['console_url']}\nSign in with the token in "
+        f"{description['api_token_file']}.{certificate if description['console_url'].startswith('https') else ''}"
+    )
     hint = f"Inspect with `holdfast status --dir {directory}`, stop with `holdfast down --dir {directory}`."
     click.echo(expand_commands(hint))
 
@@ -63,6 +68,8 @@ def describe_cluster(cluster: LocalCluster) -> dict[str, Any]:
         "write_dsn_hint": f"postgresql://app@127.0.0.1:{ports.write}/app{cluster.dsn_query}",
         "read_dsn_hint": f"postgresql://app@127.0.0.1:{ports.read}/app{cluster.dsn_query}",
         "app_password_file": str(cluster.layout.secret_file("app")),
+        "console_url": cluster.topology.list_console_urls()[0],
+        "api_token_file": str(cluster.settings.api.token_file),
     }
 
 

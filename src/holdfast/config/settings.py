@@ -204,9 +204,13 @@ class ApiSettings(SecuredSection):
     """File with the token with which proxies read the SCRAM secrets of roles. Do not give it to applications."""
 
     @property
+    def scheme(self) -> str:
+        return "http" if self.tls is None else "https"
+
+    @property
     def url(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{'http' if self.tls is None else 'https'}://{host}:{self.port}"
+        return f"{self.scheme}://{host}:{self.port}"
 
 
 class NodeIdentity(Section):

@@ -28,6 +28,13 @@ WORKER_KEEPALIVE_S = 5.0
 """Interval at which an agent signals a command whose worker has no output."""
 WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
+CONSOLE_INTERVALS_S = {"status": 1, "traffic": 1, "readiness": 3, "diagnosis": 10, "queries": 10, "incidents": 10}
+"""Interval at which each section of the web console is collected while it has a viewer."""
+CONSOLE_WAIT_S = 0.3
+"""Time for which a poll of the console waits for new results before it returns the earlier ones."""
+CONSOLE_SECTION_TIMEOUT_S = 30.0
+CONSOLE_IDLE_S = 90.0
+"""Time without a result after which the console's collector is ended. A background tab polls once a minute."""
 JOB_LEASE_S = 15
 """Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
 BACKUP_LISTING_TIMEOUT_MS = 120_000

@@ -10,6 +10,9 @@ USER_HEADER: Final = "X-Holdfast-User"
 ORIGIN_HEADER: Final = "X-Holdfast-From"
 """Origin of the operator's SSH session."""
 
+EPOCH_HEADER: Final = "X-Holdfast-Epoch"
+"""The epoch for which the operator has confirmed a request. In any other epoch, the request is refused."""
+
 CLOCK_HEADER: Final = "X-Holdfast-Clock"
 """The agent's hybrid logical clock, in responses."""
 

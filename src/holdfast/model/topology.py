@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
+from typing import Final
 
 from holdfast.model.cluster_state import ClusterState, NodeRecord
 from holdfast.model.json_record import JsonRecord
+
+CONSOLE_PATH: Final = "/console"
+"""Path of the web console on the API port of every agent and witness."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +83,10 @@ class ClusterTopology(JsonRecord):
         return replace(
             cls(cluster).merge(published), nodes=state.data_nodes, witnesses=state.witnesses, is_complete=True
         )
+
+    def list_console_urls(self) -> tuple[str, ...]:
+        members = (*self.nodes, *self.witnesses)
+        return tuple(self.addresses[name].api_url + CONSOLE_PATH for name in members if name in self.addresses)
 
     def merge(self, newer: ClusterTopology) -> ClusterTopology:
         """Return the processes of both, with the addresses of ``newer`` where they differ."""

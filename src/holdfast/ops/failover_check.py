@@ -15,15 +15,17 @@ async def read_forecast(cluster: ClusterClient, drill_estimate: DurationEstimate
 
     Raises `DcsUnavailableError`, or `HoldfastError` if there is no cluster state.
     """
+    events, _ = await read_events(cluster)
+    return await forecast_failover(cluster, drill_estimate or estimate_rto(find_last_failover(events)))
+
+
+async def forecast_failover(cluster: ClusterClient, rto: DurationEstimate | None = None) -> ClusterForecast:
+    """Predict a failover like `read_forecast`, but without reading the event log."""
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None:
         raise HoldfastError("the DCS has no cluster state: see `holdfast status`")
-    events, _ = await read_events(cluster)
-    history = find_last_failover(events)
     reports = await cluster.fetch_voter_reports()
-    return build_forecast(
-        ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), drill_estimate or estimate_rto(history))
-    )
+    return build_forecast(ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), rto))
 
 
 def estimate_rto(history: FailoverHistory | None) -> DurationEstimate | None:

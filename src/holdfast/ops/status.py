@@ -125,6 +125,8 @@ class ClusterStatus:
     """The policy settings that differ from their defaults."""
     metrics: dict[str, str] = field(default_factory=dict)
     """Metrics URLs by process name."""
+    consoles: tuple[str, ...] = ()
+    """URLs of the web console."""
     findings: dict[str, tuple[HealthFinding, ...]] = field(default_factory=dict)
     """Findings about proxies, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
     zones: tuple[ZoneLossForecast, ...] = ()
@@ -211,6 +213,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         if cluster_state and reachable
         else None,
         metrics=_build_metrics_urls(topology) if running else {},
+        consoles=topology.list_console_urls() if running else (),
     )
 
 

@@ -16,7 +16,7 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -32,6 +32,7 @@ from holdfast.config.timeouts import (
     HTTP_KEEPALIVE_S,
 )
 from holdfast.model.api_version import API_PREFIX, VERSION_HEADERS, list_served_paths
+from holdfast.model.requester import EPOCH_HEADER, USER_HEADER
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import OUT_OF_RESOURCES, PendingConnections, read_file_limit
 from holdfast.system.tls_socket import TlsSocket
@@ -50,6 +51,7 @@ MAX_RENDER_FRACTION: Final = 0.1
 _HEAD_END = re.compile(rb"\n\r?\n")
 _REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) (?:http://[^/ ]++)?(/[^ ?]*+)[^ ]*+ HTTP/1\.[01]\r?\n")
 _AUTHORIZATION = re.compile(rb"\nauthorization:([^\n]*)", re.IGNORECASE)
+_ORIGIN = re.compile(rb"\norigin:([^\n]*)", re.IGNORECASE)
 
 CLIENT_NAME: Final[ContextVar[str | None]] = ContextVar("client_name", default=None)
 """In the handler of a route, the common name of the client's verified certificate; None without TLS."""
@@ -68,6 +70,14 @@ class HttpRoute:
     handler: Handler
     tokens: Iterable[str]
     """Iterated for each request, so that the tokens can change."""
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """Public ``pages`` for browsers, by their full path, and the origins whose scripts may use the API (CORS)."""
+
+    pages: Mapping[str, PublicHandler]
+    list_origins: Callable[[], Collection[str]]
 
 
 def anonymous_capacity() -> int:
@@ -106,6 +116,8 @@ class HttpServer:
     ) -> None:
         self.pages = pages
         self.routes = routes
+        self.site: Site | None = None
+        """Must be set before `start`."""
         self.pending = PendingConnections("http", anonymous_capacity)
         self._served_pages: Mapping[str, PublicHandler] = {}
         self._headers: Callable[[], Mapping[str, str]] = lambda: {**VERSION_HEADERS, **headers()}
@@ -126,6 +138,10 @@ class HttpServer:
         app = web.Application()
         app.on_response_prepare.append(self._add_headers)
         self._served_pages = {served: page for path, page in self.pages.items() for served in list_served_paths(path)}
+        if self.site is not None:
+            self._served_pages = {**self.site.pages, **self._served_pages}
+            paths = {API_PREFIX + route.path for route in self.routes}
+            app.add_routes(web.options(path, partial(_serve_page, _answer_preflight)) for path in paths)
         app.add_routes(web.get(path, partial(_serve_page, page)) for path, page in self._served_pages.items())
         app.add_routes(web.route(r.method, API_PREFIX + r.path, partial(self._serve_route, r)) for r in self.routes)
         app.router.add_route("*", f"/{{path:(?!{API_PREFIX[1:]}/).*}}", partial(_serve_page, _not_found))
@@ -151,7 +167,14 @@ class HttpServer:
             self._runner = None
 
     async def _add_headers(self, request: web.Request, response: web.StreamResponse) -> None:
-        response.headers.update(self._headers())
+        response.headers.update(self._build_headers(request.headers.get("Origin")))
+
+    def _build_headers(self, origin: str | None) -> Mapping[str, str]:
+        if origin is None or self.site is None or origin not in self.site.list_origins():
+            return self._headers()
+        # A browser presents its client certificate to another origin only if credentials are allowed.
+        allowed = {"Access-Control-Allow-Origin": origin, "Access-Control-Allow-Credentials": "true", "Vary": "Origin"}
+        return {**self._headers(), **allowed}
 
     def _watch(self, listening: socket.socket) -> None:
         if listening in self._sockets:
@@ -200,7 +223,9 @@ class HttpServer:
         response = self._route(head, needs_certificate)
         body = response.body or b""
         assert isinstance(body, bytes)
-        headers = {**response.headers, **self._headers(), "Content-Length": len(body), "Connection": "close"}
+        origin = _ORIGIN.search(head)
+        added = self._build_headers(origin[1].strip().decode("latin-1") if origin else None)
+        headers = {**response.headers, **added, "Content-Length": len(body), "Connection": "close"}
         lines = [f"HTTP/1.1 {response.status} {response.reason}", *(f"{k}: {v}" for k, v in headers.items()), "", ""]
         return "\r\n".join(lines).encode() + (b"" if head.startswith(b"HEAD ") else body)
 
@@ -214,7 +239,7 @@ class HttpServer:
         if method in ("GET", "HEAD") and path in self._served_pages:
             return self._served_pages[path]()
         if any(API_PREFIX + route.path == path for route in self.routes):
-            return _unauthorized(needs_certificate)
+            return _answer_preflight() if method == "OPTIONS" and self.site else _unauthorized(needs_certificate)
         return web.Response(status=405, headers={"Allow": "GET, HEAD"}) if path in self._served_pages else _not_found()
 
     async def _serve_route(self, route: HttpRoute, request: web.Request) -> web.StreamResponse:
@@ -308,6 +333,12 @@ class _AnonymousConnection:
 
 async def _serve_page(page: PublicHandler, request: web.Request) -> web.StreamResponse:
     return page()
+
+
+def _answer_preflight() -> web.Response:
+    """Answer a CORS preflight request, which has no token. The browser proceeds only if the origin is allowed too."""
+    allowed = f"Authorization, Content-Type, {USER_HEADER}, {EPOCH_HEADER}"
+    return web.Response(headers={"Access-Control-Allow-Headers": allowed, "Access-Control-Max-Age": "60"})
 
 
 def _not_found() -> web.Response:

@@ -1,0 +1,1 @@
+"""The web console: static pages, and the data that they poll."""

@@ -1,0 +1,130 @@
+// Sign-in, polling, and the rendering of each card, which fails independently of the others.
+
+import { Actions } from "./actions.js";
+import { History } from "./charts.js";
+import { Client } from "./client.js";
+import { badge, byId, duration, el, patch, prose } from "./dom.js";
+import * as views from "./views.js";
+
+const POLL_INTERVAL_MS = 1000;
+const RETRY_DELAY_MS = 300;
+
+const history = new History();
+/** By element ID: the title, a subtitle, the section that has the data, and the view. */
+const CARDS = {
+  findings: ["Diagnosis and findings", "", "status", views.renderFindings],
+  topology: ["Topology", "", "status", views.renderTopology],
+  readiness: ["Failover readiness", "if the primary failed now", "readiness", views.renderReadiness],
+  throughput: ["Throughput", "transactions per second", "traffic", () => history.throughput.renderLegend()],
+  latency: ["Latency", "per transaction, at the proxies", "traffic", () => history.latency.renderLegend()],
+  lag: ["Replication lag", "WAL behind the primary", "status", () => history.lag.renderLegend()],
+  slo: ["Objectives", "error budget", "slo", views.renderSlo],
+  backups: ["Backups", "", "status", views.renderBackups],
+  throttled: ["Throttled queries and limits", "", "status", views.renderThrottled],
+  queries: ["Top queries", "by total time", "queries", views.renderQueries],
+  incidents: ["Incidents", "", "incidents", views.renderIncidents],
+};
+
+function renderCard(client, id) {
+  const [title, subtitle, name, view] = CARDS[id];
+  const { data, error, at } = client.sections[name] ?? {};
+  const isStale = Boolean(data) && !client.isCurrent(name);
+  let body = !error && el("p.soft", "Loading…");
+  try {
+    if (data) body = view(data, client);
+  } catch (failure) {
+    reportError(failure);
+    body = el("p.bad", "This section cannot be shown. Reload the page if Holdfast has been upgraded.");
+  }
+  byId(id).classList.toggle("stale", isStale);
+  const note = isStale ? badge("warn", `Stale: ${duration(Math.round((Date.now() - at) / 1000) * 1000)} old`) : el("span.soft", subtitle);
+  patch(byId(id).querySelector(":scope:has(.plot) > div") ?? byId(id),
+    el("div.title", el("h2", title), note), el("div", error && el("p.warn", "Could not refresh: ", error)), el("div", body));
+}
+
+function render(client, actions) {
+  Object.keys(CARDS).forEach((id) => renderCard(client, id));
+  const health = views.assess(client);
+  byId("hero").className = health[0];
+  patch(byId("headline"), views.renderHeadline(health));
+  document.title = [health[1], client.cluster, "Holdfast"].filter(Boolean).join(" · ");
+  const isAlias = client.cluster && !client.canFailOver;
+  patch(byId("session"), el("b", client.cluster),
+    el("span.source", client.isConnected ? badge("good", `via ${client.agent}`) : badge("warn", `trying ${client.agent}`)),
+    el("span.soft", client.isOperator ? "Operator" : "Read-only"), el("button", { "data-sign-out": "" }, "Sign out"),
+    isAlias && el("p.warn", `This address depends on one agent. To fail over between agents, open ${Object.values(client.members)[0]}/console.`));
+  actions.render();
+}
+
+function signOut(reason = "") {
+  sessionStorage.clear();
+  sessionStorage.setItem("reason", reason);
+  // The agent that served the page may be gone, so the page is cleared before it is reloaded.
+  document.body.replaceChildren(el("main", el("p", "Signed out.")));
+  location.reload();
+}
+
+/** Show a report in a new tab. The current agent serves the viewer, because the page's own agent may be gone. */
+function openReport(client, incident) {
+  const viewer = open(`${client.origin}/console/report.html`);
+  const report = client.request(`/console/report?incident=${incident}`);
+  addEventListener("message", async function deliver({ source }) {
+    if (source !== viewer) return;
+    removeEventListener("message", deliver);
+    viewer.postMessage(await report, "*"); // a sandboxed page has no origin to name
+  });
+}
+
+async function run(client) {
+  const actions = new Actions(client);
+  [byId("login").hidden, byId("console").hidden] = [true, false];
+  addEventListener("click", ({ target }) => {
+    const { action, report, signOut: isLeaving } = target.closest("button")?.dataset ?? {};
+    if (action) actions.open(action);
+    if (report) openReport(client, report);
+    if (isLeaving !== undefined) signOut();
+  });
+  const isSignedIn = () => byId("console") !== null;
+  addEventListener("chartcursor", () => isSignedIn() && ["throughput", "latency", "lag"].forEach((id) => renderCard(client, id)));
+  const refresh = () => {
+    if (!isSignedIn()) return;
+    history.update(client.sections);
+    render(client, actions);
+  };
+  refresh();
+  setInterval(refresh, POLL_INTERVAL_MS); // data also becomes stale while a poll hangs
+  while (isSignedIn()) {
+    const started = Date.now();
+    await client.poll();
+    if (client.isRefused) return signOut("the agents no longer accept the token or the client certificate");
+    queueMicrotask(refresh); // an error in it must not end the polling
+    const delayMs = client.isConnected ? POLL_INTERVAL_MS - (Date.now() - started) : RETRY_DELAY_MS;
+    await new Promise((resolve) => setTimeout(resolve, Math.min(delayMs, POLL_INTERVAL_MS)));
+  }
+}
+
+function showLogin(reason) {
+  byId("login").hidden = false;
+  byId("login").querySelector("button").disabled = false;
+  patch(byId("login-error"), prose(reason));
+  byId("token").focus();
+}
+
+async function signIn(token, user) {
+  const client = new Client(token, user);
+  const refusal = /^[ -~]+$/.test(token) ? await client.signIn() : "a token consists of ASCII characters: paste it again";
+  if (refusal) return showLogin(refusal);
+  sessionStorage.setItem("login", JSON.stringify([token, user]));
+  byId("token").value = "";
+  await run(client);
+}
+
+byId("login").addEventListener("submit", (event) => {
+  event.preventDefault();
+  byId("login").querySelector("button").disabled = true;
+  signIn(byId("token").value.trim(), byId("user").value.trim());
+});
+const saved = sessionStorage.getItem("login");
+if (saved) signIn(...JSON.parse(saved));
+else showLogin(sessionStorage.getItem("reason"));
+sessionStorage.removeItem("reason");

@@ -1,0 +1,177 @@
+// The headline and the cards. Each function takes the data of a section, and returns elements.
+
+import { badge, bytes, count, duration, el, icon, number, prose, timestamp } from "./dom.js";
+
+const soft = (...children) => el("p.soft", ...children);
+const facts = (rows) => el("dl.facts", rows.filter(Boolean).map(([name, ...value]) => [el("dt", name), el("dd", value)]));
+const sentence = (text) => text && prose(/[.!?]$/.test(text) ? `${text} ` : `${text}. `);
+
+/** Return the tone, the title and the explanation of the cluster's health. Stale data never counts as healthy. */
+export function assess(client) {
+  const { data: s, at, error } = client.sections.status ?? {};
+  if (!s && !error) return ["idle", "Connecting", "Waiting for the first status of the cluster"];
+  if (!client.isCurrent("status")) {
+    const reason = client.isConnected ? error ?? "The agent has no current status" : "No agent responds";
+    return ["warn", "State unknown", s ? `${reason}. The data below is from ${timestamp(at)}` : reason];
+  }
+  if (!s.dcs_reachable) return ["bad", "etcd is unreachable", s.tolerates];
+  if (s.primary_lost) return ["bad", `Primary ${s.primary} has failed`, s.wait_reason ?? s.tolerates];
+  if (s.wait_reason) return ["bad", s.primary ? "The cluster is blocked" : "There is no primary", s.wait_reason];
+  if (!s.phase) return ["bad", "There is no cluster state", s.tolerates];
+  if (!s.primary) return ["warn", "Changing the primary", `Epoch ${s.epoch} is ${s.phase}. The proxies hold new statements`];
+  if (s.paused) return ["warn", "Paused", "There is no automatic failover until the cluster is resumed"];
+  const summary = `Primary ${s.primary}. Fault tolerance: ${s.tolerates}`;
+  if (!s.healthy) return ["warn", "Degraded", summary];
+  const problems = client.isCurrent("diagnosis") ? client.sections.diagnosis.data.problems : [];
+  return problems.length ? ["warn", "Needs attention", summary] : ["good", "Healthy", summary];
+}
+
+export const renderHeadline = ([tone, title, text]) => [icon(tone), el("div", el("h1", title), el("p", sentence(text)))];
+
+export function renderFindings(s, client) {
+  const item = (tone, label, subject, message, ...details) =>
+    el("li", badge(tone, label), el("div", subject && el("b", `${subject}: `), sentence(message), soft(details.map(sentence))));
+  const isDiagnosed = client.isCurrent("diagnosis");
+  const diagnosis = isDiagnosed ? client.sections.diagnosis.data : { problems: [], unchecked: [] };
+  const findings = [...s.nodes.map((node) => [node.name, node.findings]), ...Object.entries(s.findings)]
+    .flatMap(([name, list]) => list.map((finding) => ({ name, ...finding })));
+  const listFindings = (severity, tone, label) =>
+    findings.filter((f) => f.severity === severity).map((f) => item(tone, label, f.name, f.message, f.detail, f.hint));
+  const isListed = (text) => findings.some((finding) => text.includes(finding.message));
+  const items = [
+    diagnosis.problems.map((p) =>
+      item("bad", "Diagnosis", p.node, p.message, p.action && `Automatic action: ${p.action}`, p.hint, `Runbook: \`docs/runbooks/${p.incident}.md\``)),
+    listFindings("alarm", "bad", "Alarm"),
+    s.problems.filter((text) => !isListed(text)).map((text) => item("bad", "Alarm", null, text)),
+    listFindings("warning", "warn", "Warning"),
+    s.planned_switchover && item("idle", "Planned", null, `A switchover is scheduled for ${timestamp(s.planned_switchover.at_ms)}`),
+    diagnosis.unchecked.map((text) => item("idle", "Unchecked", null, text)),
+  ].flat().filter(Boolean);
+  const error = client.sections.diagnosis?.error;
+  return [
+    items.length ? el("ul.findings", items) : soft(isDiagnosed ? "The diagnosis and the health checks find no problem." : "The health checks find no problem."),
+    !isDiagnosed && soft(error ? `The diagnosis is unavailable: ${error}` : "Waiting for a current diagnosis."),
+  ];
+}
+
+function renderNode(node, s) {
+  const isPrimary = node.name === s.primary;
+  const [tone, state] =
+    isPrimary && s.primary_lost ? ["bad", s.primary_lost]
+    : !node.agent_alive ? ["bad", "no response"]
+    : node.isolated ? ["warn", "isolated"]
+    : node.streaming ? ["good", "streaming"]
+    : node.role === "standby" ? ["warn", "not streaming"]
+    : [isPrimary && node.role === "primary" ? "good" : "warn", node.role];
+  const lag = node.lag_bytes === null ? "unknown" : bytes(node.lag_bytes);
+  const replication = isPrimary ? `epoch ${s.epoch}` : `lag ${lag} · ${node.in_quorum ? "in" : "not in"} quorum`;
+  return el(`li.box${isPrimary ? ".primary" : ""}`, { "data-node": node.name }, el("div", el("b", node.name), badge(tone, state)),
+    soft(replication), node.position && soft(el("code", node.position)), node.progress && soft(node.progress),
+    node.pending_restart.length > 0 && soft("restart pending"));
+}
+
+function renderProxy(record, client) {
+  const proxy = client.isCurrent("traffic") && client.sections.traffic.data.find(({ name }) => name === record.name);
+  const state = !proxy ? ["idle", "unknown"]
+    : proxy.problem ? ["warn", "no status"]
+    : proxy.held ? ["warn", "holding"]
+    : proxy.serving ? ["good", "serving"] : ["warn", "no primary"];
+  return el("li.box", el("div", el("b", record.write_address), badge(...state)),
+    proxy && soft(proxy.problem || `${count(proxy.clients, "client")} · ${number(proxy.held)} held`));
+}
+
+export function renderTopology(s, client) {
+  const column = (title, boxes) => el("div", el("h3", title), el("ul", boxes.length ? boxes : el("li.box.empty", "none")));
+  const nodes = (isPrimary) => s.nodes.filter((node) => (node.name === s.primary) === isPrimary).map((node) => renderNode(node, s));
+  const votes = s.voters.filter((voter) => voter.would_fail_over).length;
+  const witness = (name) => badge(...(s.voters.find((v) => v.name === name)?.health_status ? ["good", `${name} votes`] : ["warn", `${name} has no assessment`]));
+  return [
+    el("div.topology", column("Proxies", s.proxies.map((proxy) => renderProxy(proxy, client))), column("Primary", nodes(true)),
+      column(s.primary ? "Standbys" : "Nodes", nodes(false))),
+    facts([
+      ["Quorum", prose(s.durability ?? "unknown")],
+      ["Voters", `${votes} of ${s.voters.length} consider the primary failed; a failover needs ${s.votes_needed}`],
+      client.witnesses.length > 0 && ["Witnesses", client.witnesses.map(witness)],
+    ]),
+  ];
+}
+
+export function renderReadiness({ primary, on_primary_loss: loss, on_standby_loss, slots_not_ready }, client) {
+  const status = client.sections.status?.data;
+  if (status?.dcs_reachable && status.primary !== primary) return soft("The primary has changed. Waiting for a new forecast.");
+  const risks = [...loss.blockers, ...slots_not_ready];
+  risks.push(...on_standby_loss.filter((s) => !s.writes_continue).map((s) => `Writes would block if ${s.node} failed`));
+  const rto = client.sections.incidents?.data?.rto;
+  const rpo = loss.rpo_bytes === null ? "Unknown" : loss.is_async ? `At least ${bytes(loss.rpo_bytes)} of WAL` : "No acknowledged commit";
+  const state = !loss.candidate ? ["bad", "Not ready"] : risks.length ? ["warn", "Ready, with limits"] : ["good", "Ready"];
+  return [
+    el("p.figure", badge(...state)),
+    loss.candidate
+      ? facts([
+        ["Candidate", el("b", loss.candidate), soft(loss.reason)],
+        ["Data loss", rpo],
+        ["Duration", rto ? [`About ${duration(rto.ms)}`, soft(rto.source)] : "Not measured yet"],
+      ])
+      : el("p", sentence(loss.reason)),
+    risks.length > 0 && el("ul.notes", risks.map((text) => el("li", prose(text)))),
+  ];
+}
+
+export function renderSlo({ objectives, window_days, requests, covered_percent }) {
+  const render = ({ description, measured_percent: measured, budget_remaining_percent: left, burn_rate_1h: burn }) => {
+    const tone = left === null ? "idle" : left <= 0 ? "bad" : left < 25 ? "warn" : "good";
+    return el("div.objective", el("div", el("b", description), badge(tone, left === null ? "no data" : left <= 0 ? "budget spent" : `${number(Math.floor(left))} % left`)),
+      el(`progress.${tone}`, { max: 100, value: Math.max(0, left ?? 0), "aria-label": `Error budget left: ${description}` }),
+      measured !== null && soft(`Measured ${number(Math.floor(measured * 1000) / 1000, 3)} %`, burn !== null && ` · burn rate ${number(burn, 1)} in the last hour`));
+  };
+  return [objectives.map(render), soft(`${count(requests, "request")} in ${count(window_days, "day")}; ${number(covered_percent, 1)} % of that time was measured.`)];
+}
+
+export function renderBackups({ backups }) {
+  if (!backups) return soft("Unknown while etcd is unreachable.");
+  const { newest, state, windows, jobs } = backups;
+  const running = jobs.length > 0 && ["Running", jobs.join(", ")];
+  if (!newest) return [el("p.figure", badge("warn", "No backup")), soft(prose("Run `holdfast backup create`.")), facts([running])];
+  const describe = (w) => el("p", timestamp(w.start_ms), el("br"), `to ${w.end_ms === null ? "a gap in the WAL archive" : timestamp(Math.max(w.start_ms, w.end_ms))}`,
+    w.missing_segment && ` (${w.missing_segment} is missing)`);
+  return facts([
+    ["Recoverable", windows.length ? windows.map(describe) : badge("bad", "no point in time")],
+    ["Newest", `${newest.backup.kind}, ${bytes(newest.backup.size_bytes)} `, badge({ verified: "good", failed: "bad" }[state] ?? "idle", state), soft(timestamp(newest.backup.finished_ms))],
+    backups.archive_lag_bytes !== null && ["Archive lag", `${bytes(backups.archive_lag_bytes)}, ${duration(backups.archive_lag_ms)}`],
+    backups.restore_duration_ms !== null && ["Test restore", `took ${duration(backups.restore_duration_ms)}`],
+    running,
+  ]);
+}
+
+export const renderThrottled = ({ proxy_restrictions: limits }) =>
+  limits.length ? el("ul.notes", limits.map((text) => el("li", text))) : soft("No proxy throttles or quarantines a query, or limits its clients.");
+
+/** Render a table that becomes a list of labelled values on a phone. A column is a title and a class. */
+const table = (columns, rows) =>
+  el("table", el("thead", el("tr", columns.map(([title, kind]) => el(`th.${kind}`, title)))),
+    el("tbody", rows.map((row) => el("tr", row.map((cell, i) => el(`td.${columns[i][1]}`, { "data-label": columns[i][0] }, cell))))));
+
+export function renderQueries({ top, slower, problems }) {
+  const statement = (q) => [el("code.sql", q.text), soft(`${q.user} in ${q.database} on ${q.nodes?.join(", ") ?? q.node}`)];
+  const figures = (...titles) => [["Statement", "text"], ...titles.map((title) => [title, "n"])];
+  return [
+    Object.entries(problems).map(([node, text]) => soft(`${node}: `, prose(text))),
+    top.length
+      ? table(figures("Calls", "Total time", "Mean time", "WAL"), top.map((q) => [statement(q), number(q.calls), duration(q.total_ms), duration(q.mean_ms), bytes(q.wal_bytes)]))
+      : soft("No statement has been recorded."),
+    slower.length > 0 && [el("h3", "Recently slower"),
+      table(figures("Calls", "Earlier mean", "Mean time"), slower.map((q) => [statement(q), number(q.calls), duration(q.earlier_mean_ms), duration(q.mean_ms)]))],
+  ];
+}
+
+export function renderIncidents({ newest, count: total }) {
+  if (!total) return soft("No failover or switchover has been recorded.");
+  const row = (i) => [
+    [el("b", i.summary[0]), soft(i.summary.slice(1).join(" "))], timestamp(i.began_at_ms), duration(i.outage_ms),
+    el("button", { "data-report": i.number, "aria-label": `Open report ${i.number} in a new tab` }, `Open report ${i.number}`),
+  ];
+  return [
+    table([["Incident", "text"], ["Began", "n"], ["Outage", "n"], ["Report", "n"]], newest.map(row)),
+    total > newest.length && soft(prose(`\`holdfast incident list\` shows all ${total}.`)),
+  ];
+}
