@@ -46,6 +46,7 @@ nav:
       - admin/tracing.md
       - admin/first-response.md
       - admin/console.md
+      - admin/slo.md
       - admin/http-api.md
       - admin/pooling.md
       - admin/overload.md

@@ -119,6 +119,7 @@ OPERATIONS: Final = {
     "POST /restart": _describe_request("Restart the server if it has `role`, or only check that with `dry_run`."),
     "POST /restart-agent": _describe_request("Re-execute the process, or only check that if `dry_run` is true."),
     "POST /approve": _describe_request("Approve the pending promotion."),
+    "POST /game-day": _describe_request("Inject the `fault` `switchover` or `crash`, or only check it with `dry_run`."),
     "POST /ramp": _describe_request("Control the traffic ramp. `action` is `hold`, `resume`, `faster` or `end`."),
     "POST /quarantine": _describe_request("Review the quarantined `query`. `decision` is `release` or `keep`."),
     "POST /lease-grant": _describe_request("Grant a lease to a leader that cannot reach etcd. Internal to the agents."),

@@ -223,7 +223,7 @@ class DcsCache:
             log.error("dcs.unreadable", key=key, error=str(error))
             if key == keys.cluster_state:
                 self.cluster_state, self.parse_error = None, str(error)
-        return not key.startswith((keys.event_log_prefix, keys.clocks, keys.archive))
+        return not key.startswith((keys.event_log_prefix, keys.clocks, keys.archive, keys.error_budget))
 
     def _forget_removed_nodes(self) -> None:
         """Drop the nodes of which the DCS has no trace, unless it was emptied or restored from a backup."""

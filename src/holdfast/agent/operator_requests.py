@@ -76,6 +76,8 @@ class ClusterControl:
         self._last_observation = last_observation
         self.list_slots_not_ready: Callable[[str], Awaitable[list[str]]] | None = None
         """Describes the logical slots that a switchover to a node would lose. The slot service sets it."""
+        self.start_game_day: Callable[[dict[str, Any], Requester | None], Awaitable[tuple[bool, str]]] | None = None
+        """The handler of the game day service; None on a witness."""
 
     def _record(self, kind: str, epoch: int, timestamp: HlcTimestamp, **detail: JsonValue) -> None:
         """Record an event with its requester, if any. ``timestamp`` must be taken before the change is visible."""
@@ -223,6 +225,11 @@ class ClusterControl:
             self._dcs_cache.scheduled_switchover = None
         self._record("switchover.unscheduled", self.epoch, timestamp)
         return True, "scheduled switchover cancelled"
+
+    async def request_game_day(self, body: dict[str, Any]) -> tuple[bool, str]:
+        if self.start_game_day is None:
+            return False, "this is a witness: send the request to the primary's agent"
+        return await self.start_game_day(body, CURRENT_REQUESTER.get())
 
     async def change_node(self, body: dict[str, Any]) -> tuple[bool, str]:
         """Start to add, remove or reinitialize a node. Only the primary's agent accepts the request."""

@@ -64,6 +64,7 @@ from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
 from holdfast.response import service as response
 from holdfast.security.tokens import Tokens
+from holdfast.slo.service import GameDayService
 from holdfast.system import systemd
 from holdfast.system.files import remove_durably
 from holdfast.tuning.advisor.service import IndexAdvisor
@@ -124,6 +125,7 @@ async def run_node(
         configuration,
         HealthChecker(settings, agent, dcs, server.sample_health),
         CrashReporter(agent, server.crashes),
+        _create_game_day_service(agent, server),
         ProbationMemoryLimiter(agent, instance, server.crashes, agent.dcs_cache.quarantined_queries),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
@@ -191,6 +193,12 @@ def _create_slot_service(
     restart = partial(configuration.restarts.request, "standby")
     service = cdc.SlotService(agent, instance, client, lambda: agent.observation, report, restart)
     agent.control.list_slots_not_ready = service.list_not_ready
+    return service
+
+
+def _create_game_day_service(agent: Agent, server: Server) -> GameDayService:
+    service = GameDayService(agent, partial(agent.control.switchover, None), server.crashes.inject_crash)
+    agent.control.start_game_day = service.handle_request
     return service
 
 

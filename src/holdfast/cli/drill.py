@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from holdfast.drill.adoption.scenario import AdoptionDrill, AdoptionResult
     from holdfast.drill.backup.context import BackupDrill, BackupDrillResult, RepositoryKind
     from holdfast.drill.cdc.scenario import CdcDrill, CdcResult
+    from holdfast.drill.game_day import GameDayDrill, GameDayDrillResult
     from holdfast.drill.replay.scenario import ReplayDrill, ReplayResult
     from holdfast.drill.response.context import ResponseDrill, ResponseResult
     from holdfast.drill.results.archive import ArchiveEntry
@@ -49,11 +50,12 @@ def _load_catalogue() -> dict[str, Drill]:
     return CATALOGUE
 
 
-def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill | ReplayDrill | ResponseDrill]:
+def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill | GameDayDrill | ReplayDrill | ResponseDrill]:
     """Return the drills that build their own servers."""
     from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
     from holdfast.drill.cdc.scenario import CDC_FAILOVER
+    from holdfast.drill.game_day import GAME_DAY
     from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
     from holdfast.drill.response.disk_filling import DISK_FILLING
     from holdfast.drill.response.lag_rising import LAG_RISING
@@ -65,6 +67,7 @@ def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill | Repl
         REPLAY_DRILL: TRANSACTION_REPLAY,
         DISK_FILLING.name: DISK_FILLING,
         LAG_RISING.name: LAG_RISING,
+        GAME_DAY.name: GAME_DAY,
     }
 
 
@@ -189,6 +192,7 @@ def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryK
     from holdfast.drill.adoption.scenario import run_adoption_drill
     from holdfast.drill.backup.context import BackupDrill, run_backup_drill
     from holdfast.drill.cdc.scenario import CdcDrill, run_cdc_drill
+    from holdfast.drill.game_day import GameDayDrill, run_game_day_drill
     from holdfast.drill.hosts.namespaces import enter_namespace
     from holdfast.drill.replay.scenario import DEFAULT_CRASHES, ReplayDrill, run_replay_drill
     from holdfast.drill.response.context import ResponseDrill
@@ -197,7 +201,7 @@ def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryK
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
     scenario = _load_scenarios()[name]
-    result: AdoptionResult | BackupDrillResult | CdcResult | ReplayResult | ResponseResult
+    result: AdoptionResult | BackupDrillResult | CdcResult | GameDayDrillResult | ReplayResult | ResponseResult
     if isinstance(scenario, BackupDrill):
         result = run_async(run_backup_drill(scenario, repository, drill_args.seed, steps, drill_args.report_dir))
     elif isinstance(scenario, CdcDrill):
@@ -206,6 +210,8 @@ def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryK
         if scenario.needs_hosts:
             enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
         result = run_async(scenario.run(steps))
+    elif isinstance(scenario, GameDayDrill):
+        result = run_async(run_game_day_drill(steps))
     elif isinstance(scenario, ReplayDrill):
         result = run_async(run_replay_drill(steps, crashes or DEFAULT_CRASHES))
     else:

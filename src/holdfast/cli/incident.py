@@ -57,7 +57,7 @@ _rpo_option = click.option(
 _availability_option = click.option(
     "--availability",
     type=click.FloatRange(0, 100, max_open=True),
-    help="Availability objective in percent over 30 days, such as 99.95.",
+    help="Availability objective in percent, such as 99.95.",
 )
 
 

@@ -126,7 +126,7 @@ def _parse_value(text: str) -> object:
 
 
 def _format_value(value: object) -> str:
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         value = ",".join(value)
     return "-" if value is None or value == "" else str(value).lower() if isinstance(value, bool) else str(value)
 

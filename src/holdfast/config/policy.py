@@ -9,6 +9,7 @@ from typing import Annotated, Any
 from pydantic import Field, ValidationError, ValidationInfo, field_validator
 
 from holdfast.config import traffic_classes, validation
+from holdfast.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.first_response import IncidentKind
@@ -17,6 +18,10 @@ from holdfast.model.quarantine import FINGERPRINT_DIGITS
 
 POLICY_FORMAT = 2
 DEFAULT_MAX_FAILOVER_LAG_BYTES = 1024 * 1024
+DEFAULT_AVAILABILITY_PERCENT = 99.9
+MAX_OBJECTIVE_WINDOW_DAYS = 90
+LATENCY_OBJECTIVES_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000)
+"""The bounds of the proxy's latency histogram that are whole milliseconds."""
 
 
 _REMOVED_SETTINGS = re.compile(rb',"(?:adaptive_concurrency|max_yield_ms)":\w+')
@@ -148,8 +153,20 @@ class Policy(validation.DynamicSettings):
     """Recovery time objective, against which incident reports are evaluated."""
     objective_rpo_ms: int | None = Field(None, ge=0, le=86_400_000)
     """Recovery point objective. 0 means that no acknowledged commit may be lost."""
-    objective_availability_percent: float | None = Field(None, ge=0, lt=100)
-    """Availability objective over 30 days, which defines the error budget."""
+    objective_availability_percent: float = Field(DEFAULT_AVAILABILITY_PERCENT, ge=0, lt=100)
+    """Percentage of requests that must not fail through the fault of the service. The rest is the error budget."""
+    objective_latency_ms: int = 500
+    """Time within which a request counts as fast: 1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10000 or 30000."""
+    objective_latency_percent: float = Field(99.0, ge=0, lt=100)
+    """Percentage of requests that must take at most `objective_latency_ms`."""
+    objective_window_days: int = Field(30, ge=1, le=MAX_OBJECTIVE_WINDOW_DAYS)
+    """Rolling window of the availability and latency objectives."""
+    objective_excluded_classes: tuple[traffic_classes.ClassName, ...] = Field(("background",), max_length=64)
+    """Traffic classes whose requests count toward neither objective. `[]` includes all."""
+    game_day_faults: tuple[GameDayFault, ...] = ()
+    """Faults that a game day may inject: a list of `switchover` and `crash`. Empty disables game days."""
+    game_day_schedule: str | None = None
+    """Time in UTC at which game days start, such as `Tue,Thu 10:00`, or `10:00` for every day."""
     backup_full_interval_h: int = Field(168, ge=0, le=8760)
     """Interval between scheduled full backups. 0 disables all scheduled backups."""
     backup_differential_interval_h: int = Field(24, ge=0, le=8760)
@@ -251,6 +268,10 @@ class Policy(validation.DynamicSettings):
         return any(traffic_class.has_resource_limits for traffic_class in self.classes.values())
 
     @property
+    def active_game_day_schedule(self) -> str | None:
+        return self.game_day_schedule if self.game_day_faults else None
+
+    @property
     def allows_async_commit(self) -> bool:
         """True if commits may be acknowledged without a synchronous standby."""
         return self.durability is not Durability.STRICT
@@ -298,6 +319,32 @@ class Policy(validation.DynamicSettings):
         if not isinstance(names, list | tuple) or not all(name in list(IncidentKind) for name in names):
             raise ValueError(f"should be a list of {', '.join(IncidentKind)}")
         return tuple(kind for kind in IncidentKind if kind in names)
+
+    @field_validator("objective_availability_percent", mode="before")
+    @classmethod
+    def _replace_unset_availability(cls, value: object) -> object:
+        """Accept the null that earlier versions stored."""
+        return DEFAULT_AVAILABILITY_PERCENT if value is None else value
+
+    @field_validator("objective_latency_ms")
+    @classmethod
+    def _validate_latency_bound(cls, latency_ms: int) -> int:
+        if latency_ms not in LATENCY_OBJECTIVES_MS:
+            raise ValueError(f"should be one of {', '.join(map(str, LATENCY_OBJECTIVES_MS))}")
+        return latency_ms
+
+    @field_validator("objective_excluded_classes", "game_day_faults", mode="before")
+    @classmethod
+    def _split_list(cls, value: object) -> object:
+        entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value
+        return tuple(entries) if isinstance(entries, list) else entries
+
+    @field_validator("game_day_schedule")
+    @classmethod
+    def _validate_schedule(cls, text: str | None) -> str | None:
+        if text is not None:
+            WeeklySchedule.parse(text)
+        return text
 
     @field_validator("backup_time_utc")
     @classmethod

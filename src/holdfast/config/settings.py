@@ -661,6 +661,11 @@ def parse_client_settings(text: str, path: Path) -> ClientSettings:
             name: path.parent / v for name, v in client.dcs.model_dump(exclude_unset=True).items() if "_file" in name
         }
         return ClientSettings(**{**dict(client), "api": api, "tls": tls, "dcs": client.dcs.model_copy(update=files)})
+    return build_client_settings(voter)
+
+
+def build_client_settings(voter: NodeSettings | WitnessSettings) -> ClientSettings:
+    """Return the settings of a client that uses the credentials of an agent or a witness."""
     api = ClientApiSettings(token_file=voter.api.token_file, urls=(voter.api.url,))
     return ClientSettings(cluster=voter.cluster, api=api, dcs=voter.dcs, tls=voter.tls)
 

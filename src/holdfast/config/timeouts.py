@@ -35,6 +35,14 @@ CONSOLE_WAIT_S = 0.3
 CONSOLE_SECTION_TIMEOUT_S = 30.0
 CONSOLE_IDLE_S = 90.0
 """Time without a result after which the console's collector is ended. A background tab polls once a minute."""
+BUDGET_SAVE_INTERVAL_S = 60
+"""Interval at which a proxy saves its request counts in the DCS, and thus the most that its crash loses."""
+BUDGET_IDLE_SAVE_INTERVAL_S = 600
+GAME_DAY_POLL_INTERVAL_S = 2.0
+GAME_DAY_SETTLE_MS = 3000
+"""Time after a rejoin by which the proxies and the agents have recorded the events of a game day."""
+GAME_DAY_RECOVERY_TIMEOUT_MS = 1_800_000
+"""Time after which a game day fails unless the cluster is healthy again."""
 JOB_LEASE_S = 15
 """Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
 BACKUP_LISTING_TIMEOUT_MS = 120_000

@@ -80,7 +80,7 @@ class Incident:
     def summary(self) -> tuple[str, ...]:
         """Five sentences: change of primary, duration, client impact, data loss and rejoin."""
         return (
-            _summarize_change(self.history),
+            ("Game day: " if self.history.game_day else "") + _summarize_change(self.history),
             _summarize_duration(self),
             _summarize_clients(self.impact),
             _summarize_loss(self.losses),

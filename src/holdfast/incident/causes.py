@@ -86,6 +86,7 @@ _CAUSES_BY_RULE = {
         "postmaster-freeze",
     ),
 }
+_GAME_DAY_CAUSE = PossibleCause("a game day injected the fault on purpose", (), "`holdfast game-day history`")
 _DEGRADED_STATUSES = {HealthState.OVERLOADED.value, HealthState.REPLICATION_STALLED.value, HealthState.DISK_FULL.value}
 """Health states that need not trigger a failover but may explain a later one."""
 
@@ -97,6 +98,7 @@ def find_causes(
     opened = [e for e in incident_events if e.kind == "epoch.opened"]
     health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
     return (
+        *([_GAME_DAY_CAUSE] if history.game_day else []),
         *_find_switchover_cause(history, incident_events),
         *_find_health_causes(history, health_events),
         *_find_symptom_causes(history, (*earlier_events, *incident_events)),
@@ -343,7 +345,7 @@ def _recommend_for_standbys(history: FailoverHistory, incident_events: Sequence[
 
 
 def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Recommendation]:
-    if history.switchover:
+    if history.switchover or history.game_day:
         return
     rules = [e.rule for e in incident_events if e.kind == "health_status.changed" and e.rule in _CAUSES_BY_RULE]
     drill = _CAUSES_BY_RULE[rules[0]].drill if rules and rules[0] is not None else "primary-crash"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from pydantic import JsonValue
 
@@ -49,6 +49,8 @@ class FailoverHistory:
     serving_ms: int | None
     rejoined_ms: int | None
     entries: tuple[HistoryEntry, ...] = field(default=())
+    game_day: bool = False
+    """True if a game day caused it."""
 
     @property
     def headline(self) -> str:
@@ -77,8 +79,16 @@ def split_by_failover(events: Sequence[Event]) -> tuple[tuple[FailoverHistory, t
     result = []
     for (previous_serving, opened, onset), end in zip(starts, ends, strict=True):
         relevant = [e for i, e in enumerate(ordered[onset:end], onset) if _is_relevant(e, before_election=i < opened)]
-        result.append((_build_history(relevant, previous_serving), tuple(ordered[onset:end])))
+        history = replace(_build_history(relevant, previous_serving), game_day=_is_game_day_running(ordered, opened))
+        result.append((history, tuple(ordered[onset:end])))
     return tuple(result)
+
+
+def _is_game_day_running(ordered: Sequence[Event], index: int) -> bool:
+    """Return whether a game day was started under the primary that served before ``index``, and has not ended."""
+    earlier = (ordered[i] for i in reversed(range(index)))
+    kinds = ("epoch.serving", "game_day.started", "game_day.failed", "game_day.cancelled")
+    return next((event.kind for event in earlier if event.kind in kinds), None) == "game_day.started"
 
 
 def _find_failover_starts(ordered: Sequence[Event]) -> Iterator[tuple[Event | None, int, int]]:
@@ -359,6 +369,12 @@ _OTHER_TEMPLATES = {
     "switchover.unscheduled": "cancelled the scheduled switchover{requested_by}",
     "switchover.missed": "missed the scheduled switchover: {reason}",
     "switchover.refused": "refused the scheduled switchover: {reason}",
+    "game_day.started": "started a game day with a {fault}{requested_by} (trigger: {trigger})",
+    "game_day.passed": "recorded that the game day passed, with an RTO of {rto_ms} ms",
+    "game_day.failed": "recorded that the game day failed: {reason}",
+    "game_day.refused": "refused a game day with a {fault}{requested_by}: {reason}",
+    "game_day.cancelled": "cancelled the game day before injecting the fault: {reason}",
+    "game_day.missed": "missed the scheduled game day: {reason}",
     "quorum.dcs": "recorded in the cluster state that commits need {quorum}",
     "lease.revoked": "revoked the lease of {holder}",
     "quorum.postgres": "configured PostgreSQL to wait for {quorum} at commit",

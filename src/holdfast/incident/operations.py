@@ -69,4 +69,9 @@ async def read_incident_log(cluster: ClusterClient) -> IncidentLog:
 
 
 def get_objectives(policy: Policy) -> ServiceObjectives:
-    return ServiceObjectives(policy.objective_rto_ms, policy.objective_availability_percent, policy.objective_rpo_ms)
+    return ServiceObjectives(
+        policy.objective_rto_ms,
+        policy.objective_availability_percent,
+        policy.objective_rpo_ms,
+        policy.objective_window_days,
+    )

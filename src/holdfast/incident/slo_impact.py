@@ -11,9 +11,8 @@ from typing import Final
 from pydantic import JsonValue
 
 from holdfast.model.formatting import format_count, format_duration
+from holdfast.monitoring.error_budget import DAY_MS
 
-MONTH_MS: Final = 30 * 24 * 3600 * 1000
-"""Period over which availability is measured."""
 CLASS_TABLE_HEADER: Final = ("class", "held", "refused", "failed", "longest wait", "error budget used")
 _COMMIT_TIMESTAMP: Final = re.compile(r"\A(\d+)-(\d\d)-(\d\d) (\d\d):(\d\d):(\d\d)(\.\d+)? UTC\Z")
 _COUNTER_NAMES: Final = frozenset(("held", "refused", "unknown", "rolled_back", "longest_ms"))
@@ -55,12 +54,13 @@ class ServiceObjectives:
     """Objectives from the policy; None if not set.
 
     ``rto_ms`` limits the stall and ``rpo_ms`` the loss window. Both count against ``availability_percent``, whose
-    remainder over 30 days is the error budget.
+    remainder over ``window_days`` is the error budget.
     """
 
     rto_ms: int | None = None
     availability_percent: float | None = None
     rpo_ms: int | None = None
+    window_days: int = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ def compute_slo_impact(
     objectives: ServiceObjectives, stall_ms: int | None, losses: DataLoss, classes: Sequence[ClassImpact] = ()
 ) -> SloImpact:
     availability = objectives.availability_percent
-    budget_ms = None if availability is None else MONTH_MS * (100 - availability) / 100
+    budget_ms = None if availability is None else objectives.window_days * DAY_MS * (100 - availability) / 100
     return SloImpact(
         stall_ms,
         _is_within(stall_ms, objectives.rto_ms),
@@ -170,8 +170,8 @@ def describe_slo_impact(objectives: ServiceObjectives, impact: SloImpact) -> tup
         usage = f"the stall used {impact.stall_percent:.1f} %"
         if impact.loss_window_ms:
             usage += f", and the loss window {impact.loss_percent:.1f} %"
-        budget = format_duration(impact.budget_ms)
-        lines.append(f"The 30-day error budget at {objectives.availability_percent:g} % is {budget}; {usage}.")
+        budget, days = format_duration(impact.budget_ms), objectives.window_days
+        lines.append(f"The {days}-day error budget at {objectives.availability_percent:g} % is {budget}; {usage}.")
     return tuple(lines)
 
 

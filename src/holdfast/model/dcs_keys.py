@@ -41,6 +41,8 @@ class DcsKeys:
         self.backup_jobs = f"{self.prefix}backup-jobs/"
         self.backup_summary = f"{self.prefix}backup-summary"
         self.ramp_request = f"{self.prefix}ramp-request"
+        self.error_budget = f"{self.prefix}error-budget/"
+        self.game_days = f"{self.prefix}game-days"
 
     def node(self, name: str) -> str:
         return f"{self.nodes}{name}"

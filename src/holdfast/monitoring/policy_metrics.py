@@ -6,6 +6,7 @@ from collections.abc import Sized
 from typing import Final
 
 from holdfast.config.policy import Policy
+from holdfast.monitoring.error_budget import get_targets_percent
 from holdfast.monitoring.exposition import Metric, Samples
 
 
@@ -28,5 +29,11 @@ POLICY_METRICS: Final[tuple[Metric[Policy], ...]] = (
     ),
     Metric(
         "holdfast_policy_choice", "1 for the current value of a text setting.", ("name", "value"), _sample_enum_settings
+    ),
+    Metric(
+        "holdfast_objective_ratio",
+        "Share of requests that must meet the availability or latency objective.",
+        ("objective",),
+        lambda policy: [(name, round(percent / 100, 12)) for name, percent in get_targets_percent(policy).items()],
     ),
 )

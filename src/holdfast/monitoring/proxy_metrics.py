@@ -98,6 +98,7 @@ _replication_metric = _metric_factory((), lambda status: [(status["replication"]
 _replay_metric = _metric_factory((), lambda status: [(status["transaction_replay"],)])
 _ineligible_metric = _metric_factory(("reason",), lambda status: status["transaction_replay"]["ineligible"].items())
 _throttle_metric = _metric_factory((), lambda status: [(status["throttling"],)])
+_objective_metric = _metric_factory(("objective",), lambda status: status["slo"]["bad_requests"].items())
 _hold_metric = _metric_factory(("port",), lambda status: status["held"].items())
 _port_metric = _metric_factory(("port",), lambda status: status["counters"].items())
 _limiter_metric = _metric_factory(("port",), lambda status: status["admission"].items())
@@ -138,6 +139,8 @@ PROXY_METRICS: Final = (
     ),
     _database_metric("transaction_seconds_total", _seconds_getter("transaction_ms"), "Time spent in transactions."),
     _database_metric("wait_seconds_total", _seconds_getter("wait_ms"), "Time that statements waited in the proxy."),
+    _global_metric("slo_requests_total", lambda s: s["slo"]["requests"], "Requests that count toward the objectives."),
+    _objective_metric("slo_bad_requests_total", int, "Those that missed the availability or latency objective."),
     _replication_metric("replication_connections", "connections", "Replication connections."),
     _replication_metric("replication_held_bytes", "held_bytes", "Replication output that waits for the quorum."),
     _replication_metric("replication_held_seconds", _seconds_getter("held_ms"), "Age of the oldest such output."),

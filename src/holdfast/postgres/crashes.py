@@ -55,6 +55,12 @@ class CrashMonitor:
         self._instance = instance
         self._large_backends: dict[int, int] = {}
         self._has_large_backends = asyncio.Event()
+        self._killed: Postmaster | None = None
+
+    def inject_crash(self) -> None:
+        """Kill the server without attributing the crash to a backend. Raises `PostgresError` if it is not running."""
+        self._killed = self._instance.require_postmaster()
+        self._killed.kill()
 
     async def wait_for_large_backends(self) -> Mapping[int, int]:
         """Wait for a scan that finds backends that could exceed a memory limit. Return their private bytes by PID.
@@ -72,7 +78,7 @@ class CrashMonitor:
             await asyncio.sleep(POLL_S)
         postmaster, log = instance.require_postmaster(), instance.log_cursor
         by_memory = await self._sample_until_exit(postmaster)
-        if postmaster.exited_cleanly:
+        if postmaster.exited_cleanly or postmaster is self._killed:
             return None
         await asyncio.sleep(LOG_FLUSH_S)
         return combine_evidence(find_crashed_backend(await self._read_log(log), postmaster.pid), by_memory)

@@ -134,6 +134,11 @@ class Postmaster:
             with contextlib.suppress(psutil.NoSuchProcess):
                 self.process.send_signal(number)
 
+    def kill(self) -> None:
+        """Send SIGKILL to the postmaster and its children, without waiting. SIGSTOP first keeps it from forking."""
+        self.signal(signal.SIGSTOP)
+        _kill((*self.list_children(), self.process))
+
     async def stop(
         self, mode: StopMode, deadline_ms: int, on_progress: Callable[[], None] | None = None, limit_ms: int = 0
     ) -> bool:

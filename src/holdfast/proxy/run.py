@@ -32,6 +32,7 @@ from holdfast.model.latency import LATENCY_BOUNDS_S
 from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.model.topology import ProxyRecord
 from holdfast.model.traffic_series import TrafficSeries
+from holdfast.monitoring.budget_ledger import BudgetLedger
 from holdfast.monitoring.exposition import render_metrics
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
@@ -136,6 +137,7 @@ class Proxy:
         self.databases = DatabaseRegistry()
         self._create_endpoints(settings, health_reporter)
         self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact)
+        self._budget = BudgetLedger(dcs, keys, self.latency_status, lambda: self.routing.policy)
         self._dcs = dcs
         self.clients: set[ProxyClient] = set()
         self._sessions: dict[int, Session] = {}
@@ -237,6 +239,7 @@ class Proxy:
             self._publish_address,
             self._event_log.run,
             self._impact.run,
+            self._budget.run,
             self._quarantine_records.run,
             self.quarantine.run,
             partial(poll_load_during_ramp, write_admission, self.routing, self.settings.timeouts.peer_timeout_ms),
@@ -286,7 +289,7 @@ class Proxy:
         self._watch_task = self._close_idle_task = self._health_report_task = self._read_lease_task = None
         await cancel_and_wait(*self._service_tasks)
         if was_publishing:
-            await asyncio.gather(self._health_record.withdraw(), self._address_record.withdraw())
+            await asyncio.gather(self._health_record.withdraw(), self._address_record.withdraw(), self._budget.close())
         if self._service_tasks:
             self._impact.flush()
             await self._event_log.flush()
@@ -623,6 +626,7 @@ class Proxy:
             "login_storm_waiters": self.login_throttle.storm_waiters,
             "held": {kind.value: endpoint.held_count for kind, endpoint in self.endpoints.items()},
             "servers": dict(servers),
+            "slo": self._budget.status(),
             "databases": self.databases.status(),
             "counters": {kind.value: endpoint.counters.status() for kind, endpoint in self.endpoints.items()},
             "latency": self.latency_status(),

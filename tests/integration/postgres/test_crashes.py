@@ -38,8 +38,10 @@ async def test_crash_is_attributed_only_to_a_process_that_executed_a_statement(l
     assert (None if crash is None else (crash.pid, crash.fingerprint)) == expected.get(victim)
 
 
-@pytest.mark.parametrize("allocates", [True, False])
-async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(lab: Lab, allocates: bool) -> None:
+@pytest.mark.parametrize(("allocates", "is_game_day"), [(True, False), (False, False), (True, True)])
+async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(
+    lab: Lab, allocates: bool, is_game_day: bool
+) -> None:
     server = await lab.primary("a")
     evidence = asyncio.create_task(server.crashes.wait_for_evidence())
     client = await lab.connect("a")
@@ -49,7 +51,11 @@ async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(lab
     async with asyncio.timeout(DEADLINE_S):
         while not await list_client_sessions(server.instance) or (allocates and backend.memory_info().rss < 300 << 20):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-    await server.kill()
+    if is_game_day:
+        server.crashes.inject_crash()
+    else:
+        await server.kill()
     crash = await evidence
     await asyncio.gather(running, return_exceptions=True)
-    assert (crash and (crash.pid, crash.rule)) == ((backend.pid, "quarantine.memory") if allocates else None)
+    expected = (backend.pid, "quarantine.memory") if allocates and not is_game_day else None
+    assert (crash and (crash.pid, crash.rule)) == expected

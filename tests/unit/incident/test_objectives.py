@@ -11,9 +11,10 @@ from holdfast.model.errors import ConfigurationError
 
 
 def test_objectives_are_read_from_policy() -> None:
-    assert get_objectives(DEFAULT_POLICY) == ServiceObjectives()
+    assert get_objectives(DEFAULT_POLICY) == ServiceObjectives(availability_percent=99.9)
     changes = {"objective_rto_ms": 2000, "objective_rpo_ms": 0, "objective_availability_percent": 99.95}
-    assert get_objectives(DEFAULT_POLICY.with_changes(changes)) == ServiceObjectives(2000, 99.95, 0)
+    changes["objective_window_days"] = 7
+    assert get_objectives(DEFAULT_POLICY.with_changes(changes)) == ServiceObjectives(2000, 99.95, 0, 7)
 
 
 @pytest.mark.parametrize("availability", [100, -1])

@@ -7,7 +7,6 @@ from pydantic import JsonValue
 
 from holdfast.incident.slo_impact import (
     CLASS_TABLE_HEADER,
-    MONTH_MS,
     ClassImpact,
     DataLoss,
     ServiceObjectives,
@@ -19,7 +18,7 @@ from holdfast.incident.slo_impact import (
 )
 
 OBJECTIVES = ServiceObjectives(rto_ms=2000, availability_percent=99.9, rpo_ms=500)
-BUDGET_MS = MONTH_MS / 1000
+BUDGET_MS = 30 * 86_400_000 / 1000
 NO_LOSS = DataLoss(True, 0, (), 0)
 
 

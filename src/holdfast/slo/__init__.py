@@ -1,0 +1,1 @@
+"""Service level objectives and game days (docs/admin/slo.md)."""

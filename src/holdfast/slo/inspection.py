@@ -1,0 +1,101 @@
+"""Inspection of the whole cluster before and after a game day."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from holdfast.api.client import ClusterClient
+from holdfast.backup.types import JobStatus
+from holdfast.cdc.operations import list_slots_at_risk
+from holdfast.config.game_days import GameDayFault
+from holdfast.config.policy import Policy
+from holdfast.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, GAME_DAY_SETTLE_MS
+from holdfast.ha.durability import is_async
+from holdfast.incident.operations import read_incident_log
+from holdfast.model.cluster_state import ClusterState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import HoldfastError
+from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
+from holdfast.ops.status import ClusterStatus, read_status
+from holdfast.ops.switchover import dry_run_switchover
+from holdfast.postgres.durability import WEAKENING_CODES
+from holdfast.slo.operations import read_slo_report
+from holdfast.slo.rules import evaluate_game_day
+from holdfast.slo.types import GameDay
+
+
+async def list_refusals(cluster: ClusterClient, fault: GameDayFault) -> list[str]:
+    """Return the reasons why ``fault`` must not be injected now. Raises `HoldfastError` if that cannot be checked."""
+    status, state = await read_status(cluster), await cluster.read_cluster_state()
+    if status.paused:
+        return ["the cluster is paused: run `holdfast resume`"]
+    if state is None or not status.healthy:
+        alarms = [f"{name}: {f.message}" for name, f in _list_findings(status) if f.severity is Severity.ALARM]
+        detail = next(iter((*alarms, *status.problems)), status.wait_reason or status.tolerates)
+        return [f"the cluster is not healthy ({detail}): see `holdfast status`"]
+    reasons = [
+        f"the {objective.name} error budget is spent: see `holdfast slo`"
+        for objective in (await read_slo_report(cluster)).objectives
+        if objective.is_spent
+    ]
+    reasons += await _list_procedures(cluster, status, state)
+    reasons += _list_risks(fault, status, state, await cluster.read_policy())
+    if fault is GameDayFault.CRASH:
+        return reasons + await list_slots_at_risk(cluster)
+    try:
+        await dry_run_switchover(cluster, None)
+    except HoldfastError as error:
+        reasons.append(str(error))
+    return reasons
+
+
+async def _list_procedures(cluster: ClusterClient, status: ClusterStatus, state: ClusterState) -> list[str]:
+    dcs, keys = cluster.dcs(), DcsKeys(cluster.name)
+    jobs = [JobStatus.from_json(entry.value) for entry in (await dcs.list(keys.backup_jobs)).entries]
+    procedures = {
+        **{f"a {job.kind} is running on {job.node}": True for job in jobs},
+        "a switchover is in progress": state.switchover_target is not None,
+        "a node is being added, removed or reinitialized": state.node_change is not None,
+        "a restart is pending or incomplete: run `holdfast restart --rolling`": any(
+            node.pending_restart for node in status.nodes
+        )
+        or await dcs.get(keys.rolling_restart) is not None,
+    }
+    return [reason for reason, applies in procedures.items() if applies]
+
+
+def _list_risks(fault: GameDayFault, status: ClusterStatus, state: ClusterState, policy: Policy) -> Iterator[str]:
+    codes = WEAKENING_CODES if fault is GameDayFault.CRASH else {UNLOGGED_TABLES}
+    yield from (f"a {fault} could lose data: {f.message}" for _, f in _list_findings(status) if f.code in codes)
+    if fault is GameDayFault.CRASH and is_async(state.committed.quorum):
+        yield "a crash could lose data: replication is asynchronous"
+    if fault is GameDayFault.CRASH and policy.needs_approval:
+        yield "the failover would wait for `holdfast approve`"
+
+
+def _list_findings(status: ClusterStatus) -> list[tuple[str, HealthFinding]]:
+    by_name = {node.name: node.findings for node in status.nodes} | status.findings
+    return [(name, finding) for name, findings in by_name.items() for finding in findings]
+
+
+async def find_result(cluster: ClusterClient, day: GameDay, now_ms: int) -> GameDay | None:
+    """Return the final state of a running game day, or None if it is too early. Raises `HoldfastError`."""
+    age_ms, state = now_ms - day.started_at_ms, await cluster.read_cluster_state()
+    if age_ms < GAME_DAY_SETTLE_MS or state is None or state.leader is None or state.switchover_target is not None:
+        return None
+    policy, is_overdue = await cluster.read_policy(), age_ms > GAME_DAY_RECOVERY_TIMEOUT_MS
+    is_healthy = (await read_status(cluster)).healthy
+    if not is_healthy and not is_overdue:
+        return None
+    log = await read_incident_log(cluster)
+    incident = next((i for i in log.incidents if i.number > day.epoch), None)
+    if state.epoch > day.epoch and not is_overdue:
+        # The agents and the proxies record their events with a delay.
+        if incident is None or (history := incident.history).serving_ms is None:
+            return None
+        if now_ms < history.began_at_ms + (history.rejoined_ms or history.serving_ms) + GAME_DAY_SETTLE_MS:
+            return None
+        if history.rejoined_ms is None and history.new_primary != history.old_primary:
+            return None
+    lost_reports = [] if incident is None else log.get_lost_reports(incident)
+    return evaluate_game_day(day, incident, lost_reports, policy, has_recovered=is_healthy)
