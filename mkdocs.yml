@@ -42,6 +42,7 @@ nav:
       - admin/rescue.md
       - admin/security.md
       - admin/doctor.md
+      - admin/advice.md
       - admin/monitoring.md
       - admin/tracing.md
       - admin/first-response.md

@@ -24,8 +24,18 @@ from holdfast.forensics.reconcile.queries import KeyedTable
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.logging_setup import configure_quiet_logs
+from holdfast.tuning.advisor.fact_reader import FactReader
 from holdfast.tuning.advisor.index_builder import IndexBuilder
 
+_FACT_METHODS: Final = (
+    FactReader.read_server,
+    FactReader.sample_writers,
+    FactReader.list_tables,
+    FactReader.list_indexes,
+    FactReader.list_sequences,
+    FactReader.count_scans,
+    FactReader.analyze_statements,
+)
 ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
     CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names),
     ConsistencyReader: (
@@ -41,6 +51,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ConsistencyReader.wait_for_replay,
         ConsistencyReader.check_indexes,
     ),
+    FactReader: _FACT_METHODS,
     IndexBuilder: (
         IndexBuilder.list_databases,
         IndexBuilder.describe_table,
@@ -55,6 +66,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
 
 READ_ONLY_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
     CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names),
+    FactReader: _FACT_METHODS,
     IndexBuilder: (IndexBuilder.list_databases, IndexBuilder.describe_table, IndexBuilder.list_invalid_indexes),
     StoredCapture: (StoredCapture.verify,),
 }

@@ -15,6 +15,7 @@ from holdfast.cli.exit_status import report_errors
 
 _COMMANDS = {
     "adopt": "holdfast.cli.adoption:adopt",
+    "advise": "holdfast.cli.advise:advise",
     "agent": "holdfast.cli.daemons:agent",
     "approve": "holdfast.cli.policy:approve",
     "backup": "holdfast.cli.backup:backup",

@@ -11,6 +11,7 @@ from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.model.formatting import format_bytes, format_duration
+from holdfast.model.quoting import format_name
 from holdfast.tuning.statements.types import LIMIT_MAX, ClusterStatements, StatementOrder
 
 
@@ -50,7 +51,7 @@ def _format_report(report: ClusterStatements) -> Iterator[str]:
     yield row("TOTAL", "MEAN", "CALLS", "I/O", "WAL", "STATEMENT") if report.top else "no statements have been recorded"
     for s in report.top:
         times = format_duration(s.total_ms), format_duration(s.mean_ms)
-        source = f"{s.user} in {s.database} on {', '.join(s.nodes)}"
+        source = f"{format_name(s.user)} in {format_name(s.database)} on {', '.join(s.nodes)}"
         yield row(*times, f"{s.calls:,}", format_bytes(s.io_bytes), format_bytes(s.wal_bytes), source)
         yield f"    {s.text}"
     yield ""
@@ -58,5 +59,5 @@ def _format_report(report: ClusterStatements) -> Iterator[str]:
     for slower in report.slower:
         means = f"{format_duration(slower.earlier_mean_ms)} -> {format_duration(slower.mean_ms)}"
         calls = f"{slower.calls:,} calls during {format_duration(slower.window_s * 1000)}"
-        yield f"  {means} in {calls}; {slower.user} in {slower.database} on {slower.node}"
+        yield f"  {means} in {calls}; {format_name(slower.user)} in {format_name(slower.database)} on {slower.node}"
         yield f"    {slower.text}"

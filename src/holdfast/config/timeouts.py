@@ -59,6 +59,10 @@ STATISTICS_INTERVAL_S = 5
 """Interval at which an agent samples the server's statistics and the host for its metrics."""
 DOCTOR_TIMEOUT_S = 10
 """Time for one connection attempt or query of `holdfast doctor`."""
+ADVICE_QUERY_TIMEOUT_MS = 20_000
+ADVICE_LOCK_TIMEOUT_MS = 1000
+ADVICE_SAMPLE_INTERVAL_S = 0.1
+"""Interval at which `holdfast advise` samples the writing sessions."""
 STATEMENT_SNAPSHOT_INTERVAL_S = 300
 STATEMENT_CACHE_S = 5
 """Time for which an agent answers requests from the same reading of pg_stat_statements."""

@@ -17,6 +17,12 @@ def format_duration(ms: float) -> str:
     return f"{seconds // 60} min {seconds % 60} s"
 
 
+def format_period(seconds: float) -> str:
+    """Return text such as ``45 s``, ``12 min``, ``30 h`` or ``9 days``, rounded down."""
+    unit_s, unit = next((u for u in ((86_400, "days"), (3600, "h"), (60, "min")) if seconds >= 2 * u[0]), (1, "s"))
+    return f"{seconds // unit_s:.0f} {unit}"
+
+
 def format_count(count: int) -> str:
     return f"{count:,}"
 

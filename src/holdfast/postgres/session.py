@@ -233,6 +233,9 @@ class SuperuserSession:
         self._closed = True
         await self._close()
 
+    aclose = close
+    """Name that `contextlib.aclosing` calls."""
+
     async def _close(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:

@@ -33,6 +33,7 @@ ROUTINE = (
     ("! lost sql", "no report with salvaged rows"),
     ("! lost reconcile --ledger ledger.csv --key id", "no rows were lost"),
     ("outcome $(cat xid) --epoch $(cat epoch)", "committed"),
+    ("advise", "0 warnings"),
     ("queries", "recently slower"),
     ("index list", ""),
     ("! index build 0123456789abcdef", "no index is suggested"),

@@ -1,4 +1,5 @@
-"""Index advisor.
+"""Advisor.
 
-It suggests indexes for statements that their traffic class's limits repeatedly stop, and builds them on request.
+It runs the checks of `holdfast advise`, suggests indexes for statements that their traffic class's limits repeatedly
+stop, and builds them on request.
 """

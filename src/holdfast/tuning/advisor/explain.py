@@ -96,17 +96,19 @@ def build_prepare_statement(text: str) -> str:
     raise PlanUnavailableError("not a single SELECT, INSERT, UPDATE or DELETE statement")
 
 
-async def make_plan(session: SuperuserSession, user: str, text: str, index: str | None = None) -> Mapping[str, Any]:
+async def make_plan(
+    session: SuperuserSession, user: str, text: str, index: str | None = None, *, is_complete: bool = False
+) -> Mapping[str, Any]:
     """Return the generic plan (``Plan`` in EXPLAIN's JSON) of a statement as ``user``. Raises `PlanUnavailableError`.
 
     ``session`` must be new and use `PLANNING_SETTINGS`; it is closed afterwards. ``index`` is a CREATE INDEX statement
-    to simulate with hypopg.
+    to simulate with hypopg. Unless ``is_complete``, the text may have been truncated by pg_stat_activity.
     """
     prepare_sql, size_bytes = build_prepare_statement(text), len(text.encode(errors="replace"))
     try:
         await session.fetch("BEGIN READ WRITE")
-        ((is_complete, search_path),) = await session.fetch(_CLIENT_CONTEXT_QUERY, (size_bytes, user))
-        if not is_complete:
+        ((fits, search_path),) = await session.fetch(_CLIENT_CONTEXT_QUERY, (size_bytes, user))
+        if not (is_complete or fits):
             raise PlanUnavailableError("statement text is truncated. Raise track_activity_query_size")
         if index is not None:
             await _create_hypothetical_index(session, index)

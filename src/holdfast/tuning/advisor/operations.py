@@ -53,15 +53,20 @@ class IndexReport:
     invalid_indexes: Mapping[str, tuple[InvalidIndex, ...]] = field(default_factory=dict)
 
 
-async def read_indexes(cluster: ClusterClient) -> IndexReport:
-    """Return the suggestions in the event log with their current status. Raises `DcsUnavailableError`."""
+async def list_suggestions(cluster: ClusterClient) -> list[IndexSuggestion]:
+    """Return the newest suggestion in the event log for each statement, without its status."""
     events, _ = await read_events(cluster)
     newest = {suggestion.id: suggestion for suggestion in map(_parse_suggestion, events) if suggestion is not None}
-    suggestions = sorted(newest.values(), key=lambda suggestion: -suggestion.at_ms)
+    return sorted(newest.values(), key=lambda suggestion: -suggestion.at_ms)
+
+
+async def read_indexes(cluster: ClusterClient) -> IndexReport:
+    """Return the suggestions in the event log with their current status. Raises `DcsUnavailableError`."""
+    suggestions = await list_suggestions(cluster)
     try:
-        async with start_worker(cluster, await _find_primary(cluster), read_only=True) as worker:
+        async with start_worker(cluster, await find_primary(cluster), read_only=True) as worker:
             invalid_indexes = await _find_invalid_indexes(worker)
-            checked = [replace(item, status=await _check_status(worker, item.index)) for item in suggestions]
+            checked = [replace(item, status=await check_status(worker, item.index)) for item in suggestions]
     except ConfigurationError:
         raise
     except HoldfastError:
@@ -80,7 +85,7 @@ async def build_index(
     suggestion = next((s for s in map(_parse_suggestion, reversed(events)) if s is not None and s.id == key), None)
     if suggestion is None:
         raise ConfigurationError(f"no index is suggested for statement {key}. See `holdfast index list`")
-    proposal, name, primary = suggestion.index, build_index_name(suggestion.index), await _find_primary(cluster)
+    proposal, name, primary = suggestion.index, build_index_name(suggestion.index), await find_primary(cluster)
     started_s = time.monotonic()
     try:
         async with start_worker(cluster, primary) as worker:
@@ -107,7 +112,7 @@ async def build_index(
 
 async def drop_invalid_indexes(cluster: ClusterClient) -> list[str]:
     """Drop the invalid indexes left by failed builds and return their names. Raises `HoldfastError`."""
-    primary, dropped = await _find_primary(cluster), []
+    primary, dropped = await find_primary(cluster), []
     try:
         async with start_worker(cluster, primary) as worker:
             for database, invalid_indexes in (await _find_invalid_indexes(worker)).items():
@@ -151,7 +156,7 @@ async def _prepare_build(cluster: ClusterClient, primary: str, builder: IndexBui
             await builder.drop_invalid(invalid_index)
 
 
-async def _check_status(worker: Worker, proposal: IndexProposal) -> SuggestionStatus:
+async def check_status(worker: Worker, proposal: IndexProposal) -> SuggestionStatus:
     try:
         builder = await worker.open(IndexBuilder, proposal.database)
         table = await builder.describe_table(proposal.schema, proposal.table)
@@ -170,7 +175,7 @@ async def _find_invalid_indexes(worker: Worker) -> dict[str, tuple[InvalidIndex,
     return {database: invalid_indexes for database, invalid_indexes in by_database.items() if invalid_indexes}
 
 
-async def _find_primary(cluster: ClusterClient) -> str:
+async def find_primary(cluster: ClusterClient) -> str:
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
         raise HoldfastError("no primary is available. See `holdfast status`")

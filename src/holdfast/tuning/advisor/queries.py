@@ -8,6 +8,7 @@ from typing import Any, Final
 from psycopg import sql
 
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.session import SuperuserSession
 from holdfast.tuning.advisor.explain import PLANNING_SETTINGS, PlanUnavailableError, make_plan
 from holdfast.tuning.advisor.proposal import find_seq_scans, propose_index, verify_proposal
 from holdfast.tuning.advisor.types import ColumnStats, IndexProposal, TableIndex, TableStats
@@ -85,13 +86,27 @@ async def suggest_index(instance: Instance, database: str, user: str, text: str)
 
     Raises `PlanUnavailableError` or `PostgresError`.
     """
+    return await find_index(
+        lambda values: instance.new_session(database=database, settings=values), database, user, text
+    )
+
+
+async def find_index(
+    new_session: Callable[[Mapping[str, str]], SuperuserSession],
+    database: str,
+    user: str,
+    text: str,
+    *,
+    is_complete: bool = False,
+) -> IndexProposal | None:
+    """Implement `suggest_index` with a function that returns a session in ``database`` with the given settings."""
 
     async def plan_of(index: str | None = None) -> Mapping[str, Any]:
-        return await make_plan(instance.new_session(database=database, settings=PLANNING_SETTINGS), user, text, index)
+        return await make_plan(new_session(PLANNING_SETTINGS), user, text, index, is_complete=is_complete)
 
     plan = await plan_of()
     table_names = sorted({(scan.schema, scan.table) for scan in find_seq_scans(plan)})[:MAX_TABLES]
-    session = instance.new_session(database=database, settings=_CATALOG_SETTINGS)
+    session = new_session(_CATALOG_SETTINGS)
     try:
         tables = [table for name in table_names if (table := await read_table(session.fetch, *name)) is not None]
     finally:

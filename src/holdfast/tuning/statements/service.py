@@ -80,12 +80,8 @@ class StatementMonitor:
     @contextlib.asynccontextmanager
     async def _connect(self) -> AsyncIterator[SuperuserSession]:
         """Yield a session, which connects only if it is used."""
-        async with self._lock:
-            session = self._instance.new_session()
-            try:
-                yield session
-            finally:
-                await session.close()
+        async with self._lock, contextlib.aclosing(self._instance.new_session()) as session:
+            yield session
 
     async def _refresh(self, session: SuperuserSession, *, is_snapshot: bool) -> None:
         self._current = await read_counters(session, await find_extension(session))
