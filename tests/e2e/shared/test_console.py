@@ -167,7 +167,8 @@ async def test_charts_interpolate_percentiles_and_skip_a_restarted_proxy(cluster
         const before = [proxy("a", [10, 0, 0], 1), proxy("restarted", [90, 0, 0], 5), { name: "was down" }];
         const now = [proxy("a", [90, 18, 2], 3), proxy("restarted", [7, 0, 0], 0), proxy("was down", [500, 0, 0], 0)];
         const { boundsS, counts, failed } = subtract(now, before);
-        return [counts, failed, [0.4, 0.89, 0.99].map((q) => quantile(q, boundsS, counts)), quantile(0.5, boundsS, [0, 0, 0])];
+        const estimates = [0.4, 0.89, 0.99].map((q) => quantile(q, boundsS, counts));
+        return [counts, failed, estimates, quantile(0.5, boundsS, [0, 0, 0])];
     }"""
     async with open_console(cluster, cluster.nodes[0]) as console:
         assert await console.page.evaluate(script) == [[80, 18, 2], 2, pytest.approx([250, 750, 1000]), None]

@@ -1,10 +1,17 @@
 // The headline and the cards. Each function takes the data of a section, and returns elements.
 
-import { badge, bytes, count, duration, el, icon, number, prose, timestamp } from "./dom.js";
+import { badge, bytes, clock, count, duration, el, icon, number, prose, timestamp } from "./dom.js";
 
 const soft = (...children) => el("p.soft", ...children);
 const facts = (rows) => el("dl.facts", rows.filter(Boolean).map(([name, ...value]) => [el("dt", name), el("dd", value)]));
 const sentence = (text) => text && prose(/[.!?]$/.test(text) ? `${text} ` : `${text}. `);
+
+/** Return the current diagnosis or null. It is older than the status, which may already show the end of an outage. */
+function getDiagnosis(client, s) {
+  if (!client.isCurrent("diagnosis")) return null;
+  const { problems, unchecked } = client.sections.diagnosis.data;
+  return { problems: problems.filter((p) => !(s.healthy && p.incident === "primary-outage")), unchecked };
+}
 
 /** Return the tone, the title and the explanation of the cluster's health. Stale data never counts as healthy. */
 export function assess(client) {
@@ -22,8 +29,7 @@ export function assess(client) {
   if (s.paused) return ["warn", "Paused", "There is no automatic failover until the cluster is resumed"];
   const summary = `Primary ${s.primary}. Fault tolerance: ${s.tolerates}`;
   if (!s.healthy) return ["warn", "Degraded", summary];
-  const problems = client.isCurrent("diagnosis") ? client.sections.diagnosis.data.problems : [];
-  return problems.length ? ["warn", "Needs attention", summary] : ["good", "Healthy", summary];
+  return getDiagnosis(client, s)?.problems.length ? ["warn", "Needs attention", summary] : ["good", "Healthy", summary];
 }
 
 export const renderHeadline = ([tone, title, text]) => [icon(tone), el("div", el("h1", title), el("p", sentence(text)))];
@@ -32,7 +38,7 @@ export function renderFindings(s, client) {
   const item = (tone, label, subject, message, ...details) =>
     el("li", badge(tone, label), el("div", subject && el("b", `${subject}: `), sentence(message), soft(details.map(sentence))));
   const isDiagnosed = client.isCurrent("diagnosis");
-  const diagnosis = isDiagnosed ? client.sections.diagnosis.data : { problems: [], unchecked: [] };
+  const diagnosis = getDiagnosis(client, s) ?? { problems: [], unchecked: [] };
   const findings = [...s.nodes.map((node) => [node.name, node.findings]), ...Object.entries(s.findings)]
     .flatMap(([name, list]) => list.map((finding) => ({ name, ...finding })));
   const listFindings = (severity, tone, label) =>
@@ -40,7 +46,8 @@ export function renderFindings(s, client) {
   const isListed = (text) => findings.some((finding) => text.includes(finding.message));
   const items = [
     diagnosis.problems.map((p) =>
-      item("bad", "Diagnosis", p.node, p.message, p.action && `Automatic action: ${p.action}`, p.hint, `Runbook: \`docs/runbooks/${p.incident}.md\``)),
+      item("bad", "Diagnosis", p.node, p.message, p.action && `Automatic action: ${p.action}`, p.hint,
+        `Diagnosed at ${clock(client.sections.diagnosis.at)} UTC. Runbook: \`docs/runbooks/${p.incident}.md\``)),
     listFindings("alarm", "bad", "Alarm"),
     s.problems.filter((text) => !isListed(text)).map((text) => item("bad", "Alarm", null, text)),
     listFindings("warning", "warn", "Warning"),
@@ -124,7 +131,7 @@ export function renderSlo({ objectives, window_days, requests, covered_percent }
       el(`progress.${tone}`, { max: 100, value: Math.max(0, left ?? 0), "aria-label": `Error budget left: ${description}` }),
       measured !== null && soft(`Measured ${number(Math.floor(measured * 1000) / 1000, 3)} %`, burn !== null && ` · burn rate ${number(burn, 1)} in the last hour`));
   };
-  return [objectives.map(render), soft(`${count(requests, "request")} in ${count(window_days, "day")}; ${number(covered_percent, 1)} % of that time was measured.`)];
+  return [objectives.map(render), soft(`${count(requests, "request")} in the last ${count(window_days, "day")}; the proxies counted for ${number(covered_percent, 2)} % of that time.`)];
 }
 
 export function renderBackups({ backups }) {
