@@ -28,7 +28,15 @@ WORKER_KEEPALIVE_S = 5.0
 """Interval at which an agent signals a command whose worker has no output."""
 WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
-CONSOLE_INTERVALS_S = {"status": 1, "traffic": 1, "readiness": 3, "diagnosis": 10, "queries": 10, "incidents": 10}
+CONSOLE_INTERVALS_S = {
+    "status": 1,
+    "traffic": 1,
+    "readiness": 3,
+    "diagnosis": 10,
+    "queries": 10,
+    "slo": 10,
+    "incidents": 10,
+}
 """Interval at which each section of the web console is collected while it has a viewer."""
 CONSOLE_WAIT_S = 0.3
 """Time for which a poll of the console waits for new results before it returns the earlier ones."""

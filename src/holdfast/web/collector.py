@@ -27,6 +27,7 @@ from holdfast.model.topology import ClusterTopology
 from holdfast.ops.failover_check import estimate_rto, forecast_failover
 from holdfast.ops.status import read_status
 from holdfast.response.operations import diagnose
+from holdfast.slo.operations import read_slo_report
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.tuning.statements.operations import read_statements
 from holdfast.tuning.statements.types import StatementOrder
@@ -67,6 +68,10 @@ async def _read_diagnosis(cluster: ClusterClient) -> object:
     return (await diagnose(cluster)).to_dict()
 
 
+async def _read_slo(cluster: ClusterClient) -> object:
+    return asdict(await read_slo_report(cluster))
+
+
 async def _read_incidents(cluster: ClusterClient) -> object:
     log = await read_incident_log(cluster)
     rto = estimate_rto(find_last_failover(log.events))
@@ -96,6 +101,7 @@ SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
     "readiness": _read_readiness,
     "queries": _read_queries,
     "diagnosis": _read_diagnosis,
+    "slo": _read_slo,
     "incidents": _read_incidents,
     "report": _render_report,
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 
+import psycopg
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
@@ -131,6 +132,9 @@ async def test_hostile_text_is_escaped_and_every_layout_is_accessible(cluster: L
             await client.execute("BEGIN; CREATE TABLE interrupted ()")
             await cluster.kill_postgres(old)
             new = await wait_for_failover(cluster, old)
+            with pytest.raises(psycopg.Error):
+                await client.execute("COMMIT")
+        await wait_for_events(cluster, lambda events: any(HOSTILE in str(event.detail) for event in events))
         epoch = (await read_cluster_state(cluster)).epoch
         async with await connect(await cluster.direct_dsn(new)) as client:
             async with asyncio.timeout(TIMEOUT_S):
@@ -140,6 +144,7 @@ async def test_hostile_text_is_escaped_and_every_layout_is_accessible(cluster: L
             await page.get_by_role("button", name=f"Open report {epoch}").click()
         report = await popup.value
         await expect(report.locator("main")).to_contain_text(HOSTILE)
+        await expect(report.locator("canvas").first).to_be_visible()
         assert await report.evaluate("[origin, opener]") == ["null", None]
         assert await report.locator("img").count() == await page.locator("main img, main script").count() == 0
         await report.close()
