@@ -399,6 +399,8 @@ class ProxyTimeouts(BaseModel):
     """First delay after a refused server connection; doubled each time, and cut short by a cluster state change."""
     span_flush_timeout_ms: int = Field(1000, ge=1, le=60_000)
     """Time for which a proxy that stops waits for the OpenTelemetry collector to accept the remaining spans."""
+    first_commit_wait_ms: int = Field(10_000, ge=100, le=600_000)
+    """Time after a change of primary at which the outage is reported although no client has committed again."""
     opt_out_retention_ms: int = Field(600_000, ge=1000, le=86_400_000)
     """Time for which a session that lowered synchronous_commit is reported after it was last seen."""
     commit_verification_threshold_ms: int = Field(50, ge=1, le=60_000)

@@ -45,7 +45,7 @@ from holdfast.proxy.admin.settings import is_reloadable, reload
 from holdfast.proxy.client import ProxyClient
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
-from holdfast.proxy.endpoint.impact import ImpactCounters, ImpactMonitor
+from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactCounters, ImpactMonitor
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_file_limit
 from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
@@ -136,8 +136,9 @@ class Proxy:
         self._quarantine_records = QuarantineRecords(dcs, keys, settings.timeouts)
         self.databases = DatabaseRegistry()
         self._create_endpoints(settings, health_reporter)
-        self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact)
         self._budget = BudgetLedger(dcs, keys, self.latency_status, lambda: self.routing.policy)
+        commit_gap = CommitGapMonitor(self.endpoints[EndpointKind.WRITE].commit_tracker, self._record_commit_gap)
+        self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact, commit_gap)
         self._dcs = dcs
         self.clients: set[ProxyClient] = set()
         self._sessions: dict[int, Session] = {}
@@ -292,6 +293,7 @@ class Proxy:
             await asyncio.gather(self._health_record.withdraw(), self._address_record.withdraw(), self._budget.close())
         if self._service_tasks:
             self._impact.flush()
+            self._impact.commit_gap.report(is_final=True)
             await self._event_log.flush()
         self._service_tasks.clear()
         for client in list(self.clients):
@@ -400,6 +402,7 @@ class Proxy:
         self.breakers.on_dcs_change(cluster_state.committed.epoch if cluster_state is not None else 0)
         if cluster_state is not None and cluster_state.phase is EpochPhase.SERVING:
             self.endpoints[EndpointKind.WRITE].admission.on_primary_serving(cluster_state.epoch)
+            self._impact.commit_gap.on_primary_serving(cluster_state.epoch)
 
     def _replay_ramp_request(self, change: WatchResync) -> None:
         """Apply the last ramp request, which may have been missed while the DCS was unreachable."""
@@ -451,6 +454,9 @@ class Proxy:
         interrupted = self.endpoints[EndpointKind.WRITE].interrupted_transactions.pop_detail()
         if interrupted is not None:
             self._event_log.record("outcomes.unknown", self.routing.epoch, None, timestamp=None, **interrupted)
+
+    def _record_commit_gap(self, epoch: int, detail: dict[str, JsonValue]) -> None:
+        self._event_log.record("writes.resumed", epoch, None, timestamp=None, **detail)
 
     def _record_quarantine_event(self, kind: str, epoch: int, rule: str | None, detail: dict[str, JsonValue]) -> None:
         self._event_log.record(kind, epoch, rule, timestamp=None, **detail)

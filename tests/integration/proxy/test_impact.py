@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 
 import psycopg
 import pytest
@@ -114,3 +115,54 @@ async def test_lost_transaction_is_recorded_as_rolled_back(pair: Pair) -> None:
             await connection.execute("select 1")
     event = await first_impact_event(pair.cluster)
     assert event.detail["rolled_back"] == 1
+
+
+@pytest.mark.parametrize("commit_tracking", [False, True])
+async def test_only_acknowledged_writes_count_as_commits(
+    cluster: Cluster, shared_primary: Server, commit_tracking: bool
+) -> None:
+    await cluster.serve(shared_primary, 1)
+    tracker = (await cluster.start()).endpoints[EndpointKind.WRITE].commit_tracker
+    tracker.is_enabled = commit_tracking
+    table = f"acknowledged_{commit_tracking}"
+    insert = f"insert into {table} values (1)"
+    cases: list[tuple[list[str], bool]] = [
+        ([insert], True),
+        (["select 1"], False),
+        (["begin", "select 1", "commit"], False),
+        (["begin", insert, "select 1", "commit"], True),
+        (["begin", insert, "rollback", "select 1"], False),
+        (["begin", insert, "select 1 / 0", "commit"], False),
+        ([f"begin; {insert}; commit"], True),
+        ([f"{insert}; select 1 / 0", "select 1"], False),
+        ([f"delete from {table} where false"], False),
+    ]
+    async with await cluster.connect() as connection:
+        await connection.execute(f"create table {table} (n int)".encode())
+        for statements, is_commit in cases * 8:  # psycopg prepares a repeated statement
+            previous_s = tracker.last_commit_s
+            for statement in statements:
+                with suppress(psycopg.errors.DivisionByZero):
+                    await connection.execute(statement.encode())
+            assert (tracker.last_commit_s > previous_s) is is_commit, statements
+        await connection.execute(f"drop table {table}".encode())
+
+
+async def test_pause_in_commits_is_recorded_after_failover(pair: Pair) -> None:
+    loop = asyncio.get_running_loop()
+    async with await pair.cluster.connect() as connection:
+        await connection.execute("create table gap (n int)")
+        began_s = loop.time()
+        await connection.execute("insert into gap values (1)")
+        committed_s = loop.time()
+        await pair.fail_over()
+        await connection.execute("create table if not exists gap (n int)")  # replication is asynchronous
+        resumed_s = loop.time()
+        await connection.execute("insert into gap values (2)")
+        ended_s = loop.time()
+    (event,) = await pair.cluster.wait_for_events("writes.resumed")
+    before_ms, after_ms = event.detail["before_ms"], event.detail["after_ms"]
+    assert isinstance(before_ms, int)
+    assert isinstance(after_ms, int)
+    assert event.epoch == 2
+    assert 1000 * (resumed_s - committed_s) - 3 <= before_ms + after_ms <= 1000 * (ended_s - began_s) + 3

@@ -10,8 +10,10 @@ from dataclasses import dataclass, field, replace
 
 from pydantic import JsonValue
 
+from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.traffic_series import TrafficSample, TrafficSeries, build_traffic_series
 from holdfast.proxy.endpoint.endpoint import Endpoint
+from holdfast.proxy.endpoint.token_source import TokenSource
 
 SAMPLE_INTERVAL_S = 0.1
 QUIET_SAMPLES = 10
@@ -92,10 +94,51 @@ RecordImpact = Callable[[ImpactCounters, Mapping[str, int], TrafficSeries | None
 """Callback that receives the counters, the longest wait in milliseconds by traffic class, and the traffic series."""
 
 
+class CommitGapMonitor:
+    """Measurement of the pause in commits around each change of primary, for the event ``writes.resumed``.
+
+    The event has the time from the last commit until the proxy saw the new primary (``before_ms``), the mean interval
+    between the commits before that (``interval_ms``), and the time until the next commit (``after_ms``).
+    """
+
+    def __init__(self, commits: TokenSource, record: Callable[[int, dict[str, JsonValue]], None]) -> None:
+        self._commits = commits
+        self._record = record
+        self._epoch = 0
+        self._serving_s = 0.0
+        self._detail: dict[str, JsonValue] | None = None
+
+    def on_primary_serving(self, epoch: int) -> None:
+        """Start a measurement if ``epoch`` is new. Call this before any statement is sent to its primary."""
+        if epoch == self._epoch:
+            return
+        self.report(is_final=True)
+        commits, self._serving_s = self._commits, time.monotonic()
+        if self._epoch:
+            self._detail, commits.first_commit_s = {}, 0.0
+            if commits.last_commit_s:
+                self._detail["before_ms"] = round(1000 * (self._serving_s - commits.last_commit_s))
+                self._detail["interval_ms"] = round(1000 * commits.commit_interval_s)
+        self._epoch = epoch
+
+    def report(self, *, is_final: bool = False) -> None:
+        """Record the measurement if a client has committed again, the wait for that is over, or ``is_final``."""
+        if self._detail is None:
+            return
+        if self._commits.first_commit_s:
+            self._detail["after_ms"] = round(1000 * (self._commits.first_commit_s - self._serving_s))
+        elif not is_final and 1000 * (time.monotonic() - self._serving_s) < ProxyTimeouts().first_commit_wait_ms:
+            return
+        if self._detail:
+            self._record(self._epoch, self._detail)
+        self._detail = None
+
+
 class ImpactMonitor:
     """Background task that samples the counters of all endpoints and reports each outage."""
 
-    def __init__(self, endpoints: Collection[Endpoint], record_impact: RecordImpact) -> None:
+    def __init__(self, endpoints: Collection[Endpoint], record_impact: RecordImpact, gap: CommitGapMonitor) -> None:
+        self.commit_gap = gap
         self._endpoints = endpoints
         self._record_impact = record_impact
         self._reported = ImpactCounters()
@@ -106,6 +149,7 @@ class ImpactMonitor:
         quiet_samples = 0
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
+            self.commit_gap.report()
             quiet_samples = quiet_samples + 1 if self.sample() else 0
             if quiet_samples >= QUIET_SAMPLES:
                 quiet_samples = 0

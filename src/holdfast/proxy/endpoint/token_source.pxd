@@ -15,8 +15,13 @@ cdef class TokenSource(OptionalFeature):
     cdef long long _epoch
     cdef unsigned long long _lsn
     cdef double _sent_s
+    cdef public double last_commit_s
+    cdef public double first_commit_s
+    cdef public double commit_interval_s
+
+    cpdef record_commit(self, double now_s)
 
     @cython.locals(text=str)
     cpdef tuple issue_token(self, long long epoch, long long pid, double checked_s)
 
-    cpdef record_token_row(self, long long epoch, bytes row, double sent_s)
+    cpdef bint record_token_row(self, long long epoch, bytes row, double sent_s) except -1

@@ -22,6 +22,19 @@ class TokenSource(OptionalFeature):
         self._token_prefix = secrets.token_hex(8)
         self._issued_count = self._epoch = self._lsn = 0
         self._sent_s = 0.0
+        self.last_commit_s = 0.0
+        """Monotonic time at which the last commit of a write was acknowledged to a client, or 0."""
+        self.first_commit_s = 0.0
+        """The same for the first commit since this attribute was set to 0."""
+        self.commit_interval_s = 1.0
+        """Exponential moving average of the time between commits, each counted as at most one second."""
+
+    def record_commit(self, now_s: float) -> None:
+        """Record that a commit is being acknowledged, whether or not it has a token."""
+        self.commit_interval_s += (min(now_s - self.last_commit_s, 1.0) - self.commit_interval_s) / 8
+        self.last_commit_s = now_s
+        if not self.first_commit_s:
+            self.first_commit_s = now_s
 
     def issue_token(self, epoch: int, pid: int, checked_s: float) -> IssuedToken:
         """Return a new token for backend ``pid``, in the format that `TokenQuery` describes.
@@ -33,14 +46,15 @@ class TokenSource(OptionalFeature):
         text = f"{self._token_prefix}-{self._issued_count}-{pid}"
         return text.encode(), epoch, self._lsn if epoch == self._epoch and self._sent_s > checked_s else 0
 
-    def record_token_row(self, epoch: int, row: bytes, sent_s: float) -> None:
+    def record_token_row(self, epoch: int, row: bytes, sent_s: float) -> bool:
         """Record the LSN of a written token, which is a lower bound for later tokens of the epoch.
 
         ``row`` is the body of a DataRow or FunctionCallResponse, with the LSN in binary format or with NULL.
-        The token was sent no earlier than the monotonic time ``sent_s``.
+        The token was sent no earlier than the monotonic time ``sent_s``. Return whether it was written.
         """
         if row[-12:-8] != _LSN_LENGTH:
-            return
+            return False
         self.commits += 1
         if sent_s > self._sent_s:
             self._epoch, self._lsn, self._sent_s = epoch, int.from_bytes(row[-8:], "big"), sent_s
+        return True

@@ -19,6 +19,7 @@ cdef class ResponseTracker:
     cdef public bint became_idle
     cdef public Py_ssize_t completed_count
     cdef public bint has_failed
+    cdef public bint has_written
     cdef RequestTracker _requests
     cdef SessionStateBase _state
     cdef PreparedStatementMap _names
@@ -28,6 +29,8 @@ cdef class ResponseTracker:
     cdef list _withheld_parts
     cdef public object token_row
     cdef public object process_id
+
+    cpdef record_tag(self, bytes tag)
 
     @cython.locals(reported=ServerParameters)
     cpdef bint try_attach_fast(self, ServerParameters parameters, BackendState backend) except -1

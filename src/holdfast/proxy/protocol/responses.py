@@ -36,9 +36,24 @@ class ResponseTracker:
     """The server-to-client half of a session."""
 
     __slots__ = (
-        "_backend", "_decoder", "_names", "_parameters", "_requests", "_state", "_withheld_parts", "abandon_reason",
-        "became_idle", "completed_count", "fatal", "has_failed", "is_commit_unconfirmed", "process_id", "queue",
-        "reported_parameters", "token_row",
+        "_backend",
+        "_decoder",
+        "_names",
+        "_parameters",
+        "_requests",
+        "_state",
+        "_withheld_parts",
+        "abandon_reason",
+        "became_idle",
+        "completed_count",
+        "fatal",
+        "has_failed",
+        "has_written",
+        "is_commit_unconfirmed",
+        "process_id",
+        "queue",
+        "reported_parameters",
+        "token_row",
     )  # fmt: skip
 
     def __init__(self, requests: RequestTracker, state: SessionState, names: PreparedStatementMap | None) -> None:
@@ -57,6 +72,8 @@ class ResponseTracker:
         """Number of client queries and batches that the last `feed` completed."""
         self.has_failed = False
         """True if the last completed batch contained an error."""
+        self.has_written = False
+        """True if the transaction is known to have changed rows. The session clears it when the transaction ends."""
         self._requests = requests
         self._state = state
         self._names = names
@@ -197,7 +214,16 @@ class ResponseTracker:
                         begin = end
         return out + buffer[begin:end] if out else buffer[begin:end]
 
+    def record_tag(self, tag: bytes) -> None:
+        """Update `has_written` from a command tag, which includes the final zero byte."""
+        if tag.startswith((b"INSERT", b"UPDATE", b"DELETE", b"MERGE")):
+            self.has_written = self.has_written or not tag.endswith(b" 0\0")
+        elif tag == b"ROLLBACK\0":
+            self.has_written = False
+
     def _record_writes(self, kind: int, head: PendingResponse, body: bytes) -> None:
+        if kind == m.COMMAND_COMPLETE:
+            self.record_tag(body)
         if self.queue.writes != Writes.CERTAIN:
             tag = body if kind == m.COMMAND_COMPLETE else b"SELECT"
             self.queue.writes = max(self.queue.writes, classify_writes(head.sql, tag))

@@ -122,7 +122,7 @@ cdef class FastPath(QueuedSession):
     cdef _complete_batch(self, FastBatch batch, double now_s)
 
     @cython.locals(response_queue=ResponseQueue, writes=int)
-    cdef _record_writes(self, FastBatch batch)
+    cdef _record_writes(self, FastBatch batch, double now_s)
 
     @cython.locals(server=ServerConnectionBase)
     cdef _release_server_fast(self, PoolHandle pool_handle, double now_s)

@@ -639,7 +639,7 @@ class FastPath(QueuedSession):
             state.add_prepared(batch.name, batch.parse)
         if batch.parse_end and not batch.is_parse_recorded:
             state.last_parse = batch.parse
-        self._record_writes(batch)
+        self._record_writes(batch, now_s)
         batch.reset()
         if pool_handle is not None and (
             pool_handle.names.has_unconfirmed_changes or pool_handle.names.may_have_stale_names
@@ -663,12 +663,19 @@ class FastPath(QueuedSession):
         if pool_handle is not None:
             self._release_server_fast(pool_handle, now_s)
 
-    def _record_writes(self, batch: FastBatch) -> None:
+    def _record_writes(self, batch: FastBatch, now_s: float) -> None:
         response_queue = self.replies.queue
         if batch.token is not None:
-            self._commit_tracker.record_token_row(batch.token[1], batch.token_row, self.sent_s)
+            self.replies.has_written |= self._commit_tracker.record_token_row(
+                batch.token[1], batch.token_row, self.sent_s
+            )
+        if len(batch.tag) > 7:  # not SELECT, BEGIN or COMMIT
+            self.replies.record_tag(batch.tag)
         if batch.status == _IDLE:
             response_queue.writes = 0
+            if self.replies.has_written:
+                self.replies.has_written = False
+                self._commit_tracker.record_commit(now_s)
         elif self._commit_tracker.is_enabled and batch.tag and response_queue.writes != _CERTAIN_WRITES:
             writes = classify_writes(batch.get_text(), batch.tag)
             response_queue.writes = max(response_queue.writes, writes)

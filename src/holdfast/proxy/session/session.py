@@ -49,6 +49,7 @@ from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_settin
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.request_timer import HELD, QUEUED
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
+from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.reads.stale_cache import ResultRecorder
@@ -1038,6 +1039,17 @@ class Session(FastPath):
         if router is not None:
             router.on_primary_response()
 
+    def _record_commit(self, replies: ResponseTracker) -> None:
+        """Record the commit token and the commit of a write, if the last response contained them."""
+        tracker = self.endpoint.commit_tracker
+        if replies.token_row is not None and self.server is not None:
+            replies.has_written |= tracker.record_token_row(self.server.target.epoch, replies.token_row, self.sent_s)
+        replies.token_row = None
+        if replies.has_written and replies.completed_count and replies.queue.status == m.IDLE:
+            replies.has_written = False
+            if not replies.has_failed:
+                tracker.record_commit(time.monotonic())
+
     def _track_response(self, data: bytes) -> None:
         replies, is_pending = self.replies, self.response_queue.head is not None
         if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
@@ -1062,9 +1074,7 @@ class Session(FastPath):
             self.client.write(out)
         if self.requests.commit_flags:
             self.report_opt_out()
-        if replies.token_row is not None and self.server is not None:
-            self.endpoint.commit_tracker.record_token_row(self.server.target.epoch, replies.token_row, self.sent_s)
-        replies.token_row = None
+        self._record_commit(replies)
         if replies.abandon_reason is not None:
             if not self._forward_fatal_error(replies.fatal):
                 self._handle_server_loss(replies.abandon_reason, commit_unconfirmed=replies.is_commit_unconfirmed)
@@ -1224,6 +1234,8 @@ class Session(FastPath):
             outcome = TransactionOutcome.UNKNOWN
         elif outcome is TransactionOutcome.COMMITTED and success_response is not None:
             apply_synthesized(self, pending)
+            self.endpoint.commit_tracker.record_commit(time.monotonic())
+        self.replies.has_written = False
 
         def announce() -> None:
             self.client.write(self.delay_output(b"", False))
