@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from pydantic import JsonValue
 
-LEAD_MS: Final = 2000
-"""Time included before the first affected sample, as a baseline."""
+LEAD_MS: Final = 5000
+"""Time included before the first affected sample, as a baseline. It covers the detection of a hung primary."""
 MAX_BUCKETS: Final = 120
 """Longer series use longer steps."""
 
@@ -78,7 +78,7 @@ def build_traffic_series(samples: Sequence[TrafficSample]) -> TrafficSeries | No
     )
     for previous, current in pairs:
         held = max(previous.held, current.held)
-        buckets.add(previous.at_ms, current.done - previous.done, current.failed - previous.failed, held)
+        buckets.add(previous.at_ms, current.at_ms, current.done - previous.done, current.failed - previous.failed, held)
     return buckets.to_series()
 
 
@@ -95,7 +95,8 @@ def merge_traffic_series(all_series: Iterable[TrafficSeries]) -> TrafficSeries |
     for series in non_empty:
         resampled = _Buckets(total.since_ms, total.step_ms, len(total.done))
         for n, (done, failed, held) in enumerate(zip(series.done, series.failed, series.held, strict=True)):
-            resampled.add(series.since_ms + n * series.step_ms, done, failed, held)
+            from_ms = series.since_ms + n * series.step_ms
+            resampled.add(from_ms, from_ms + series.step_ms, done, failed, held)
         total.merge(resampled)
     return total.to_series()
 
@@ -108,12 +109,21 @@ class _Buckets:
         self.failed = [0] * count
         self.held = [0] * count
 
-    def add(self, at_ms: float, done: int, failed: int, held: int) -> None:
-        """Add counts to the step that contains ``at_ms``, or to the nearest one."""
-        n = min(len(self.done) - 1, max(0, int((at_ms - self.since_ms) // self.step_ms)))
-        self.done[n] += max(0, done)
+    def add(self, from_ms: float, to_ms: float, done: int, failed: int, held: int) -> None:
+        """Add the counts of an interval to the step in which it begins, or to the nearest one.
+
+        ``done`` is divided among all steps that the interval overlaps, or a skipped step would look like an outage.
+        """
+        last = len(self.done) - 1
+        n = min(last, max(0, int((from_ms - self.since_ms) // self.step_ms)))
         self.failed[n] += max(0, failed)
         self.held[n] = max(self.held[n], held)
+        done, added = max(0, done), 0
+        while n < last and from_ms < (end_ms := self.since_ms + (n + 1) * self.step_ms) < to_ms:
+            share = int(done * (end_ms - from_ms) / (to_ms - from_ms) + 0.5)
+            self.done[n] += share - added
+            n, added = n + 1, share
+        self.done[n] += done - added
 
     def merge(self, other: _Buckets) -> None:
         for n in range(len(self.done)):

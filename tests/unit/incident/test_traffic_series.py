@@ -35,10 +35,10 @@ def test_series_starts_shortly_before_first_disruption() -> None:
     assert series is not None
     assert series.since_ms == 10_000 - LEAD_MS
     assert series.step_ms == 100
-    assert series.done[:19] == (3,) * 19
-    assert series.done[19:] == (0, 0, 8, 0)
-    assert series.failed[19:] == (0, 1, 0, 0)
-    assert series.held[19:] == (4, 5, 5, 0)
+    assert series.done[:49] == (3,) * 49
+    assert series.done[49:] == (0, 0, 8, 0)
+    assert series.failed[49:] == (0, 1, 0, 0)
+    assert series.held[49:] == (4, 5, 5, 0)
 
 
 def test_long_series_uses_wider_buckets_and_preserves_totals() -> None:
@@ -47,6 +47,12 @@ def test_long_series_uses_wider_buckets_and_preserves_totals() -> None:
     assert len(series.done) <= MAX_BUCKETS
     assert (sum(series.done), sum(series.failed), max(series.held)) == (2400, 1200, 1)
     assert series.step_ms == 1000
+
+
+def test_irregular_samples_of_steady_traffic_leave_no_empty_step() -> None:
+    series = build_traffic_series([TrafficSample(ms, ms, 0, 1) for ms in (*range(0, 3001, 100), 3000, 3000, 3001)])
+    assert series is not None
+    assert set(series.done[:-1]) == {series.step_ms}
 
 
 SERIES = TrafficSeries(1000.0, 100, (5, 0, 0, 7), (0, 1, 0, 0), (0, 3, 4, 0))
