@@ -265,7 +265,8 @@ class ClusterControl:
         except (ConfigurationError, StoredStateError, DcsUnavailableError) as error:
             return False, str(error)
         self._dcs_cache.update_policy(DcsEntry(self._keys.policy, after.to_json(), new_revision))
-        self._record("policy.changed", cluster_state.epoch, timestamp, changes=changes)
+        previous = _select_values(before.model_dump(mode="json"), changes)
+        self._record("policy.changed", cluster_state.epoch, timestamp, changes=changes, previous=previous)
         message = _format_pause_message("now", changes) or "policy changed"
         if after.durability is Durability.STRICT is not before.durability and is_async(cluster_state.committed.quorum):
             message += "; replication stays asynchronous until a standby returns, and is synchronous from then on"
@@ -332,6 +333,14 @@ class ClusterControl:
         if decision is QuarantineDecision.RELEASE:
             return True, f"{key} is released: clients can run it again"
         return True, f"{key} is kept in quarantine until `holdfast quarantine release {key}`"
+
+
+def _select_values(values: Any, changes: Any) -> Any:
+    """Return the part of the nested ``values`` that ``changes`` names, with None for missing keys."""
+    if not isinstance(changes, dict):
+        return values
+    known = values if isinstance(values, dict) else {}
+    return {name: _select_values(known.get(name), change) for name, change in changes.items()}
 
 
 def _format_pause_message(adverb: str, changes: dict[str, Any]) -> str | None:

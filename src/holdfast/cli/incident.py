@@ -77,7 +77,8 @@ def incident() -> None:
 def list_incidents(as_json: bool) -> None:
     """List the failovers and switchovers in the event log, oldest first.
 
-    An incident's number is the epoch that ended it. The event log keeps the newest 10,000 events.
+    An incident's number is the epoch that ended it. The third column is the outage, marked with ~ if it is an estimate.
+    The event log keeps the newest 10,000 events.
     """
     incident_log = _read_incidents()
     if as_json:
@@ -86,9 +87,11 @@ def list_incidents(as_json: bool) -> None:
     if not incident_log.incidents:
         echo("No failover or switchover has been recorded.")
     for selected in incident_log.incidents:
-        stall = "-" if selected.stall_ms is None else f"{selected.stall_ms} ms"
+        outage = "-" if selected.outage_ms is None else format_duration(selected.outage_ms)
+        if selected.outage is not None and selected.outage.basis != "commits":
+            outage = f"~{outage}"
         started = format_timestamp(selected.history.began_at_ms)
-        echo(f"{selected.number:>5}  {started}  {stall:>9}  {selected.summary[0]}")
+        echo(f"{selected.number:>5}  {started}  {outage:>9}  {selected.summary[0]}")
     _warn_if_dcs_unavailable(incident_log)
 
 
@@ -106,7 +109,7 @@ def show(
     follow: bool,
     as_json: bool,
 ) -> None:
-    """Show an incident: summary, steps, timing, probable causes, recommendations and timeline.
+    """Show an incident: summary, steps, timing, probable causes, recent changes, recommendations and timeline.
 
     NUMBER defaults to the latest incident. The steps are F (failover), A (pools shed), I (isolate), L (load shed), O
     (offline snapshot), V (verify data), E (ease traffic back) and R (report). Each is shown with its
@@ -295,7 +298,8 @@ def _summarize_incident(selected: Incident) -> dict[str, object]:
         "began_at_ms": selected.history.began_at_ms,
         "old_primary": selected.history.old_primary,
         "new_primary": selected.history.new_primary,
-        "stall_ms": selected.stall_ms,
+        "outage_ms": selected.outage_ms,
+        "outage": None if selected.outage is None else asdict(selected.outage),
         "nothing_lost": selected.losses.nothing_lost,
         "summary": selected.summary,
     }
@@ -334,6 +338,12 @@ def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
             echo(f"      check {cause.hint}")
     if not selected.causes:
         echo("  The event log shows no probable cause.")
+    echo("\nRecent configuration changes")
+    for change in selected.changes:
+        author = f", by {change.author}" if change.author else ""
+        echo(f"  {format_timestamp(change.at_ms)}  {change.category:10}  {change.description}{author}")
+    if not selected.changes:
+        echo("  None was recorded.")
     if selected.losses.doubts:
         echo("\nPossible data loss")
         for doubt in selected.losses.doubts:

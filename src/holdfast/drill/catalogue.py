@@ -36,6 +36,7 @@ from holdfast.model.cluster_state import NodeOperation
 
 EXPECT_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000)
 """Expectation for a primary failure that must be detected by timeout."""
+EXPECT_MEASURED_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000, verify_outage=True)
 EXPECT_NO_FAILOVER = Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000)
 OUTAGE_S = 60.0
 """Duration of a temporary outage: longer than every failure detection timeout."""
@@ -66,7 +67,7 @@ HOST_DRILLS = (
         "the old primary acknowledges no write after it resumes, and the proxy returns no stale read",
         steps=(DrillStep(FreezeHost(FaultTarget.PRIMARY)),),
         repair=(DrillStep(ResumeProcesses(), OUTAGE_S),),
-        expect=EXPECT_FAILOVER,
+        expect=EXPECT_MEASURED_FAILOVER,
         scenarios=("A2", "A4"),
     ),
     Drill(
@@ -75,7 +76,7 @@ HOST_DRILLS = (
         "a server that accepts TCP connections but does not respond is replaced",
         steps=(DrillStep(FreezeDatabase(FaultTarget.PRIMARY, FreezeScope.ALL)),),
         repair=(DrillStep(ResumeProcesses(), 10.0),),
-        expect=EXPECT_FAILOVER,
+        expect=EXPECT_MEASURED_FAILOVER,
         scenarios=("A1", "A4"),
     ),
     Drill(
@@ -160,7 +161,7 @@ NETWORK_DRILLS = (
         "a partitioned primary acknowledges no write, and rejoins as a standby",
         steps=(DrillStep(network.PartitionHost(FaultTarget.PRIMARY)),),
         repair=(DrillStep(network.RestoreNetwork(), 10.0),),
-        expect=EXPECT_FAILOVER,
+        expect=EXPECT_MEASURED_FAILOVER,
         scenarios=("A2", "A4"),
     ),
     Drill(

@@ -18,7 +18,7 @@ from holdfast.drill.options import DrillOptions
 from holdfast.drill.overload.compare import OverloadComparison
 from holdfast.drill.overload.summary import to_result_fields
 from holdfast.drill.report import write_report
-from holdfast.drill.results.incident_reports import write_incident_reports
+from holdfast.drill.results.incident_reports import compare_outage, write_incident_reports
 from holdfast.drill.results.result import (
     DrillClusterInfo,
     DrillConnectionStats,
@@ -32,6 +32,7 @@ from holdfast.drill.results.result import (
 from holdfast.drill.results.series import DrillChartData
 from holdfast.drill.scenario import FIRST_ASYNC_WRITER, Drill
 from holdfast.forensics.lost.operations import read_loss_assessment, read_lost_reports
+from holdfast.incident.analysis import build_incidents
 from holdfast.incident.phases import compute_phase_durations
 from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError
@@ -96,6 +97,7 @@ class Evaluator:
         self._standbys_consistent: dict[str, bool] = {}
         self._lost_transactions: LostTransactionStats | None = None
         self._no_loss_proven: bool | None = None
+        self._reported_outage_ms: int | None = None
         self._comparison: OverloadComparison | None = None
         self.fault_at_ms = 0.0
         self._fault_complete_at_ms = 0.0
@@ -139,6 +141,7 @@ class Evaluator:
                 await self._verify_lost_transactions(check_result)
             await self._check_no_loss_proof(check_result)
         self._check_expectations(check, failovers)
+        self._check_outage(events, check.rto_ms)
         return await self._write_report(self._build_result(events, check, check_result is not None, failovers), events)
 
     async def _check_rows(self) -> HistoryCheckResult | None:
@@ -278,6 +281,13 @@ class Evaluator:
                 if count
             ]
 
+    def _check_outage(self, events: Sequence[Event], stall_ms: float) -> None:
+        outages = [i.outage for i in build_incidents(events) if i.number > self.epoch_before and i.outage is not None]
+        outage = max(outages, key=lambda outage: outage.ms, default=None)
+        self._reported_outage_ms = None if outage is None else outage.ms
+        if self._drill.expect.verify_outage and (problem := compare_outage(outage, stall_ms)):
+            self._problems.append(problem)
+
     def _compute_phases(self, events: Sequence[Event], acknowledged_at_ms: Sequence[float]) -> PhaseDurations:
         if not self._drill.has_phases:
             return PhaseDurations()
@@ -322,6 +332,7 @@ class Evaluator:
             rejoined=healthy,
             rejoin_ms=round(rejoin_at_ms - self.fault_at_ms, 1) if healthy and rejoin_at_ms is not None else None,
             report=None,
+            reported_outage_ms=self._reported_outage_ms,
             problems=tuple(self._problems),
             variants=self._options.variants,
             reads=DrillReadStats(answered=len(history.read_end_ms), errors=len(history.read_error_ms)),

@@ -26,7 +26,7 @@ PRIMARY_CRASH = Drill(
     title=TITLE,
     proves="a primary whose PostgreSQL dies is replaced in about a second, and no acknowledged write is lost",
     steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
-    expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000),
+    expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000, verify_outage=True),
     scenarios=("A1", "A3", "A12", "A16"),
 )
 

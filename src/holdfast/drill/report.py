@@ -19,10 +19,9 @@ from holdfast.model.event import Event
 from holdfast.model.formatting import format_count, format_duration
 from holdfast.report.page import (
     compile_template,
-    read_asset,
+    read_chart_script,
     read_resource,
     read_stylesheet,
-    read_uplot_script,
     read_uplot_stylesheet,
     write_report_file,
 )
@@ -88,10 +87,9 @@ def render_report(
         figures=_build_figures(result),
         data=overload_data or _build_chart_data(result, samples, phases, total_ms),
         css=read_stylesheet(),
-        js=read_asset("holdfast.drill", "assets", "report.js"),
+        js=read_chart_script("holdfast.drill", "assets", "report.js"),
         fault_label=_fault_label(result),
         uplot_css=read_uplot_stylesheet(),
-        uplot_js=read_uplot_script(),
     )
 
 

@@ -71,6 +71,8 @@ class Expectation:
     require_writes_resume: bool = True
     allow_data_loss: bool = False
     """Acknowledged writes may be lost, provided that the cluster reports them."""
+    verify_outage: bool = False
+    """The outage in the incident report must agree with the stall that the clients measured."""
 
 
 @dataclass(slots=True)

@@ -12,7 +12,9 @@ from holdfast.forensics.lost.attribution import Attribution, attribute_transacti
 from holdfast.forensics.lost.loss_proof import assess_losses, get_quorums_by_epoch, was_synchronous
 from holdfast.incident import slo_impact
 from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
+from holdfast.incident.changes import RecentChange, list_recent_changes
 from holdfast.incident.failover_history import FailoverHistory, split_by_failover
+from holdfast.incident.outage import Outage, measure_outage
 from holdfast.incident.phases import (
     APPROVAL_DESCRIPTION,
     PHASE_DESCRIPTIONS,
@@ -21,12 +23,15 @@ from holdfast.incident.phases import (
     compute_phase_durations,
 )
 from holdfast.incident.playbook import PlaybookContext, StepStatus, evaluate_playbook
+from holdfast.model.cluster_config import ConfigChange
 from holdfast.model.event import Event
 from holdfast.model.formatting import format_count, format_duration, pluralize
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.traffic_series import TrafficSeries, merge_traffic_series
 
 _CAPTURE_EVENT_KINDS = ("capture.done", "capture.partial", "capture.failed", "snapshot.done")
+_REPORT_DELAY_MS = 10_000
+"""Time after a failover within which a proxy normally reports the statements that it has held."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +74,14 @@ class Incident:
     evidence: tuple[str, ...] = ()
     """One sentence for each capture or volume snapshot of the failed node, including failed attempts."""
     steps: tuple[StepStatus, ...] = ()
+    outage: Outage | None = None
+    """None while the incident is ongoing."""
+    changes: tuple[RecentChange, ...] = ()
 
     @property
-    def stall_ms(self) -> int | None:
-        """Longest reported client wait or, if there is none, the time until a primary accepted writes."""
-        waited_ms = self.impact.longest_ms if self.impact is not None else 0
-        return waited_ms or self.history.serving_ms
+    def outage_ms(self) -> int | None:
+        """The recovery time that is shown and compared with the objectives."""
+        return None if self.outage is None else self.outage.ms
 
     @property
     def summary(self) -> tuple[str, ...]:
@@ -93,11 +100,12 @@ def build_incidents(
     lost_reports: Sequence[LostTransactionReport] = (),
     unreachable: Sequence[str] = (),
     now_ms: float | None = None,
+    config_history: Sequence[ConfigChange] = (),
 ) -> tuple[Incident, ...]:
     """Return the incidents in the event log, oldest first.
 
     ``unreachable`` names the agents whose lost transaction reports could not be read. ``now_ms`` is Unix time and
-    defaults to the time of the last event.
+    defaults to the time of the last event. ``config_history`` provides the values of changed PostgreSQL parameters.
     """
     failovers = split_by_failover(events)
     now_ms = max((e.time_ms for e in events), default=0.0) if now_ms is None else now_ms
@@ -109,7 +117,8 @@ def build_incidents(
         context = PlaybookContext(
             history, incident_events, events, incident.losses.nothing_lost, incident.losses.transactions, end_ms
         )
-        result.append(replace(incident, steps=evaluate_playbook(context)))
+        changes = list_recent_changes(history, events, config_history)
+        result.append(replace(incident, steps=evaluate_playbook(context), changes=changes))
     return tuple(result)
 
 
@@ -133,6 +142,7 @@ def _build_incident(
         phases=phases,
         impact=impact,
         losses=losses,
+        outage=measure_outage(history, events, _find_longest_hold_ms(history, incident_events)),
         causes=find_causes(history, incident_events, earlier),
         recommendations=build_recommendations(
             history,
@@ -145,6 +155,15 @@ def _build_incident(
         evidence=tuple(
             f"{line.source} {line.message}." for line in history.entries if line.kind in _CAPTURE_EVENT_KINDS
         ),
+    )
+
+
+def _find_longest_hold_ms(history: FailoverHistory, incident_events: Sequence[Event]) -> int:
+    """Return the longest hold of a statement during the failover. Later holds, as for a PAUSE, are ignored."""
+    serving_at_ms = history.began_at_ms + (history.serving_ms or 0)
+    holds = [(e.time_ms, e.detail.get("longest_ms")) for e in incident_events if e.kind == "clients.held"]
+    return max(
+        (ms for at_ms, ms in holds if isinstance(ms, int) and at_ms - ms < serving_at_ms + _REPORT_DELAY_MS), default=0
     )
 
 
@@ -215,12 +234,9 @@ def _summarize_change(history: FailoverHistory) -> str:
 
 
 def _summarize_duration(incident: Incident) -> str:
-    history = incident.history
-    if history.serving_ms is None:
+    if incident.outage is None:
         return "The incident is ongoing: no primary accepts writes yet."
-    slowest = max(incident.phases, key=lambda phase: phase.ms)
-    resumed = f"Writes resumed {format_duration(history.serving_ms)} after the incident began"
-    return f"{resumed}; the longest phase was {slowest.name}, {format_duration(slowest.ms)}."
+    return incident.outage.description
 
 
 def _summarize_clients(impact: ClientImpact | None) -> str:
@@ -254,10 +270,10 @@ def _summarize_rejoin(history: FailoverHistory) -> str:
 
 
 def describe_against_objectives(objectives: slo_impact.ServiceObjectives, incident: Incident) -> tuple[str, ...]:
-    """Return sentences that compare the incident's stall and data loss with the objectives."""
+    """Return sentences that compare the incident's outage and data loss with the objectives."""
     return slo_impact.describe_slo_impact(objectives, compute_incident_slo_impact(objectives, incident))
 
 
 def compute_incident_slo_impact(objectives: slo_impact.ServiceObjectives, incident: Incident) -> slo_impact.SloImpact:
     classes = () if incident.impact is None else incident.impact.classes
-    return slo_impact.compute_slo_impact(objectives, incident.stall_ms, incident.losses, classes)
+    return slo_impact.compute_slo_impact(objectives, incident.outage_ms, incident.losses, classes)

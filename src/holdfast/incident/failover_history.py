@@ -52,14 +52,6 @@ class FailoverHistory:
     game_day: bool = False
     """True if a game day caused it."""
 
-    @property
-    def headline(self) -> str:
-        kind = "switchover" if self.switchover else "failover"
-        if self.new_primary is None or self.serving_ms is None:
-            return f"A {kind} from {self.old_primary or 'a failed primary'} is in progress (epoch {self.epoch})."
-        change = f"{self.new_primary} took over from {self.old_primary or '?'} in epoch {self.epoch}"
-        return f"Last {kind}: {change}, after {self.serving_ms} ms."
-
 
 def find_last_failover(events: Sequence[Event]) -> FailoverHistory | None:
     failovers = find_failovers(events)
@@ -210,15 +202,18 @@ def _format_reading(reading: JsonValue) -> str:
     return f"{reading.get('source')}: {reading.get('message')}{when}"
 
 
-def format_policy_changes(changes: Mapping[str, JsonValue], prefix: str = "") -> str:
+def format_policy_changes(changes: Mapping[str, JsonValue]) -> str:
     """Format a policy change, such as ``durability = degrading, nodes.n2.priority = 10``."""
-    parts = []
-    for name, value in changes.items():
+    return ", ".join(f"{name} = {value}" for name, value in flatten_settings(changes))
+
+
+def flatten_settings(settings: Mapping[str, JsonValue], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the dotted name and the formatted value of each nested setting."""
+    for name, value in settings.items():
         if isinstance(value, dict):
-            parts.append(format_policy_changes(value, f"{prefix}{name}."))
+            yield from flatten_settings(value, f"{prefix}{name}.")
         else:
-            parts.append(f"{prefix}{name} = {_format_setting(value)}")
-    return ", ".join(parts)
+            yield f"{prefix}{name}", _format_setting(value)
 
 
 def _format_setting(value: JsonValue) -> str:
@@ -281,6 +276,8 @@ _FAILOVER_TEMPLATES = {
     "node.rejoined": "rejoined and streams from {upstream}",
     "clients.held": "held {held} statements for up to {longest_ms} ms; {refused} were refused, {unknown} have an "
     "unknown outcome, and {rolled_back} transactions were rolled back",
+    "writes.resumed": "acknowledged its last commit {before_ms} ms before it saw the new primary, and the next "
+    "{after_ms} ms afterwards",
     "crash.attributed": "attributed the crash to a backend: {evidence}",
     "quarantine.added": "quarantined query {query} ({state}), which was running in {sessions} sessions for up to "
     "{runtime_ms} ms at the crash: {statement}",

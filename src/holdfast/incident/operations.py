@@ -14,6 +14,8 @@ from holdfast.forensics.lost.operations import read_lost_reports
 from holdfast.incident.analysis import Incident, build_incidents
 from holdfast.incident.failover_history import split_by_failover
 from holdfast.incident.slo_impact import ServiceObjectives
+from holdfast.model.cluster_config import ClusterConfig
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.model.event import Event
 from holdfast.model.lost_transactions import LostTransactionReport
@@ -63,7 +65,9 @@ async def read_incident_log(cluster: ClusterClient) -> IncidentLog:
         lost_reports, unreachable = await read_lost_reports(cluster)
     except DcsUnavailableError:
         lost_reports, unreachable = [], list(cluster.nodes)
-    all_incidents = build_incidents(events, lost_reports, unreachable, time.time() * 1000)
+    config = await cluster.dcs().get(DcsKeys(cluster.name).config) if from_dcs else None
+    config_history = () if config is None else ClusterConfig.from_json(config.value).history
+    all_incidents = build_incidents(events, lost_reports, unreachable, time.time() * 1000, config_history)
     objectives = get_objectives(await cluster.read_policy()) if from_dcs else ServiceObjectives()
     return IncidentLog(cluster.name, all_incidents, events, tuple(lost_reports), from_dcs, objectives)
 

@@ -88,9 +88,7 @@ class FailoverEvidence:
 
     @property
     def message(self) -> str:
-        return (
-            f"{self.leader} is the primary in epoch {self.epoch}; writes resumed after {format_duration(self.after_ms)}"
-        )
+        return f"{self.leader} is the primary in epoch {self.epoch}, {format_duration(self.after_ms)} into the incident"
 
 
 @dataclass(frozen=True, slots=True)

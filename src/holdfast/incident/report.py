@@ -2,26 +2,40 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from holdfast import __version__
 from holdfast.forensics.lost.attribution import Attribution
 from holdfast.incident.analysis import Incident, compute_incident_slo_impact, describe_against_objectives
-from holdfast.incident.chart import Chart, build_chart
+from holdfast.incident.changes import CHANGES_PERIOD_H
+from holdfast.incident.outage import OutageBasis
 from holdfast.incident.phases import PHASE_END_EVENTS
 from holdfast.incident.playbook import StepState
 from holdfast.incident.slo_impact import CLASS_TABLE_HEADER, ServiceObjectives, build_class_rows
 from holdfast.model.client_identity import ClientIdentity, InterruptedOutcome
 from holdfast.model.formatting import format_count, format_duration
 from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts
-from holdfast.report.page import compile_template, format_date, format_time, read_resource, read_stylesheet, to_datetime
+from holdfast.report.page import (
+    compile_template,
+    format_date,
+    format_time,
+    read_chart_script,
+    read_resource,
+    read_stylesheet,
+    read_uplot_stylesheet,
+    to_datetime,
+)
 
 MAX_LISTED = 200
 """Maximum number of transactions per table. `holdfast lost show` lists all of them."""
 
 
 _REPORT_STEP_TEXT = "this report"
+_CHANGES_HEADER = ("time (UTC)", "kind", "change", "author")
+_NO_CHANGES_TEXT = f"No change was recorded in the {CHANGES_PERIOD_H} hours before the incident."
 _OUTCOME_LABELS = {InterruptedOutcome.UNKNOWN: "outcome unknown", InterruptedOutcome.ROLLED_BACK: "rolled back"}
 
 
@@ -73,6 +87,7 @@ def render_incident_html(
     """Render a self-contained HTML page. ``lost_reports`` must belong to this incident."""
     phases = [_PhaseRow(i, p.name, p.ms, p.description) for i, p in enumerate(incident.phases, 1)]
     lost = _build_lost_rows(lost_reports)
+    script = read_chart_script("holdfast.incident", "charts.js")
     return compile_template(read_resource("holdfast.incident", "incident.html.j2")).render(
         i=incident,
         cluster=cluster,
@@ -85,6 +100,13 @@ def render_incident_html(
         parts=phases,
         steps=_build_step_rows(incident),
         chart=_build_chart(incident),
+        script=script,
+        script_hash=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
+        uplot_css=read_uplot_stylesheet(),
+        changes_head=_CHANGES_HEADER,
+        changes=_build_change_rows(incident),
+        changes_period_h=CHANGES_PERIOD_H,
+        no_changes=_NO_CHANGES_TEXT,
         total_ms=sum(p.ms for p in phases),
         lost=lost[:MAX_LISTED],
         left_out=max(0, len(lost) - MAX_LISTED),
@@ -132,6 +154,10 @@ def render_incident_markdown(
         "",
         *_render_causes(incident),
         "",
+        "## Recent configuration changes",
+        "",
+        *(_render_table(_CHANGES_HEADER, _build_change_rows(incident)) if incident.changes else [_NO_CHANGES_TEXT]),
+        "",
         "## Data loss",
         "",
         incident.summary[3],
@@ -178,15 +204,35 @@ def _build_step_rows(incident: Incident) -> list[_StepRow]:
     return rows
 
 
-def _build_chart(incident: Incident) -> Chart | None:
-    history, series = incident.history, None if incident.impact is None else incident.impact.traffic
-    milestones = {
-        "incident began": 0,
-        "epoch opened": history.opened_ms,
-        "standby promoted": history.promoted_ms,
-        "writes resumed": history.serving_ms,
+def _build_chart(incident: Incident) -> dict[str, object] | None:
+    """Return the data for ``charts.js`` and for the text alternatives, in seconds since the incident began."""
+    history, outage = incident.history, incident.outage
+    series = None if incident.impact is None else incident.impact.traffic
+    if series is None or len(series.done) < 2:
+        return None
+    start_ms = series.since_ms - history.began_at_ms
+    # The last interval is incomplete, and would look like a drop in traffic.
+    done, failed = ([round(n * 1000 / series.step_ms, 1) for n in row[:-1]] for row in (series.done, series.failed))
+    panels = [
+        ("Completed transactions", "per second", "writes", done),
+        ("Held statements", "at a time", "reads", series.held[:-1]),
+        ("Failed statements", "per second", "bad", failed),
+    ][: 3 if any(failed) else 2]
+    marks = {"election": history.opened_ms, f"{history.new_primary} writable": history.serving_ms}
+    return {
+        "at_s": [round((start_ms + n * series.step_ms) / 1000, 3) for n in range(len(done) + 1)],
+        "step_ms": series.step_ms,
+        "panels": [dict(zip(("name", "unit", "color", "values"), panel, strict=True)) for panel in panels],
+        "marks": [{"label": label, "at_s": ms / 1000} for label, ms in marks.items() if ms is not None],
+        "shaded": None if outage is None else (outage.began_ms / 1000, (outage.began_ms + outage.ms) / 1000),
     }
-    return build_chart(series, history.began_at_ms, milestones)
+
+
+def _build_change_rows(incident: Incident) -> list[tuple[str, ...]]:
+    return [
+        (f"{to_datetime(c.at_ms):%Y-%m-%d %H:%M:%S}", c.category, c.description, c.author or "–")
+        for c in incident.changes
+    ]
 
 
 def _build_class_rows(incident: Incident, objectives: ServiceObjectives | None) -> list[tuple[str, ...]]:
@@ -232,14 +278,14 @@ def _render_client_table(attribution: Attribution) -> list[str]:
 
 
 def _build_tiles(incident: Incident) -> list[_Tile]:
-    impact, stall_ms = incident.impact, incident.stall_ms
+    impact, outage = incident.impact, incident.outage
     unknown_text = "unknown"
     failed = None if impact is None else impact.refused + impact.unknown + impact.rolled_back
     return [
         _Tile(
-            "Longest stall",
-            unknown_text if stall_ms is None else format_duration(stall_ms),
-            "until writes resumed" if impact is None else "wait of one statement at a proxy",
+            "Outage",
+            "ongoing" if outage is None else format_duration(outage.ms),
+            "estimated" if outage and outage.basis is not OutageBasis.COMMITS else "between two commits",
         ),
         _Tile(
             "Acknowledged writes lost",

@@ -53,7 +53,7 @@ class DataLoss:
 class ServiceObjectives:
     """Objectives from the policy; None if not set.
 
-    ``rto_ms`` limits the stall and ``rpo_ms`` the loss window. Both count against ``availability_percent``, whose
+    ``rto_ms`` limits the outage and ``rpo_ms`` the loss window. Both count against ``availability_percent``, whose
     remainder over ``window_days`` is the error budget.
     """
 
@@ -76,16 +76,16 @@ class ClassSloImpact:
 class SloImpact:
     """Achieved RTO and RPO. A field is None if its objective is not set or its value is unknown.
 
-    Percentages refer to ``budget_ms``. The loss window counts in addition to the stall, because the writes acknowledged
-    during it no longer exist.
+    Percentages refer to ``budget_ms``. The loss window counts in addition to the outage, because the writes
+    acknowledged during it no longer exist.
     """
 
-    stall_ms: int | None
+    outage_ms: int | None
     rto_met: bool | None
     loss_window_ms: int | None
     rpo_met: bool | None
     budget_ms: float | None
-    stall_percent: float | None
+    outage_percent: float | None
     loss_percent: float | None
     classes: tuple[ClassSloImpact, ...] = ()
 
@@ -129,17 +129,17 @@ def _parse_unix_ms(text: str) -> float | None:
 
 
 def compute_slo_impact(
-    objectives: ServiceObjectives, stall_ms: int | None, losses: DataLoss, classes: Sequence[ClassImpact] = ()
+    objectives: ServiceObjectives, outage_ms: int | None, losses: DataLoss, classes: Sequence[ClassImpact] = ()
 ) -> SloImpact:
     availability = objectives.availability_percent
     budget_ms = None if availability is None else objectives.window_days * DAY_MS * (100 - availability) / 100
     return SloImpact(
-        stall_ms,
-        _is_within(stall_ms, objectives.rto_ms),
+        outage_ms,
+        _is_within(outage_ms, objectives.rto_ms),
         losses.loss_window_ms,
         _is_within(losses.loss_window_ms, objectives.rpo_ms),
         budget_ms,
-        _compute_budget_percent(stall_ms, budget_ms),
+        _compute_budget_percent(outage_ms, budget_ms),
         _compute_budget_percent(losses.loss_window_ms, budget_ms),
         tuple(
             ClassSloImpact(
@@ -161,13 +161,13 @@ def _compute_budget_percent(ms: int | None, budget_ms: float | None) -> float | 
 def describe_slo_impact(objectives: ServiceObjectives, impact: SloImpact) -> tuple[str, ...]:
     """Return one sentence for each objective that is set and can be evaluated."""
     lines = []
-    if impact.rto_met is not None and impact.stall_ms is not None and objectives.rto_ms is not None:
-        stall, limit = format_duration(impact.stall_ms), format_duration(objectives.rto_ms)
-        lines.append(f"RTO {_format_met(impact.rto_met)}: the stall was {stall}, the objective is {limit}.")
-    if objectives.rpo_ms is not None and impact.stall_ms is not None:
+    if impact.rto_met is not None and impact.outage_ms is not None and objectives.rto_ms is not None:
+        outage, limit = format_duration(impact.outage_ms), format_duration(objectives.rto_ms)
+        lines.append(f"RTO {_format_met(impact.rto_met)}: the outage was {outage}, the objective is {limit}.")
+    if objectives.rpo_ms is not None and impact.outage_ms is not None:
         lines.append(_describe_loss(objectives.rpo_ms, impact))
-    if objectives.availability_percent is not None and impact.budget_ms is not None and impact.stall_ms is not None:
-        usage = f"the stall used {impact.stall_percent:.1f} %"
+    if objectives.availability_percent is not None and impact.budget_ms is not None and impact.outage_ms is not None:
+        usage = f"the outage used {impact.outage_percent:.1f} %"
         if impact.loss_window_ms:
             usage += f", and the loss window {impact.loss_percent:.1f} %"
         budget, days = format_duration(impact.budget_ms), objectives.window_days

@@ -47,6 +47,13 @@ def read_uplot_script() -> Markup:
     return Markup(f"/*\n{license_text}\n*/\n{script}")
 
 
+def read_chart_script(package: str, *path: str) -> Markup:
+    """Return uPlot, the shared helpers in ``charts.js`` and the given script of a report."""
+    return Markup("\n").join(
+        (read_uplot_script(), read_asset("holdfast.report", "charts.js"), read_asset(package, *path))
+    )
+
+
 def format_code_spans(text: str) -> Markup:
     """Escape ``text`` and wrap backquoted spans in ``<code>``."""
     return Markup(_BACKQUOTED.sub(r"<code>\1</code>", str(escape(text))))

@@ -53,6 +53,7 @@ class Environment:
 
     def on_event(self, node: str, kind: str, epoch: int, rule: str | None, detail: dict[str, JsonValue]) -> None:
         detail.pop("readings", None)  # too long for a trace line
+        detail.pop("previous", None)
         self.add_trace(node, f"{kind} [{epoch}]" + (f" ({rule})" if rule else ""), detail)
 
     def call_when_thawed(self, process: SimulatedProcess, callback: Callable[..., object], *args: Any) -> None:

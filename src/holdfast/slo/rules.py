@@ -45,7 +45,7 @@ def evaluate_game_day(
     """Return the final state of a game day. As in an incident report, an unknown value misses no objective."""
     if incident is None:
         return replace(day, result=GameDayResult.FAILED, reason="no change of primary was recorded")
-    new_primary, rto_ms, rpo_ms = incident.history.new_primary, incident.stall_ms, incident.losses.loss_window_ms
+    new_primary, rto_ms, rpo_ms = incident.history.new_primary, incident.outage_ms, incident.losses.loss_window_ms
     problems = [
         f"the {name} was {format_duration(measured_ms)}, and the objective is {format_duration(objective_ms)}"
         for name, measured_ms, objective_ms in (

@@ -79,7 +79,7 @@ async def _read_incidents(cluster: ClusterClient) -> object:
         {
             "number": incident.number,
             "began_at_ms": incident.history.began_at_ms,
-            "outage_ms": incident.stall_ms,
+            "outage_ms": incident.outage_ms,
             "summary": incident.summary,
         }
         for incident in reversed(log.incidents[-MAX_ROWS:])

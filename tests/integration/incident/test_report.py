@@ -46,7 +46,7 @@ def test_page_contains_incident_summary() -> None:
     for fragment in (
         "n1 failed, and n2 took over.",
         "12 statements had to wait, the longest for 870 ms; 1 refused.",
-        "RTO missed: the stall was 870 ms, the objective is 500 ms.",
+        "RTO missed: the outage was 870 ms, the objective is 500 ms.",
         "host, network or power failure",
         "holdfast drill run power-loss",
         "passed the barrier and accepts writes",
@@ -88,15 +88,10 @@ def incident_with_traffic(traffic: JsonValue) -> Incident:
 
 def test_traffic_charts_are_drawn_with_text_alternatives() -> None:
     page = render_incident_html(incident_with_traffic(TRAFFIC), "shop")
-    assert (
-        'aria-label="completed statements and transactions: at most 1,800 per second; zero in 9 of 40 intervals"'
-        in page
-    )
-    assert 'aria-label="held statements: at most 36 at once; zero in 30 of 40 intervals"' in page
-    assert "at most 1 in 100 ms; 1 statement in total" in page
-    assert "from 2.00 s before to 2.00 s after the start of the incident" in page
-    assert page.count("<polygon") == 3
-    assert page.count('class="moment"') == 3 * 4
+    assert "Completed transactions <span>at most 1,800 per second; zero in 9 of 39 intervals" in page
+    assert "Held statements <span>at most 36 at a time; zero in 29 of 39 intervals" in page
+    assert '<tr><td class="n">+0.90</td><td class="n">250</td><td class="n">12</td><td class="n">10</td></tr>' in page
+    assert not re.search(r"<[^>]*\s(src|href)=|@import", page)
     assert "Client traffic" not in render_incident_html(make_incident(HELD), "shop")
     assert "Client traffic" not in render_incident_html(incident_with_traffic({"since_ms": 0, "step_ms": 1}), "shop")
 
@@ -138,7 +133,7 @@ def test_markdown_tables_escape_event_text() -> None:
 def test_playbook_steps_are_shown_with_evidence() -> None:
     for render in (render_incident_html, render_incident_markdown):
         text = render(make_incident(HELD), "shop")
-        assert "n2 is the primary in epoch 2; writes resumed after 190 ms" in text
+        assert "n2 is the primary in epoch 2, 190 ms into the incident" in text
         assert "12 statements waited, at most 870 ms; 1 failed" in text
         assert "waits for F" not in text
         assert "this report" in text
@@ -167,7 +162,9 @@ def test_page_renders_in_browser(tmp_path: Path) -> None:
     page.write_text(
         render_incident_html(incident_with_traffic(TRAFFIC), "shop", objectives=ServiceObjectives(500, 99.95))
     )
-    assert "n1 failed, and n2 took over." in dump_dom(browser, page, tmp_path)
+    dom = dump_dom(browser, page, tmp_path)
+    assert "n1 failed, and n2 took over." in dom
+    assert dom.count("<canvas") == 3
     assert take_screenshot(browser, page, tmp_path).stat().st_size > 20_000
 
 

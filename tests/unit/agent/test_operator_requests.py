@@ -41,6 +41,15 @@ async def stored(dcs: MemoryDcs) -> Policy:
     return Policy.from_json(entry.value)
 
 
+async def test_policy_change_records_previous_values(dcs: MemoryDcs) -> None:
+    control = stale_control(dcs, "n1")
+    await control.set_policy({"durability": "degrading", "nodes": {"n2": {"priority": 5}}})
+    assert control._event_log.recent[-1].detail["previous"] == {
+        "durability": "strict",
+        "nodes": {"n2": {"priority": None}},
+    }
+
+
 async def test_policy_change_preserves_change_made_through_another_agent(dcs: MemoryDcs) -> None:
     one, other = (stale_control(dcs, name) for name in ("n1", "n2"))
     assert (await one.set_policy({"durability": "degrading"}))[0]

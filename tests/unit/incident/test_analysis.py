@@ -53,7 +53,7 @@ def test_phases_add_up_to_time_until_serving() -> None:
     assert [(p.name, p.ms) for p in incident.phases] == [
         *(("detect", 50.0), ("elect", 10.0), ("choose", 30.0), ("promote", 60.0), ("barrier", 40.0)),
     ]
-    assert sum(p.ms for p in incident.phases) == incident.history.serving_ms == incident.stall_ms == 190
+    assert sum(p.ms for p in incident.phases) == incident.history.serving_ms == incident.outage_ms == 190
     assert {p.name for p in incident.phases} == set(PHASES) - {"reroute"}
 
 
@@ -67,7 +67,7 @@ def test_wait_for_approval_is_separate_phase() -> None:
     later = [e for e in failover(60_000, "n1", "n2", 2) if e.kind != "health_status.changed"]
     incident = build_incident([*BEFORE, first_event, rest[0], *waiting, approved, *later])
     assert [(p.name, p.ms) for p in incident.phases][:3] == [("detect", 40.0), ("approve", 60_010.0), ("elect", 10.0)]
-    assert sum(p.ms for p in incident.phases) == incident.stall_ms == 60_190
+    assert sum(p.ms for p in incident.phases) == incident.outage_ms == 60_190
     for_nodes = dataclasses.replace(waiting[0], detail={"reason": "asks", "condition": "nodes"})
     assert "approve" not in {p.name for p in build_incident([*BEFORE, first_event, for_nodes, *rest]).phases}
 
@@ -79,7 +79,7 @@ def test_impact_is_summed_over_proxies() -> None:
     ]
     incident = build_incident([*PLAIN, *proxy_events])
     assert incident.impact is not None
-    assert (incident.impact.held, incident.impact.longest_ms, incident.stall_ms) == (10, 900, 900)
+    assert (incident.impact.held, incident.impact.longest_ms, incident.outage_ms) == (10, 900, 900)
     assert incident.impact.proxies == ("p1", "p2")
     assert incident.summary[2] == (
         "10 statements had to wait, the longest for 900 ms; "
@@ -92,7 +92,7 @@ def test_summary_has_five_lines() -> None:
     incident = build_incident([*PLAIN, held(250, "p1", 2, held=1, longest_ms=240)])
     assert incident.summary == (
         "n1 failed, and n2 took over.",
-        "Writes resumed 190 ms after the incident began; the longest phase was promote, 60 ms.",
+        "The outage lasted about 240 ms (at least 140 ms): no proxy has reported a commit.",
         "1 statement had to wait, the longest for 240 ms; none failed.",
         "No acknowledged commit was lost: proved from the WAL of the former primary.",
         "n1 rejoined as a standby after 900 ms.",
@@ -158,9 +158,9 @@ def test_switchover_has_request_as_cause_and_no_recommendations() -> None:
     assert incident.summary[0] == "Switchover from n1 to n2."
 
 
-def test_ongoing_incident_has_no_stall_time() -> None:
+def test_ongoing_incident_has_no_outage_time() -> None:
     incident = build_incident(PLAIN[:5])
-    assert incident.stall_ms is None
+    assert incident.outage_ms is None
     assert incident.summary[:2] == (
         "n1 failed, and no standby has been promoted yet.",
         "The incident is ongoing: no primary accepts writes yet.",
@@ -168,11 +168,11 @@ def test_ongoing_incident_has_no_stall_time() -> None:
     assert describe_against_objectives(ServiceObjectives(1000, 99.9), incident) == ()
 
 
-def test_stall_is_compared_with_objectives() -> None:
+def test_outage_is_compared_with_objectives() -> None:
     incident = build_incident([*PLAIN, held(250, "p1", 2, held=1, longest_ms=2592)])
     assert describe_against_objectives(ServiceObjectives(2000, 99.9), incident) == (
-        "RTO missed: the stall was 2.59 s, the objective is 2.00 s.",
-        "The 30-day error budget at 99.9 % is 43 min 12 s; the stall used 0.1 %.",
+        "RTO missed: the outage was 2.59 s, the objective is 2.00 s.",
+        "The 30-day error budget at 99.9 % is 43 min 12 s; the outage used 0.1 %.",
     )
     assert describe_against_objectives(ServiceObjectives(), incident) == ()
 
@@ -188,9 +188,9 @@ def test_impact_includes_clients_rejected_before_promotion() -> None:
     first, *later = failover(0, "n1", "n2", 2)
     incident = build_incident([*BEFORE, first, early, *later, held(400, "p1", 2, held=1, longest_ms=2980)])
     assert incident.impact is not None
-    assert (incident.impact.held, incident.impact.refused, incident.stall_ms) == (2, 1, 30_001)
+    assert (incident.impact.held, incident.impact.refused, incident.outage_ms) == (2, 1, 30_001)
 
 
-def test_stall_is_time_until_serving_if_no_statement_was_held() -> None:
+def test_outage_is_time_until_serving_if_no_statement_was_held() -> None:
     incident = build_incident([*PLAIN, held(230, "p1", 2, unknown=1)])
-    assert incident.stall_ms == incident.history.serving_ms == 190
+    assert incident.outage_ms == incident.history.serving_ms == 190

@@ -20,7 +20,6 @@ def test_history_spans_detection_to_rejoin() -> None:
     assert (history.old_primary, history.new_primary, history.epoch, history.switchover) == ("n1", "n2", 2, False)
     assert (history.opened_ms, history.chosen_ms, history.promoted_ms, history.serving_ms) == (50, 90, 150, 190)
     assert history.rejoined_ms == 900
-    assert history.headline == "Last failover: n2 took over from n1 in epoch 2, after 190 ms."
     first = history.entries[0]
     assert (first.offset_ms, first.source, first.message) == (0, "n2", "considers n1 unreachable: as the test says")
     assert first.evidence == ("fresh session: answered in 3 ms (1600 ms before)",)
@@ -51,7 +50,6 @@ def test_unfinished_failover_is_reported_in_progress() -> None:
     history = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4]])
     assert history is not None
     assert (history.new_primary, history.serving_ms) == (None, None)
-    assert history.headline == "A failover from n1 is in progress (epoch 2)."
 
 
 def test_replaced_epoch_belongs_to_same_failover() -> None:

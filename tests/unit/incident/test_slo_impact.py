@@ -22,28 +22,28 @@ BUDGET_MS = 30 * 86_400_000 / 1000
 NO_LOSS = DataLoss(True, 0, (), 0)
 
 
-def test_stall_and_loss_consume_error_budget() -> None:
+def test_outage_and_loss_consume_error_budget() -> None:
     impact = compute_slo_impact(OBJECTIVES, 2592, DataLoss(False, 3, ("a doubt",), 25_920))
     assert (impact.rto_met, impact.rpo_met) == (False, False)
     assert impact.budget_ms == pytest.approx(BUDGET_MS)
-    assert (impact.stall_percent, impact.loss_percent) == (0.1, 1.0)
+    assert (impact.outage_percent, impact.loss_percent) == (0.1, 1.0)
     assert describe_slo_impact(OBJECTIVES, impact) == (
-        "RTO missed: the stall was 2.59 s, the objective is 2.00 s.",
+        "RTO missed: the outage was 2.59 s, the objective is 2.00 s.",
         "RPO missed: the loss window was 25.92 s, the objective is 500 ms.",
-        "The 30-day error budget at 99.9 % is 43 min 12 s; the stall used 0.1 %, and the loss window 1.0 %.",
+        "The 30-day error budget at 99.9 % is 43 min 12 s; the outage used 0.1 %, and the loss window 1.0 %.",
     )
 
 
 def test_met_objectives_are_reported() -> None:
     impact = compute_slo_impact(ServiceObjectives(2000, None, 0), 1999, NO_LOSS)
-    assert (impact.rto_met, impact.rpo_met, impact.budget_ms, impact.stall_percent) == (True, True, None, None)
+    assert (impact.rto_met, impact.rpo_met, impact.budget_ms, impact.outage_percent) == (True, True, None, None)
     lines = describe_slo_impact(ServiceObjectives(2000, None, 0), impact)
     assert lines[1] == "RPO met: no acknowledged commit was lost, the objective is no loss."
 
 
 def test_unknown_impact_is_neither_met_nor_missed() -> None:
     impact = compute_slo_impact(OBJECTIVES, None, DataLoss(False, 0, ("a doubt",)))
-    assert (impact.rto_met, impact.rpo_met, impact.stall_percent, impact.loss_percent) == (None,) * 4
+    assert (impact.rto_met, impact.rpo_met, impact.outage_percent, impact.loss_percent) == (None,) * 4
     assert describe_slo_impact(OBJECTIVES, impact) == ()
     lines = describe_slo_impact(OBJECTIVES, compute_slo_impact(OBJECTIVES, 5, DataLoss(False, 0, ("a doubt",))))
     assert lines[1] == "RPO unknown: the loss window could not be determined, the objective is 500 ms."

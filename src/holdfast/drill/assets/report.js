@@ -1,35 +1,17 @@
-"use strict";
 (() => {
-  const data = JSON.parse(document.getElementById("data").textContent);
-  const byId = (id) => document.getElementById(id);
-  const color = (name) => getComputedStyle(document.documentElement).getPropertyValue("--" + name).trim();
-  const font = "12px system-ui, -apple-system, 'Segoe UI', Roboto, 'Noto Sans', 'DejaVu Sans', sans-serif";
-  const seconds = (v) => (v > 0 ? "+" : v < 0 ? "−" : "") + Math.abs(+v.toFixed(3)) + " s";
   const plain = (v) => (v == null ? "–" : v >= 100 ? Math.round(v).toString() : (+v.toFixed(1)).toString());
-  let charts = [];
-  let theme = {};
-
-  function readTheme() {
-    for (const name of ["ink", "soft", "line", "grid", "card", "writes", "reads", "slow", "bad", "stall", "on-phase"])
-      theme[name] = color(name);
-    theme.phases = data.phases.map((p) => color("p" + p.number));
-  }
 
   // Draw a band per failover phase, or the shaded interval if there are no phases.
   function drawPhases(u, withNumbers) {
     const { ctx, bbox } = u;
     const px = devicePixelRatio;
     const x = (s) => Math.min(Math.max(u.valToPos(s, "x", true), bbox.left), bbox.left + bbox.width);
+    if (!data.phases.length && data.shaded) drawShade(u);
     ctx.save();
-    if (!data.phases.length && data.shaded) {
-      ctx.globalAlpha = 0.18;
-      ctx.fillStyle = theme.stall;
-      ctx.fillRect(x(data.shaded[0]), bbox.top, x(data.shaded[1]) - x(data.shaded[0]), bbox.height);
-    }
-    data.phases.forEach((p, i) => {
+    data.phases.forEach((p) => {
       if (p.ms <= 0) return;
       ctx.globalAlpha = 0.42;
-      ctx.fillStyle = theme.phases[i];
+      ctx.fillStyle = theme["p" + p.number];
       ctx.fillRect(x(p.from_s), bbox.top, Math.max(x(p.to_s) - x(p.from_s), px), bbox.height);
       ctx.globalAlpha = 0.7;
       ctx.fillRect(x(p.to_s) - px / 2, bbox.top, px, bbox.height);
@@ -41,7 +23,7 @@
 
   function drawNumbers(u, ctx, bbox, px, x) {
     const r = 9 * px, gap = 3 * px, y = bbox.top - 22 * px;
-    const shown = data.phases.map((p, i) => ({ p, i, at: (x(p.from_s) + x(p.to_s)) / 2 })).filter((n) => n.p.ms > 0);
+    const shown = data.phases.map((p) => ({ p, at: (x(p.from_s) + x(p.to_s)) / 2 })).filter((n) => n.p.ms > 0);
     if (!shown.length) return;
     const inView = shown.filter((n) => n.p.to_s >= u.scales.x.min && n.p.from_s <= u.scales.x.max);
     if (!inView.length) return;
@@ -62,7 +44,7 @@
       ctx.moveTo(xs[k], y + r);
       ctx.lineTo(n.at, bbox.top);
       ctx.stroke();
-      ctx.fillStyle = theme.phases[n.i];
+      ctx.fillStyle = theme["p" + n.p.number];
       ctx.beginPath();
       ctx.arc(xs[k], y, r, 0, 2 * Math.PI);
       ctx.fill();
@@ -77,38 +59,6 @@
       ctx.textAlign = "left";
       ctx.fillText(text, last, y);
     }
-  }
-
-  function drawMarks(u) {
-    const { ctx, bbox } = u;
-    const px = devicePixelRatio;
-    ctx.save();
-    ctx.font = 12 * px + "px system-ui, 'DejaVu Sans', sans-serif";
-    ctx.textBaseline = "alphabetic";
-    let taken = [-1e9, -1e9, -1e9];
-    for (const m of data.marks) {
-      const at = u.valToPos(m.at_s, "x", true);
-      if (at < bbox.left - 1 || at > bbox.left + bbox.width + 1) continue;
-      const width = ctx.measureText(m.label).width;
-      const right = at + width + 6 * px > bbox.left + bbox.width;
-      const from = right ? at - width - 5 * px : at + 5 * px;
-      let row = taken.findIndex((end) => from > end + 6 * px);
-      if (row < 0) row = 0;
-      taken[row] = from + width;
-      const top = bbox.top - (40 - 14 * row) * px;
-      ctx.strokeStyle = theme.ink;
-      ctx.lineWidth = px;
-      ctx.setLineDash([3 * px, 3 * px]);
-      ctx.beginPath();
-      ctx.moveTo(at, top);
-      ctx.lineTo(at, bbox.top + bbox.height);
-      ctx.stroke();
-      ctx.setLineDash([]);
-      ctx.fillStyle = theme.ink;
-      ctx.textAlign = "left";
-      ctx.fillText(m.label, from, top + 10 * px);
-    }
-    ctx.restore();
   }
 
   function drawFailed(u) {
@@ -129,12 +79,7 @@
     ctx.restore();
   }
 
-  const axis = (extra) => Object.assign({
-    stroke: () => theme.soft, font, grid: { stroke: () => theme.grid, width: 1 }, ticks: { stroke: () => theme.line, width: 1, size: 5 },
-  }, extra);
-  const xAxis = (label) => axis({ values: (u, ticks) => ticks.map(seconds), size: 34, space: 70, grid: { show: false }, label: null });
   const decades = (u, ticks) => ticks.map((v) => (Math.abs(Math.log10(v) % 1) < 1e-9 ? v : null));
-  const stepped = uPlot.paths.stepped({ align: 1 });
 
   // Convert bucket midpoints to bucket edges for a step chart.
   function steps(series) {
@@ -151,7 +96,6 @@
       (c.failed[i] ? `, ${c.failed[i]} not acknowledged` : "");
   }
 
-  const width = (id) => Math.max(260, byId(id).clientWidth);
   const rateScale = { range: (u, a, b) => [0, Math.max(10, b * 1.12)] };
   const logAxis = () => axis({ size: 46, filter: decades, grid: { stroke: () => theme.grid, width: 1, filter: decades },
     values: (u, ticks) => ticks.map((v) => (v == null ? "" : String(v))) });
@@ -168,9 +112,6 @@
   }
 
   function build() {
-    charts.forEach((u) => u.destroy());
-    charts = [];
-    readTheme();
     if (data.comparison) return buildComparison(data.comparison);
     const detail = data.detail, overview = data.overview;
     const sync = { key: "detail" };
@@ -205,10 +146,5 @@
     readout(charts[1]);
   }
 
-  let pending = 0;
-  const rebuild = () => { cancelAnimationFrame(pending); pending = requestAnimationFrame(build); };
-  build();
-  addEventListener("resize", rebuild);
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", rebuild);
-  addEventListener("beforeprint", build);
+  drawCharts(build);
 })();

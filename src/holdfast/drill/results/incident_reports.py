@@ -9,12 +9,25 @@ import structlog
 
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.incident.operations import IncidentLog, read_incident_log
+from holdfast.incident.outage import Outage, OutageBasis
 from holdfast.incident.report import render_incident_html
 from holdfast.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.report.page import write_report_file
 from holdfast.sandbox.cluster import LocalCluster
 
 log = structlog.get_logger(__name__)
+
+OUTAGE_TOLERANCE_RATIO, OUTAGE_TOLERANCE_MS = 0.1, 50.0
+"""Allowed difference between the reported outage and the clients' stall; the larger of the two applies."""
+
+
+def compare_outage(outage: Outage | None, stall_ms: float) -> str | None:
+    """Return a problem unless the cluster has measured an outage that agrees with the clients' stall."""
+    if outage is None or outage.basis is not OutageBasis.COMMITS:
+        return "the incident report has no measured outage"
+    if abs(outage.ms - stall_ms) <= max(OUTAGE_TOLERANCE_MS, OUTAGE_TOLERANCE_RATIO * stall_ms):
+        return None
+    return f"the incident report gives an outage of {outage.ms} ms, but the clients measured {stall_ms:.0f} ms"
 
 
 async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, report_path: Path) -> tuple[str, ...]:

@@ -191,6 +191,8 @@ class DrillResult(_ResultModel):
     """Path of the HTML report, if one was written."""
     incident_reports: tuple[str, ...] = ()
     """Paths of the incident reports, one per failover."""
+    reported_outage_ms: int | None = None
+    """The longest outage in those reports: the cluster's own measurement of `rto_ms`."""
 
     problems: tuple[str, ...] = ()
     """Reasons why the run failed; empty if it passed."""

@@ -147,6 +147,8 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
         rows[2:2] = _format_ramp(result.ramp)
     if result.report is not None:
         rows.append(("report", result.report))
+    if result.reported_outage_ms is not None:
+        rows.insert(1, ("  outage in the incident report", format_duration(result.reported_outage_ms)))
     rows += [("incident report", path) for path in result.incident_reports]
     return rows
 
