@@ -10,8 +10,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from playwright.async_api import expect
+from psycopg.conninfo import make_conninfo
 
 from holdfast.api.requests import send_request
+from holdfast.incident.analysis import build_incidents
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.event import Event
 from holdfast.model.requester import EPOCH_HEADER
@@ -48,6 +50,11 @@ async def wait_for_audit(cluster: LocalCluster, kind: str) -> None:
         return event.kind == kind and event.detail.get("author") == AUTHOR
 
     await wait_for_events(cluster, lambda events: any(map(is_wanted, events)))
+
+
+def has_client_impact(events: tuple[Event, ...], number: int) -> bool:
+    """Return whether the proxy has reported an incident's traffic and its interrupted transactions."""
+    return any(i.number == number and i.impact and i.attribution.transactions for i in build_incidents(events))
 
 
 async def wait_for_failover(cluster: LocalCluster, old: str) -> str:
@@ -127,15 +134,14 @@ async def test_hostile_text_is_escaped_and_every_layout_is_accessible(cluster: L
         await console.sign_in(cluster.layout.read_secret("api-token"))
         await expect(page.locator("#throughput .legend")).to_contain_text(re.compile(r"all [1-9]"))
         await expect(page.locator("#latency .legend")).to_contain_text(re.compile(r"p99 \d"))
-        async with await connect(cluster.write_dsn) as client:
-            await client.execute(f"SET application_name = '{HOSTILE}'".encode())
+        async with await connect(make_conninfo(cluster.write_dsn, application_name=HOSTILE)) as client:
             await client.execute("BEGIN; CREATE TABLE interrupted ()")
             await cluster.kill_postgres(old)
             new = await wait_for_failover(cluster, old)
             with pytest.raises(psycopg.Error):
                 await client.execute("COMMIT")
-        await wait_for_events(cluster, lambda events: any(HOSTILE in str(event.detail) for event in events))
         epoch = (await read_cluster_state(cluster)).epoch
+        await wait_for_events(cluster, lambda events: has_client_impact(events, epoch))
         async with await connect(await cluster.direct_dsn(new)) as client:
             async with asyncio.timeout(TIMEOUT_S):
                 while HOSTILE not in await page.locator("#queries").inner_text():
