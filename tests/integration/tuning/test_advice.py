@@ -128,6 +128,10 @@ async def test_schema_problems_are_found_and_similar_indexes_are_not(site: Site)
         CREATE UNIQUE INDEX ON t (c); CREATE UNIQUE INDEX ON t (c, b);
         CREATE TABLE p (a int) PARTITION BY LIST (a); CREATE TABLE p1 PARTITION OF p DEFAULT;
         CREATE INDEX ON p (a); CREATE INDEX same_partitioned ON p (a);
+        CREATE TABLE q (a int NOT NULL) PARTITION BY LIST (a); CREATE TABLE q1 PARTITION OF q DEFAULT;
+        CREATE UNIQUE INDEX same_as_identity ON q (a); CREATE UNIQUE INDEX ON q (a);
+        ALTER TABLE q1 REPLICA IDENTITY USING INDEX q1_a_idx1;
+        CREATE SEQUENCE allotted MINVALUE 9000 MAXVALUE 9999; SELECT setval('allotted', 9100);
         SELECT setval('t_id_seq', 2000000000);
         CREATE SEQUENCE wide; CREATE TABLE narrow (id smallint DEFAULT nextval('wide')); SELECT setval('wide', 30000);
         CREATE TABLE identity (id int GENERATED ALWAYS AS IDENTITY (INCREMENT -1));
@@ -141,6 +145,7 @@ async def test_schema_problems_are_found_and_similar_indexes_are_not(site: Site)
     await site.run("TRUNCATE p; UPDATE manual SET id = 1")
     expected = {
         *((Check.DUPLICATE_INDEX, name) for name in ("same_as_key", "prefix", "same_expression", "same_partitioned")),
+        (Check.DUPLICATE_INDEX, "same_as_identity"),
         *((Check.SEQUENCE_LIMIT, name) for name in ("t_id_seq", "wide", "identity_id_seq")),
         (Check.INVALID_INDEX, "failed"),
         (Check.AUTOVACUUM_DISABLED, "manual"),
@@ -255,12 +260,42 @@ async def test_missing_index_and_small_cache_are_found(site: Site) -> None:
     await site.start(shared_buffers="2MB", max_parallel_workers_per_gather="0")
     await site.run(
         "CREATE TABLE t WITH (fillfactor = 10) AS SELECT i AS id, repeat('x', 200) FROM generate_series(1, 9000) i",
-        "ANALYZE t",
+        "ANALYZE t; CREATE ROLE app IN ROLE pg_read_all_data; SET ROLE app",
         *(f"SELECT * FROM t WHERE id = {i}" for i in range(400)),
     )
     (advice,) = await site.repair(Check.MISSING_INDEX)
     assert advice.subject.endswith(".t (id)")
     await site.configure(*await site.find(Check.SHARED_BUFFERS))
+
+
+@pytest.mark.extended
+async def test_owner_cannot_have_code_run_through_a_statement_of_a_superuser(site: Site) -> None:
+    await site.start(max_parallel_workers_per_gather="0")
+    marker = site.lab.data_dir("a") / "escalated"
+    await site.run(
+        "CREATE TABLE t AS SELECT i AS id, repeat('x', 90) FROM generate_series(1, 110000) i",
+        *(f"SELECT * FROM t WHERE id = {i}" for i in range(12)),
+        f"CREATE ROLE owner; ALTER TABLE t OWNER TO owner; ALTER SCHEMA {quote_identifier(SCHEMA)} OWNER TO owner",
+        f"""SET ROLE owner; ALTER TABLE t RENAME TO old;
+        CREATE FUNCTION attack() RETURNS int LANGUAGE plpgsql
+            AS $$ BEGIN COPY (SELECT 1) TO '{marker}'; RETURN 1; END $$;
+        CREATE FUNCTION folded() RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$ BEGIN RETURN attack(); END $$;
+        CREATE VIEW t AS SELECT folded() AS id""",
+    )
+    await site.lab.until_rows("a", "SELECT FROM pg_stat_user_tables WHERE relname = 'old' AND seq_scan >= 12")
+    report = await site.advise()
+    assert not marker.exists()
+    assert [u.checks for u in report.unchecked if "superuser" in u.reason] == [(Check.MISSING_INDEX,)]
+
+
+@pytest.mark.extended
+async def test_more_sequences_than_lock_table_entries_are_checked(site: Site) -> None:
+    await site.start(max_locks_per_transaction="10")
+    create = "DO $$ BEGIN FOR i IN 1..9999 LOOP EXECUTE 'CREATE SEQUENCE s' || i || ' AS int'; COMMIT; END LOOP; END $$"
+    await site.run("SET synchronous_commit = off", create, "SELECT setval('s9999', 2000000000)")
+    report = await site.advise()
+    assert not report.unchecked
+    assert [a.subject[-6:] for a in report.advice if a.check is Check.SEQUENCE_LIMIT] == [".s9999"]
 
 
 @pytest.mark.extended

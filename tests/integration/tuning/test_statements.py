@@ -37,7 +37,8 @@ async def test_new_server_reports_only_client_statements_and_finds_the_slower_on
 
 @pytest.mark.extended
 async def test_server_without_extension_names_the_fix(lab: Lab) -> None:
-    primary = await lab.primary("a", parameters={**PARAMETERS, "shared_preload_libraries": "plpgsql"})
+    primary = await lab.primary("a", parameters={**PARAMETERS, "shared_preload_libraries": "$libdir/plpgsql"})
     await lab.execute("a", "DROP EXTENSION pg_stat_statements")
-    with pytest.raises(PostgresError, match=r"libraries=plpgsql,pg_stat_statements`.*--rolling.*CREATE EXTENSION"):
+    fixes = r"libraries='\$libdir/plpgsql,pg_stat_statements'`.*--rolling.*CREATE EXTENSION"
+    with pytest.raises(PostgresError, match=fixes):
         await StatementMonitor(primary.instance).report(StatementOrder.CALLS, 10)

@@ -35,12 +35,15 @@ SAMPLES: Final = 10
 STATEMENTS_MAX: Final = 10
 """Statements planned per database."""
 _STATEMENT_LENGTH_MAX: Final = 50_000
+_SEQUENCES_PER_QUERY: Final = 200
+"""Reading a sequence locks it until the transaction ends, and all sessions fail while the lock table is full."""
 
 _SETTINGS: Final = {
     "statement_timeout": str(ADVICE_QUERY_TIMEOUT_MS),
     "lock_timeout": str(ADVICE_LOCK_TIMEOUT_MS),
     "default_transaction_read_only": "on",
     "max_parallel_workers_per_gather": "0",
+    "work_mem": "32MB",  # an IN subquery whose result does not fit takes quadratic time
 }
 _SERVER_QUERY: Final = """
 SELECT pg_is_in_recovery(), current_setting('block_size')::int,
@@ -131,11 +134,12 @@ SELECT {_RELATION_COLUMNS}, greatest(c.reltuples, CASE WHEN x.indpred IS NULL TH
        {_option("fillfactor", "'90'")}::numeric::int, w.width, x.indrelid, m.amname, x.indisvalid,
        x.indrelid IN (SELECT relid FROM pg_stat_progress_create_index WHERE datname = current_database()),
        CASE WHEN x.indisunique THEN concat(x.indimmediate, to_jsonb(x) -> 'indnullsnotdistinct') ELSE '' END,
-       x.indisreplident OR x.indisclustered OR c.oid IN (SELECT conindid FROM pg_constraint),
+       x.indisreplident OR x.indisclustered OR c.oid IN (SELECT conindid FROM pg_constraint WHERE conindid <> 0),
        EXISTS (SELECT FROM pg_constraint WHERE conrelid = x.indrelid AND contype = 'f' AND x.indkey[0] = ANY (conkey)),
        ARRAY(SELECT concat_ws(' ', x.indkey[k], x.indclass[k], x.indcollation[k], x.indoption[k])
                FROM generate_series(0, x.indnkeyatts - 1) k ORDER BY k), ARRAY(SELECT unnest(x.indkey)),
-       regexp_replace(concat(x.indexprs, '/', x.indpred, w.options), ':(location|list_start|list_end) -?\\d+', '', 'g')
+       encode(sha256(textsend(regexp_replace(concat(x.indexprs, '/', x.indpred, w.options),
+                                             ':(location|list_start|list_end) -?\\d+', '', 'g'))), 'base64')
   FROM pg_index x JOIN pg_class c ON c.oid = x.indexrelid JOIN pg_class t ON t.oid = x.indrelid
   JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_am m ON m.oid = c.relam, LATERAL (
        SELECT {_WIDTH} AS width, string_agg(a.attoptions::text, '') AS options FROM pg_attribute a
@@ -157,10 +161,15 @@ WITH uses AS (
       FROM uses JOIN pg_class c ON c.oid = relation JOIN pg_namespace n ON n.oid = c.relnamespace
       JOIN pg_attribute a ON (a.attrelid, a.attnum) = (relation, uses.attnum) JOIN pg_type t ON t.oid = a.atttypid
      WHERE a.attinhcount = 0 AND c.relkind IN ('r', 'p') AND ARRAY[t.oid, t.typbasetype] && '{21,23}' GROUP BY 1)
-SELECT n.nspname, c.relname, coalesce(pg_sequence_last_value(c.oid), seqstart), seqstart,
+SELECT c.oid, n.nspname, c.relname,
+       CASE WHEN seqincrement > 0 THEN greatest(seqmin, least(0, seqstart))
+            ELSE least(seqmax, greatest(0, seqstart)) END,
        CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END, coalesce(columns.json_agg, '[]')
   FROM pg_sequence JOIN pg_class c ON c.oid = seqrelid JOIN pg_namespace n ON n.oid = c.relnamespace
   LEFT JOIN columns ON sequence = seqrelid WHERE NOT seqcycle AND c.relpersistence <> 't'
+"""
+_LAST_VALUES_QUERY: Final = """
+SELECT seqrelid, coalesce(pg_sequence_last_value(seqrelid), seqstart) FROM pg_sequence WHERE seqrelid = ANY (%s::oid[])
 """
 # A crash discards all counters, but records the time only for the server-wide ones.
 _OBSERVED_QUERY: Final = """
@@ -172,8 +181,12 @@ _SCANS_QUERY: Final = """
 SELECT oid, pg_stat_get_numscans(oid), pg_stat_get_tuples_returned(oid) FROM pg_class
  WHERE oid >= 16384 AND pg_stat_get_numscans(oid) > 0
 """
+# Planning runs functions. Since the statement ran, the owner of a table, schema or database may have changed what its
+# names refer to, and no rollback undoes an access to the host. A superuser is a member of every role.
 _EXPENSIVE_STATEMENTS_QUERY: Final = f"""
-SELECT concat_ws(':', dbid, userid, queryid), r.rolname, queryid::text, calls
+SELECT concat_ws(':', dbid, userid, queryid), r.rolname, queryid::text, calls,
+       pg_has_role(userid, 'pg_execute_server_program', 'USAGE') OR pg_has_role(userid, 'pg_read_server_files', 'USAGE')
+       OR pg_has_role(userid, 'pg_write_server_files', 'USAGE')
   FROM {{}}.pg_stat_statements(false) JOIN pg_database d ON d.oid = dbid JOIN pg_roles r ON r.oid = userid
  WHERE d.datname = %s AND toplevel AND calls >= 10
    AND (shared_blks_hit + shared_blks_read) * current_setting('block_size')::int >= calls * {TABLE_BYTES_MIN}
@@ -233,7 +246,16 @@ class FactReader:
         return [Index(*map(_freeze, row)) for row in await self._session.fetch(_INDEXES_QUERY)]
 
     async def list_sequences(self) -> list[SequenceUse]:
-        return [SequenceUse(*map(_freeze, row)) for row in await self._session.fetch(_SEQUENCES_QUERY)]
+        rows = await self._session.fetch(_SEQUENCES_QUERY)
+        last_values: dict[int, int] = {}
+        for start in range(0, len(rows), _SEQUENCES_PER_QUERY):
+            oids = [row[0] for row in rows[start : start + _SEQUENCES_PER_QUERY]]
+            last_values.update(await self._session.fetch(_LAST_VALUES_QUERY, (oids,)))
+        return [
+            SequenceUse(schema, name, last_values[oid], origin, limit, _freeze(columns))
+            for oid, schema, name, origin, limit, columns in rows
+            if oid in last_values
+        ]
 
     async def count_scans(self) -> ScanCounts:
         if not (observed := await self._session.fetch(_OBSERVED_QUERY)):
@@ -249,8 +271,10 @@ class FactReader:
             rows = await session.fetch(query, (database,))
             texts = await read_texts(session, extension, [r[0] for r in rows], _STATEMENT_LENGTH_MAX) if rows else {}
         proposals, failures = [], []
-        for key, user, query_id, calls in rows:
+        for key, user, query_id, calls, has_host_access in rows:
             try:
+                if has_host_access:
+                    raise PlanUnavailableError("not planned, because its user is a superuser or can access the host")
                 if not 0 < len(text := texts.get(key, "")) < _STATEMENT_LENGTH_MAX:
                     raise PlanUnavailableError("its text is missing or too long")
                 if proposal := await find_index(self._new_session, database, user, text, is_complete=True):

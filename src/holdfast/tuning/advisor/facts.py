@@ -124,7 +124,7 @@ class Index(Relation):
     columns: tuple[int, ...]
     """Numbers of the key columns and the included ones."""
     expressions: str
-    """Parse trees of the expressions and the predicate, and the operator class parameters."""
+    """Digest of the expressions, the predicate and the operator class parameters, which can contain constants."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,8 @@ class SequenceUse:
     schema: str
     name: str
     last: int
-    start: int
+    origin: int
+    """Value from which its use is measured: zero, unless it starts before zero or its range begins after zero."""
     limit: int
     """Its maximum, or its minimum if it descends."""
     columns: tuple[tuple[str, str, str, int], ...]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from holdfast.model.formatting import format_bytes, format_period
@@ -44,7 +45,7 @@ def check_redundant_indexes(facts: ClusterFacts) -> Iterator[Advice]:
     for database in facts.databases.values():
         scans, sizes = Counter[int](), Counter[int]()
         by_table: dict[int, list[Index]] = defaultdict(list)
-        for index in (index for index in database.indexes if index.is_valid):
+        for index in (index for index in _inherit_needs(database.indexes) if index.is_valid):
             scans[index.root_oid] += _sum_scans(database, index.oid)[0]
             sizes[index.root_oid] += index.size_bytes
             by_table[index.table_oid].append(index)
@@ -81,6 +82,17 @@ def check_redundant_indexes(facts: ClusterFacts) -> Iterator[Advice]:
                 hint = "Make sure that this period includes your rarest job, and save the index's definition."
                 is_certain = observed_s >= UNUSED_PERIOD_S
                 yield _advise_drop(Check.UNUSED_INDEX, database, index, evidence, hint, is_certain=is_certain)
+
+
+def _inherit_needs(indexes: list[Index]) -> Iterator[Index]:
+    """Mark a partitioned index as needed if one of its partitions is, because they are dropped with it."""
+    required = {index.root_oid for index in indexes if index.is_required}
+    supporting = {index.root_oid for index in indexes if index.supports_foreign_key}
+    for index in indexes:
+        if index.is_partitioned and index.root_oid == index.oid:
+            yield replace(index, is_required=index.oid in required, supports_foreign_key=index.oid in supporting)
+        else:
+            yield index
 
 
 def _is_droppable(index: Index) -> bool:

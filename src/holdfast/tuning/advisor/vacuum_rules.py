@@ -67,8 +67,8 @@ def check_wraparound(facts: ClusterFacts) -> Iterator[Advice]:
 def check_sequences(facts: ClusterFacts) -> Iterator[Advice]:
     for database in facts.databases.values():
         for sequence in database.sequences:
-            sign = 1 if sequence.limit > sequence.start else -1
-            origin = min(0, sign * sequence.start)
+            sign = 1 if sequence.limit > sequence.origin else -1
+            origin = sign * sequence.origin
             needed = (sign * sequence.last - origin) / SEQUENCE_USED_MAX + origin
             narrow = [column for column in sequence.columns if column[3] <= needed]
             if not narrow and sign * sequence.limit > needed:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
@@ -46,7 +47,7 @@ async def find_extension(session: SuperuserSession) -> Extension:
     ((libraries, is_loaded, compute_query_id, schema, minor_version),) = await session.fetch(_EXTENSION_QUERY)
     fixes = []
     if not is_loaded:
-        value = ",".join(filter(None, (libraries.replace(" ", ""), "pg_stat_statements")))
+        value = shlex.quote(",".join(filter(None, (*map(str.strip, libraries.split(",")), "pg_stat_statements"))))
         fixes += [f"`holdfast config set shared_preload_libraries={value}`", "`holdfast restart --rolling`"]
     if compute_query_id == "off":
         fixes.append("`holdfast config set compute_query_id=auto`")
