@@ -48,6 +48,7 @@ nav:
       - admin/first-response.md
       - admin/console.md
       - admin/slo.md
+      - admin/alerting.md
       - admin/http-api.md
       - admin/pooling.md
       - admin/overload.md

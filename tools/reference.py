@@ -48,6 +48,8 @@ ENVIRONMENT = {
     "HOLDFAST_PGJDBC_JAR": "File of the JDBC driver for the drill `transaction-replay`. Default: that of Debian.",
     "HOLDFAST_COMMAND": "Name of the command in messages; set by `./holdfast`.",
     "HOLDFAST_CONFIG": "Configuration file of the cluster commands, unless `--config` or `--dir` is given.",
+    "HOLDFAST_WEBHOOK_URL": "Default of `--webhook-url` for `holdfast monitoring export`.",
+    "HOLDFAST_ESCALATION_URL": "Default of `--escalation-url` for `holdfast monitoring export`.",
     "HOLDFAST_PORTS": "Port range (`first-last`) of a new local cluster. Default: below 32000, and 6432 for writes.",
     "HOLDFAST_PYTHON": "Python 3.11 or later with which `./holdfast` creates its environment.",
     "HOLDFAST_INSTALLER": "Installer for `./holdfast`: `uv`, `venv` or `pip`. Default: the first one available.",

@@ -55,13 +55,22 @@ def running(installation: Installation, parameters: Mapping[str, str]) -> Iterat
 
 
 @contextlib.contextmanager
-def run_cluster(installation: Installation, parameters: Mapping[str, str], **backup: Any) -> Iterator[Path]:
+def run_cluster(
+    installation: Installation,
+    parameters: Mapping[str, str],
+    *,
+    tls: bool = False,
+    witness: bool = False,
+    **backup: Any,
+) -> Iterator[Path]:
     """Yield the directory of a running three-node cluster, and remove it on exit."""
     next_window()
     os.environ["HOLDFAST_PG_BINDIR"] = str(installation.bin_dir)
     try:
         root = make_temporary_root(3, find_server_user())
-        cluster = LocalCluster.create(root, nodes=3, temporary=True, parameters=parameters, backup=backup)
+        cluster = LocalCluster.create(
+            root, nodes=3, temporary=True, parameters=parameters, tls=tls, witness=witness, backup=backup
+        )
     finally:
         del os.environ["HOLDFAST_PG_BINDIR"]
 

@@ -12,6 +12,7 @@ ROUTINE = (
     ("diagnose || test $? = 1", "no problem was found\\n|runbook: "),
     ("check failover", "pg-prod-0"),
     ("slots", "has no logical slots"),
+    ("monitoring export monitoring", "cluster .*: pg-prod-01, pg-prod-02, pg-prod-03, .*:\\d+"),
     ("check consistency", "pg-prod-0"),
     ("policy set objective_rto_ms=20000", "policy changed"),
     ("policy show", "objective_rto_ms.*20,?000"),

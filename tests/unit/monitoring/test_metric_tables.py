@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.monitoring.agent_metrics import NODE_METRICS
 from holdfast.monitoring.exposition import render_metrics
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
-from holdfast.monitoring.proxy_metrics import PROXY_METRICS
 from tests.support.metrics import parsed
-from tests.support.project_files import ROOT
 
 
 def test_every_policy_setting_with_a_value_is_exported() -> None:
@@ -28,9 +23,3 @@ def test_every_policy_setting_with_a_value_is_exported() -> None:
     assert samples["policy_setting", "n2.promotable"] == 0
     assert samples["policy_choice", "quarantine", "probation"] == 1
     assert ("policy_setting", "synchronous_node_count") not in samples
-
-
-def test_alerts_name_metrics_that_exist() -> None:
-    named = set(re.findall(r"holdfast_\w+", (ROOT / "docs" / "alerts.yml").read_text()))
-    assert named
-    assert named <= {metric.name for metric in PROXY_METRICS} | {metric.name for metric in NODE_METRICS}

@@ -1,0 +1,1 @@
+"""Configuration of Prometheus, Alertmanager and Grafana for a cluster."""
