@@ -136,9 +136,7 @@ class Proxy:
         self._quarantine_records = QuarantineRecords(dcs, keys, settings.timeouts)
         self.databases = DatabaseRegistry()
         self._create_endpoints(settings, health_reporter)
-        self._budget = BudgetLedger(dcs, keys, self.latency_status, lambda: self.routing.policy)
-        commit_gap = CommitGapMonitor(self.endpoints[EndpointKind.WRITE].commit_tracker, self._record_commit_gap)
-        self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact, commit_gap)
+        self._create_monitors(dcs, keys)
         self._dcs = dcs
         self.clients: set[ProxyClient] = set()
         self._sessions: dict[int, Session] = {}
@@ -196,6 +194,11 @@ class Proxy:
         self.endpoints[EndpointKind.WRITE].opt_outs = DurabilityOptOuts(
             lambda reason: self._record_event("durability.weakened", None, {"reason": reason})
         )
+
+    def _create_monitors(self, dcs: Dcs, keys: DcsKeys) -> None:
+        self._budget = BudgetLedger(dcs, keys, self.latency_status, lambda: self.routing.policy)
+        commit_gap = CommitGapMonitor(self.endpoints[EndpointKind.WRITE].commit_tracker, self._record_commit_gap)
+        self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact, commit_gap)
 
     def _build_view(self, databases: DatabaseRegistry, read_settings: Callable[[], ProxySettings]) -> ProxyView:
         return ProxyView(
