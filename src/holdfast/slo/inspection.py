@@ -9,9 +9,10 @@ from holdfast.backup.types import JobStatus
 from holdfast.cdc.operations import list_slots_at_risk
 from holdfast.config.game_days import GameDayFault
 from holdfast.config.policy import Policy
-from holdfast.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, GAME_DAY_SETTLE_MS
+from holdfast.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, GAME_DAY_SETTLE_MS, ProxyTimeouts
 from holdfast.ha.durability import is_async
 from holdfast.incident.operations import read_incident_log
+from holdfast.incident.outage import OutageBasis
 from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
@@ -93,7 +94,9 @@ async def find_result(cluster: ClusterClient, day: GameDay, now_ms: int) -> Game
         # The agents and the proxies record their events with a delay.
         if incident is None or (history := incident.history).serving_ms is None:
             return None
-        if now_ms < history.began_at_ms + (history.rejoined_ms or history.serving_ms) + GAME_DAY_SETTLE_MS:
+        is_measured = incident.outage is not None and incident.outage.basis is OutageBasis.COMMITS
+        measured_ms = history.serving_ms + (0 if is_measured else ProxyTimeouts().first_commit_wait_ms)
+        if now_ms < history.began_at_ms + max(history.rejoined_ms or 0, measured_ms) + GAME_DAY_SETTLE_MS:
             return None
         if history.rejoined_ms is None and history.new_primary != history.old_primary:
             return None
