@@ -16,6 +16,6 @@ class Thresholds(Section):
     disk_low_bytes: int = Field(DEFAULT_DISK_LOW_BYTES, ge=0)
     """Free space below which `holdfast status` and `holdfast check failover` warn, and index builds are refused."""
     disk_reserve_bytes: int = Field(512 * 1024 * 1024, ge=0)
-    """Free space beyond `disk_full_bytes` below which writes are rejected; at most a tenth of the file system."""
+    """Free space beyond `disk_full_bytes` that writes may not take; at most a tenth of the file system."""
     overload_sessions_percent: int = Field(95, ge=1, le=100)
     """Percentage of client connection slots in use at which the primary is reported as overloaded."""

@@ -21,7 +21,7 @@ RULES: Final = {
     "disk.free-wal": "free space is low, so checkpoints remove unneeded WAL instead of recycling it",
     "disk.pause-background": "a volume is running out of space, so scheduled test restores and prewarming are paused",
     "disk.delay-writes": "a volume of the primary is filling and has less than twice its reserve free",
-    "disk.reject-writes": "a volume of the primary has less than its reserve free",
+    "disk.reject-writes": "writes have left a volume of the primary less than its reserve",
     "disk.stop-statement": "the session writes data or temporary files, and less than half of the reserve is free",
     "lag.pause-background": "the standby does not keep up, so scheduled test restores and prewarming are paused",
     "lag.delay-writes": "no promotable standby keeps up with the primary, so a failover would be slow",

@@ -17,7 +17,7 @@ from holdfast.response.types import Problem, SlotUsage, SpaceUsage, VolumeState
 WARNING_S: Final = 6 * 3600
 """Forecast below which a volume is reported."""
 LOW, REJECTING, RESUMING, STOPPING = 2.0, 1.0, 1.25, 0.5
-"""Values of `VolumeState.reserves` at which the stages begin, and at which rejected writes resume."""
+"""Free space, in reserves, at which the stages begin, and at which rejected writes resume."""
 
 _WINDOWS_S: Final = (10, 100, 1000, 10_000)
 _INTERVALS: Final = 5
@@ -25,9 +25,16 @@ _EXTRAPOLATION: Final = 24
 """Longest forecast as a multiple of the observed period, so that a short burst says nothing about a large volume."""
 _FILLING_MEMORY_S: Final = 30
 """Time for which a volume still counts as filling. The response itself slows the decrease."""
-_PAUSE_S: Final = 3600
+_DELAY_S: Final = 3600
+_PAUSE_S: Final = 60
+"""Forecast below which background work pauses. It is short, because a test restore itself fills a volume steadily."""
 _MAX_SLOWDOWN: Final = 10
 _RESERVE_INODES: Final = 1000
+_SPACE_PER_WAL_BYTE: Final = 4
+"""Most space that writes are assumed to take in tables, indexes and pg_wal, for each byte of WAL."""
+_STEP_BYTES: Final = 32 * 1024**2
+"""Space that may be allocated before its WAL is reported, such as a new WAL segment."""
+_AMPLE_RESERVES: Final = 4
 
 
 class DepletionForecast:
@@ -60,6 +67,32 @@ def compute_reserve_bytes(total_bytes: int, thresholds: Thresholds) -> int:
     return min(thresholds.disk_reserve_bytes, total_bytes // 10)
 
 
+class WriteConsumption:
+    """The part of a decrease of free space that the server's writes can explain, judging by their WAL.
+
+    Restricting writes does not help a volume that has always had little space, or that another program or temporary
+    files fill. It would only stop the application, and prevent the failover that resolves such a shortage.
+    """
+
+    def __init__(self) -> None:
+        self._peak_bytes = self._taken_bytes = 0
+        self._lsn: int | None = None
+
+    def update(self, usable_bytes: int, reserve_bytes: int, lsn: int | None) -> float:
+        """Add a sample. Return the usable space in reserves, or infinity if writes have taken no significant part.
+
+        The reserve is reduced to a quarter of the space that the writes have had.
+        """
+        wal_bytes = 0 if lsn is None or self._lsn is None else max(0, lsn - self._lsn)
+        self._lsn = self._lsn if lsn is None else lsn
+        peak_bytes = max(usable_bytes, min(self._peak_bytes, _AMPLE_RESERVES * reserve_bytes + 2 * _STEP_BYTES))
+        self._taken_bytes = min(self._taken_bytes + _SPACE_PER_WAL_BYTE * wal_bytes, peak_bytes - usable_bytes)
+        self._peak_bytes = min(peak_bytes, usable_bytes + self._taken_bytes + _STEP_BYTES)
+        if self._taken_bytes <= 2 * _STEP_BYTES or not reserve_bytes:
+            return math.inf
+        return usable_bytes / min(reserve_bytes, self._peak_bytes / _AMPLE_RESERVES)
+
+
 @dataclass(slots=True)
 class VolumeMonitor:
     """The history of one volume."""
@@ -67,12 +100,15 @@ class VolumeMonitor:
     thresholds: Thresholds
     state: VolumeState | None = None
     is_rejecting: bool = False
+    write_reserves: float = math.inf
+    """The result of `WriteConsumption`, on which all actions against writes depend."""
+    _writes: WriteConsumption = field(default_factory=WriteConsumption)
     _bytes: DepletionForecast = field(default_factory=DepletionForecast)
     _inodes: DepletionForecast = field(default_factory=DepletionForecast)
     _forecast: tuple[float, float] = (-math.inf, math.inf)
     """The time and the result of the last forecast."""
 
-    def update(self, now_s: float, sample: VolumeState) -> None:
+    def update(self, now_s: float, sample: VolumeState, lsn: int | None) -> None:
         """Set `state` from a sample. The reserve lies above the free space at which the primary would be replaced."""
         usable_bytes = max(0, sample.free_bytes - self.thresholds.disk_full_bytes)
         reserve_bytes = compute_reserve_bytes(sample.total_bytes, self.thresholds)
@@ -87,7 +123,8 @@ class VolumeMonitor:
             self._forecast = now_s, full_in_s
         elif now_s - self._forecast[0] > _FILLING_MEMORY_S:
             self._forecast = now_s, math.inf
-        self.is_rejecting = reserves < (RESUMING if self.is_rejecting else REJECTING)
+        self.write_reserves = self._writes.update(usable_bytes, reserve_bytes, lsn)
+        self.is_rejecting = self.write_reserves < (RESUMING if self.is_rejecting else REJECTING)
         self.state = replace(sample, full_in_s=full_in_s, reserves=reserves, lacks_inodes=lacks_inodes)
 
     @property
@@ -107,9 +144,18 @@ class VolumeMonitor:
         reason = "the primary is running out of disk space"
         if self.is_rejecting:
             return WriteRestriction(reason)
-        if self.reserves < LOW and self._forecast[1] < _PAUSE_S:
-            return WriteRestriction(reason, 1 + (_MAX_SLOWDOWN - 1) * (LOW - self.reserves) / (LOW - REJECTING))
+        if self.write_reserves < LOW and self._forecast[1] < _DELAY_S:
+            return WriteRestriction(reason, 1 + (_MAX_SLOWDOWN - 1) * (LOW - self.write_reserves) / (LOW - REJECTING))
         return None
+
+    def must_stop(self, *, is_writing: bool, temp_bytes: int) -> bool:
+        """Return whether a running statement is about to fill the volume."""
+        if is_writing and self.write_reserves < STOPPING:
+            return True
+        state = self.state
+        if state is None or state.name != "data" or state.lacks_inodes:
+            return False
+        return state.reserves < STOPPING and temp_bytes > state.free_bytes
 
 
 def _list_lasting_slots(space: SpaceUsage) -> list[SlotUsage]:

@@ -19,6 +19,8 @@ _TARGET_SHARE: Final = 0.5
 """Rate of writes as a share of the rate of replay. The rest reduces the backlog."""
 _FIRST_SLOWDOWN, _MAX_SLOWDOWN = 4.0, 200.0
 _RESUMING_SHARE: Final = 0.2
+_FUTILE_S, _SUSPENSION_S = 20, 600
+"""Time for which the lag may rise despite the longest delay, and time for which writes are then left alone."""
 
 
 class StandbyPosition(NamedTuple):
@@ -35,6 +37,7 @@ class LagController:
         self._max_catch_up_s = max_catch_up_s
         self._samples: deque[tuple[float, int, Mapping[str, StandbyPosition]]] = deque(maxlen=_WINDOW_STEPS + 1)
         self._slowdown = 0.0
+        self._effective_s = self._suspended_until_s = -math.inf
 
     @property
     def restriction(self) -> WriteRestriction | None:
@@ -60,10 +63,15 @@ class LagController:
             if is_working and (lsn - position.lsn) / rate < catch_up_s:
                 catch_up_s, replay_rate = (lsn - position.lsn) / rate, rate
                 is_too_slow = not TOO_SLOW.isdisjoint(position.findings)
-        if not replay_rate or catch_up_s < _RESUMING_SHARE * self._max_catch_up_s:
+        is_rising = (lsn - start_lsn) / (now_s - start_s) > replay_rate
+        if self._slowdown < _MAX_SLOWDOWN or not is_rising:
+            self._effective_s = now_s
+        elif now_s - self._effective_s >= _FUTILE_S:  # the WAL comes from a source that cannot be delayed
+            self._suspended_until_s = now_s + _SUSPENSION_S
+        if now_s < self._suspended_until_s or not replay_rate or catch_up_s < _RESUMING_SHARE * self._max_catch_up_s:
             self._slowdown = 0.0
         elif self._slowdown:
             excess = (lsn - samples[-2][1]) / (now_s - samples[-2][0]) / (_TARGET_SHARE * replay_rate)
             self._slowdown = min(_MAX_SLOWDOWN, max(0.5, self._slowdown * min(3.0, max(0.8, excess))))
-        elif is_too_slow and catch_up_s > self._max_catch_up_s and (lsn - start_lsn) / (now_s - start_s) > replay_rate:
+        elif is_too_slow and catch_up_s > self._max_catch_up_s and is_rising:
             self._slowdown = _FIRST_SLOWDOWN

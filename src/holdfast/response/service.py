@@ -30,6 +30,7 @@ from holdfast.response import disk_rules, queries
 from holdfast.response.lag_rules import TOO_SLOW, LagController, StandbyPosition
 from holdfast.response.metrics import RESPONSE_METRICS
 from holdfast.response.types import EVIDENCE_PATH, MemoryState, NodeEvidence, Problem, SpaceUsage
+from holdfast.sql.fingerprint import has_data_statement
 from holdfast.sql.space_usage import frees_space
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.tuning.workload.queries import list_client_sessions, stop_statement
@@ -43,6 +44,7 @@ _FASTEST_BYTES_PER_S: Final = 1024**3
 """Rate of writes for which the interval between checks is short enough."""
 _WAL_SAMPLE_S, _RECENT_WAL_SAMPLES, _WAL_SAMPLES = 10, 6, 96
 _MIN_REMOVABLE_BYTES: Final = 32 * 1024**2
+_LONG_WRITE_MS: Final = 1000
 
 
 class FirstResponder:
@@ -106,10 +108,10 @@ class FirstResponder:
             s.name: self._volumes.get(s.name) or disk_rules.VolumeMonitor(self._agent.settings.thresholds)
             for s in samples
         }
-        for sample in samples:
-            self._volumes[sample.name].update(now_s, sample)
-        self._memory = queries.read_memory(instance.postmaster_pid)
         report = self._build_report()
+        for sample in samples:
+            self._volumes[sample.name].update(now_s, sample, None if report.position is None else report.position.lsn)
+        self._memory = queries.read_memory(instance.postmaster_pid)
         self._track_lag(now_s, report)
         actions = dict(self._decide(report))
         restrictions = [restriction for _, restriction in actions.values() if restriction is not None]
@@ -141,7 +143,7 @@ class FirstResponder:
         for volume, problem in self._list_shortages() if policy.responds_to(IncidentKind.DISK_EXHAUSTION) else ():
             if volume.pauses_background_work:
                 yield "disk.pause-background", (problem.message, None)
-            if volume.reserves < disk_rules.LOW:
+            if volume.write_reserves < disk_rules.LOW:
                 yield "disk.free-wal", (problem.message, None)
             if self._agent.serves_writes() and (restriction := volume.find_restriction()) is not None:
                 yield f"disk.{'delay' if restriction.slowdown else 'reject'}-writes", (problem.message, restriction)
@@ -181,7 +183,8 @@ class FirstResponder:
     async def _examine_server(self) -> None:
         """During a shortage, keep its cause up to date, and stop the statements that would make the server fail."""
         while True:
-            await asyncio.sleep(self._choose_interval_s())
+            is_filling = "disk.free-wal" in self._actions or any(v.full_in_s for v in self._summarize().volumes)
+            await asyncio.sleep(self._choose_interval_s() if is_filling else Timeouts.response_interval_ms / 1000)
             is_short = any(volume.needs_attention for volume in self._volumes.values())
             if not is_short:
                 self._space = None
@@ -203,18 +206,21 @@ class FirstResponder:
 
     async def _stop_statements(self, temp_sizes: Mapping[int, int]) -> None:
         """Stop sessions that bypass the proxies, or whose statements began before the restriction."""
-        memory, stops_for_disk = self._memory, "disk.free-wal" in self._actions
-        stops_for_disk &= any(volume.reserves < disk_rules.STOPPING for volume in self._volumes.values())
+        memory, volumes = self._memory, self._volumes.values() if "disk.pause-background" in self._actions else ()
+        largest_bytes = max(temp_sizes.values(), default=0)
+        stops_for_disk = any(volume.must_stop(is_writing=True, temp_bytes=largest_bytes) for volume in volumes)
         large_pid = 0
         if "memory.pause-background" in self._actions and memory and 5 * memory.largest_bytes >= memory.total_bytes:
             large_pid = memory.largest_pid
         for session in await list_client_sessions(self._instance) if stops_for_disk or large_pid else ():
             if not session.is_active or session.is_waiting_for_standbys:
                 continue
-            uses_space = session.has_written or temp_sizes.get(session.id[0], 0) > 0
+            sql, temp_bytes = session.query.encode(errors="replace"), temp_sizes.get(session.id[0], 0)
+            is_writing = session.has_written and session.elapsed_ms >= _LONG_WRITE_MS
+            fills_disk = any(volume.must_stop(is_writing=is_writing, temp_bytes=temp_bytes) for volume in volumes)
             if session.id[0] == large_pid:
                 await self._stop(session, "memory.stop-statement")
-            elif stops_for_disk and uses_space and not frees_space(session.query.encode(errors="replace")):
+            elif fills_disk and has_data_statement(sql) and not frees_space(sql):
                 await self._stop(session, "disk.stop-statement")
 
     async def _stop(self, session: ActiveSession, rule: str) -> None:

@@ -26,14 +26,16 @@ def adds_data(sql: bytes) -> bool:
 
 def frees_space(sql: bytes) -> bool:
     """Return whether the text removes data, and adds none."""
-    return any(s.word(0) in _FREEING for s in split_statements(sql[:LONG_SQL_BYTES])) and not adds_data(sql)
+    statements = split_statements(sql[:LONG_SQL_BYTES])
+    removes = any(s.word(0) in _FREEING or (s.word(0) == "with" and s.has_word("delete")) for s in statements)
+    return removes and not adds_data(sql)
 
 
 def _adds_data(statement: Statement) -> bool:
     words = [statement.word(index) for index in range(len(statement.tokens))]
     match words[0]:
         case "copy":
-            return "to" not in words
+            return bool(statement.name(1)) and "to" not in words  # the TO after a long query may be cut off
         case "vacuum":
             return "full" in words
         case "explain" if "analyze" not in words:

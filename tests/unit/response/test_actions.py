@@ -8,10 +8,12 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from holdfast.config.policy import Policy
+from holdfast.config.thresholds import Thresholds
 from holdfast.config.timeouts import Timeouts
 from holdfast.proxy.endpoint import login_throttle
 from holdfast.response import queries, service
-from holdfast.response.types import MemoryState
+from holdfast.response.types import MemoryState, VolumeState
+from holdfast.sql.space_usage import adds_data
 from holdfast.tuning.workload.types import ActiveSession
 
 GIB = 1024**3
@@ -42,6 +44,34 @@ async def test_only_a_very_large_statement_is_stopped_for_memory(
     await responder._stop_statements({})
     assert [call.args[1][0] for call in stop.await_args_list] == [7] * is_stopped
     assert ("response.stopped" in [call.args[0] for call in agent.event_log.record.call_args_list]) == is_stopped
+
+
+async def test_full_disk_stops_only_long_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    statements = [
+        ("insert into t select f()", 5000),
+        ("insert into t values (1)", 2),
+        ("commit", 5000),
+        ("with old as (delete from t returning 1) select count(*) from old", 5000),
+    ]
+    sessions = [
+        ActiveSession((pid, "", ""), "app", "app", "", "", True, age_ms, True, False, sql)
+        for pid, (sql, age_ms) in enumerate(statements, 1)
+    ]
+    monkeypatch.setattr(service, "list_client_sessions", AsyncMock(return_value=sessions))
+    monkeypatch.setattr(service, "stop_statement", stop := AsyncMock(return_value=True))
+    agent = Mock(policy=Policy(), settings=Mock(timeouts=Timeouts(), thresholds=Thresholds()))
+    instance, report = Mock(postmaster_pid=None), Mock(findings=())
+    responder = service.FirstResponder(agent, instance, lambda: None, lambda: report, Mock())
+    for free_bytes in (5 * GIB, GIB // 10):
+        instance.run_disk_io = AsyncMock(return_value=[VolumeState("data", free_bytes, 100 * GIB)])
+        report.position.lsn = 5 * GIB - free_bytes
+        await responder._check()
+    await responder._stop_statements({})
+    assert [call.args[1][0] for call in stop.await_args_list] == [1]
+
+
+def test_export_of_a_long_query_is_not_a_write() -> None:
+    assert not adds_data(b"copy (select " + b"a, " * 2000 + b"b from t) to stdout")
 
 
 async def test_login_storm_is_recorded_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.config.thresholds import Thresholds
-from holdfast.response.disk_rules import DepletionForecast, VolumeMonitor, count_removable_bytes, diagnose_volume
+from holdfast.response.disk_rules import LOW, DepletionForecast, VolumeMonitor, count_removable_bytes, diagnose_volume
 from holdfast.response.types import SlotUsage, SpaceUsage, VolumeState
 
 MIB, GIB = 1024**2, 1024**3
@@ -48,25 +48,61 @@ def test_cleanup_does_not_hide_a_continuing_decrease() -> None:
 def test_filling_volume_delays_then_rejects_and_resumes_with_a_margin() -> None:
     monitor, stages = VolumeMonitor(Thresholds()), []
     for step, free_mib in enumerate([*range(3000, 400, -100), 600, 700, 5000]):
-        monitor.update(2 * step, replace(VOLUME, free_bytes=free_mib * MIB))
+        monitor.update(2 * step, replace(VOLUME, free_bytes=free_mib * MIB), step * 50 * MIB)
         restriction = monitor.find_restriction()
         stages.append((free_mib, restriction and ("delay" if restriction.slowdown else "reject")))
     assert stages[19:21] == [(1100, None), (1000, "delay")]
     assert stages[-5:] == [(600, "delay"), (500, "reject"), (600, "reject"), (700, "delay"), (5000, None)]
 
 
-def test_low_volume_that_is_not_filling_delays_nothing() -> None:
+def watch(free_mib: Callable[[int], int], wal_mib_per_s: float) -> list[VolumeMonitor]:
+    """Return the state of a monitor after each second of ten minutes."""
+    monitor, states = VolumeMonitor(Thresholds()), []
+    for now_s in range(600):
+        monitor.update(now_s, replace(VOLUME, free_bytes=free_mib(now_s) * MIB), round(now_s * wal_mib_per_s * MIB))
+        states.append(replace(monitor))
+    return states
+
+
+@pytest.mark.parametrize(
+    "free_mib",
+    [
+        lambda now_s: 800,
+        lambda now_s: 300 - now_s % 100,
+        lambda now_s: 20_000 if now_s < 50 else 0,
+        lambda now_s: max(200, 20_000 - 100 * now_s),
+    ],
+    ids=["low", "very low with checkpoints", "filled by another program", "nearly filled by another program"],
+)
+def test_shortage_that_writes_did_not_cause_is_only_reported(free_mib: Callable[[int], int]) -> None:
+    states = watch(free_mib, 1)
+    assert states[-1].needs_attention
+    assert not any(state.find_restriction() or state.must_stop(is_writing=True, temp_bytes=0) for state in states)
+    assert min(state.write_reserves for state in states) >= LOW
+
+
+@pytest.mark.parametrize(("start_mib", "rejected_mib"), [(3000, 544), (300, 99)])
+def test_writes_that_fill_a_volume_are_rejected(start_mib: int, rejected_mib: int) -> None:
+    states = watch(lambda now_s: max(0, start_mib - 5 * now_s // 16 * 16), 5)
+    first = next(state.state for state in states if state.is_rejecting)
+    assert first is not None
+    assert rejected_mib - 16 <= first.free_bytes // MIB < rejected_mib
+
+
+def test_only_large_temporary_files_stop_a_statement() -> None:
+    monitor = watch(lambda now_s: 200, 1)[-1]
+    assert monitor.must_stop(is_writing=False, temp_bytes=GIB)
+    assert not monitor.must_stop(is_writing=False, temp_bytes=10 * MIB)
+
+
+def test_restore_that_fits_does_not_pause_itself() -> None:
+    assert not any(state.pauses_background_work for state in watch(lambda now_s: 80_000 - 100 * now_s, 0))
+
+
+def test_lack_of_inodes_is_named() -> None:
     monitor = VolumeMonitor(Thresholds())
-    for now_s in range(200):
-        monitor.update(now_s, replace(VOLUME, free_bytes=800 * MIB))
+    monitor.update(0, replace(VOLUME, free_inodes=10), 0)
     assert monitor.needs_attention
-    assert monitor.find_restriction() is None
-
-
-def test_lack_of_inodes_rejects_writes_and_is_named() -> None:
-    monitor = VolumeMonitor(Thresholds())
-    monitor.update(0, replace(VOLUME, free_inodes=10))
-    assert monitor.is_rejecting
     assert monitor.state is not None
     assert diagnose_volume("n1", monitor.state, WAL, has_wal=True).cause == "inodes"
 

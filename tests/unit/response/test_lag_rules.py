@@ -39,3 +39,11 @@ def test_lag_is_bounded_and_the_delay_ends_when_a_standby_has_caught_up() -> Non
 )
 def test_writes_are_not_delayed_unless_that_helps_a_failover(standbys: tuple[tuple[int, str], ...]) -> None:
     assert not any(is_delayed for _, is_delayed in simulate(*standbys))
+
+
+def test_delay_ends_if_the_wal_comes_from_a_statement_that_cannot_be_delayed() -> None:
+    controller, delayed_s = LagController(30), 0
+    for now_s in range(0, 600, 2):
+        controller.update(now_s, 50 * MB * now_s, {"n2": StandbyPosition(10 * MB * now_s, ["replay_backlog"])})
+        delayed_s += 2 * (controller.restriction is not None)
+    assert 0 < delayed_s <= 30
