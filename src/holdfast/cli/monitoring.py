@@ -79,7 +79,7 @@ def monitoring() -> None:
 )
 @json_option
 @click.pass_context
-def export(ctx: click.Context, directory: Path, cluster_label: str | None, as_json: bool, **options: Any) -> None:
+def export(ctx: click.Context, /, directory: Path, cluster_label: str | None, as_json: bool, **options: Any) -> None:
     """Write the scrape configuration, rules, Alertmanager configuration and Grafana dashboard to DIR.
 
     Several clusters can be exported to one directory, which remembers the URLs and the Alertmanagers. A file that you

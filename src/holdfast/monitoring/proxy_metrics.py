@@ -114,7 +114,7 @@ _standby_metric = _metric_factory(
 )
 _primary_read_metric = _metric_factory(("reason",), _sample_primary_reads)
 
-PROXY_METRICS: Final = (
+PROXY_METRICS: Final[tuple[Metric[ProxyStatus], ...]] = (
     _global_metric("serving", "serving", "1 if the proxy has a primary for writes."),
     _global_metric("dcs_connected", "dcs_connected", "1 if the proxy is connected to etcd."),
     _global_metric("epoch", "epoch", "Newest epoch known to the proxy."),

@@ -75,7 +75,7 @@ class ClusterFacts:
 
     @property
     def primary_evidence(self) -> NodeEvidence:
-        return self.nodes[self.primary].evidence if self.primary in self.nodes else NodeEvidence()
+        return self.nodes[self.primary].evidence if self.primary and self.primary in self.nodes else NodeEvidence()
 
 
 def find_problems(facts: ClusterFacts) -> tuple[Problem, ...]:

@@ -113,7 +113,7 @@ def build_dashboard() -> dict[str, Any]:
             panels.append({**_build_panel(*panel), "gridPos": position})
         top = y + _HEIGHT
     clusters = 'label_values(up{job="holdfast"}, cluster)'
-    variables = [
+    variables: list[dict[str, object]] = [
         {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus"},
         {"name": "cluster", "label": "Cluster", "type": "query", "datasource": _DATASOURCE, "query": clusters},
     ]

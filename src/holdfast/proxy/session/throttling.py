@@ -137,7 +137,7 @@ class SessionThrottling:
         delay_s = min(_MAX_WRITE_DELAY_S, restriction.slowdown * max(_MIN_WRITE_S, self._write_s))
         self._is_delayed, self._write_s = True, 0.0
         self._waiter = waiter = loop.create_future()
-        loop.call_later(delay_s, lambda: waiter.done() or waiter.set_result(None))
+        loop.call_later(delay_s, lambda: None if waiter.done() else waiter.set_result(None))
         return True
 
     def _may_block_others(self) -> bool:
