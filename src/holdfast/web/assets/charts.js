@@ -99,7 +99,7 @@ class Chart {
       scales: { x: { time: false, range: visibleRange }, y },
       series: [{}, ...names.map(line)],
       axes: [
-        { ...axis, size: 24, space: 60, incrs: [15, 30, 60, 120, 300, 600], values: (_, ticks) => ticks.map((s) => clock(s * 1000)) },
+        { ...axis, size: 24, space: 72, incrs: [15, 30, 60, 120, 300, 600], values: (_, ticks) => ticks.map((s) => clock(s * 1000)) },
         { ...axis, size: 56, space: 26, values: (_, ticks) => ticks.map(this.format), ...(this.isLogarithmic && decades) },
       ],
     };

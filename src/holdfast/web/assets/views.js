@@ -131,7 +131,7 @@ export function renderSlo({ objectives, window_days, requests, covered_percent }
       el(`progress.${tone}`, { max: 100, value: Math.max(0, left ?? 0), "aria-label": `Error budget left: ${description}` }),
       measured !== null && soft(`Measured ${number(Math.floor(measured * 1000) / 1000, 3)} %`, burn !== null && ` · burn rate ${number(burn, 1)} in the last hour`));
   };
-  return [objectives.map(render), soft(`${count(requests, "request")} in the last ${count(window_days, "day")}; the proxies counted for ${number(covered_percent, 2)} % of that time.`)];
+  return [objectives.map(render), soft(`${count(requests, "request")} in the last ${count(window_days, "day")}; the proxies counted for ${covered_percent < 0.1 ? "less than 0.1" : number(covered_percent, 1)} % of that time.`)];
 }
 
 export function renderBackups({ backups }) {
@@ -159,10 +159,10 @@ const table = (columns, rows) =>
     el("tbody", rows.map((row) => el("tr", row.map((cell, i) => el(`td.${columns[i][1]}`, { "data-label": columns[i][0] }, cell))))));
 
 export function renderQueries({ top, slower, problems }) {
-  const statement = (q) => [el("code.sql", q.text), soft(`${q.user} in ${q.database} on ${q.nodes?.join(", ") ?? q.node}`)];
+  const statement = (q) => [el("code.sql", q.text), soft(`role ${q.user} · database ${q.database} · ${q.nodes?.join(", ") ?? q.node}`)];
   const figures = (...titles) => [["Statement", "text"], ...titles.map((title) => [title, "n"])];
   return [
-    Object.entries(problems).map(([node, text]) => soft(`${node}: `, prose(text))),
+    Object.entries(problems).map(([node, text]) => soft(`${node} is not included: `, prose(text))),
     top.length
       ? table(figures("Calls", "Total time", "Mean time", "WAL"), top.map((q) => [statement(q), number(q.calls), duration(q.total_ms), duration(q.mean_ms), bytes(q.wal_bytes)]))
       : soft("No statement has been recorded."),
