@@ -127,6 +127,7 @@ def render_incident_markdown(
     """Render the same content as `render_incident_html` in Markdown."""
     began = to_datetime(incident.history.began_at_ms)
     slo_lines = describe_against_objectives(objectives or ServiceObjectives(), incident)
+    events = [(f"+{format_duration(e.offset_ms)}", e.source, e.message, e.rule or "") for e in incident.history.entries]
     lines = [
         f"# Incident {incident.number} of cluster {cluster}: {format_date(began)}, {format_time(began)} UTC",
         "",
@@ -172,13 +173,7 @@ def render_incident_markdown(
         "",
         "## Sequence of events",
         "",
-        *_render_table(
-            ("time", "source", "event", "rule"),
-            [
-                (f"+{format_duration(line.offset_ms)}", line.source, line.message, line.rule or "")
-                for line in incident.history.entries
-            ],
-        ),
+        *_render_table(("time", "source", "event", "rule"), events),
     ]
     return "\n".join(lines) + "\n"
 

@@ -10,7 +10,7 @@ import re
 from typing import Final, NamedTuple
 
 _TAG: Final = rb"""[\w%.-]+='[^'"*$\\\r\n]*+'"""
-_COMMENT: Final = re.compile(rb"/\* ?%b(?:, ?%b)*+ ?\*/" % (_TAG, _TAG))
+_COMMENT: Final = re.compile(rb"/\* ?%b(?>(?:, ?%b)*) ?\*/" % (_TAG, _TAG))
 """No value can end a constant, an identifier or a comment, so in a valid statement a match at its end is a comment."""
 _TRACEPARENT: Final = re.compile(rb"[*, ]traceparent='00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})'")
 _SPACE: Final = b" \t\r\n"
