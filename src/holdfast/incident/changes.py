@@ -71,7 +71,7 @@ def _describe(event: Event, config_history: Sequence[ConfigChange]) -> list[str]
         return [f"{name}: {old.get(name, '(not recorded)')} -> {value}" for name, value in flatten_settings(changes)]
     if event.kind == "config.changed":
         stored = [d for c in config_history if c.version == event.detail.get("version") for d in c.differences]
-        return [*map(_hide_secrets, stored)] or [f"{event.detail.get('names')} (values no longer stored)"]
+        return [*map(_hide_secrets, stored)] or [f"{event.detail.get('names')} (values not available)"]
     if event.kind == "health.raised":
         return [f"{event.source}: {str(event.detail.get('message')).partition('. ')[0]}"]
     anonymous = Event(event.at_ms, "", event.kind, 0, None, {k: v for k, v in event.detail.items() if k != "author"})

@@ -58,14 +58,17 @@ class IncidentLog:
         return fill_gaps(self.get_events(incident), self.events)
 
 
-async def read_incident_log(cluster: ClusterClient) -> IncidentLog:
-    """Query the DCS and all agents. Raises `DcsUnavailableError` if none of them responds."""
+async def read_incident_log(cluster: ClusterClient, *, with_config: bool = True) -> IncidentLog:
+    """Query the DCS and all agents. Raises `DcsUnavailableError` if none of them responds.
+
+    Without ``with_config``, the changes include neither the values of parameters nor HBA rules.
+    """
     events, from_dcs = await read_events(cluster)
     try:
         lost_reports, unreachable = await read_lost_reports(cluster)
     except DcsUnavailableError:
         lost_reports, unreachable = [], list(cluster.nodes)
-    config = await cluster.dcs().get(DcsKeys(cluster.name).config) if from_dcs else None
+    config = await cluster.dcs().get(DcsKeys(cluster.name).config) if from_dcs and with_config else None
     config_history = () if config is None else ClusterConfig.from_json(config.value).history
     all_incidents = build_incidents(events, lost_reports, unreachable, time.time() * 1000, config_history)
     objectives = get_objectives(await cluster.read_policy()) if from_dcs else ServiceObjectives()

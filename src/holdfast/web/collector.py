@@ -90,7 +90,7 @@ async def _read_incidents(cluster: ClusterClient) -> object:
 async def _render_report(cluster: ClusterClient, number: int) -> object:
     from holdfast.incident.report import render_incident_html
 
-    log = await read_incident_log(cluster)
+    log = await read_incident_log(cluster, with_config=False)  # `GET /config` needs the operator right
     incident = log.get_incident(number)
     return render_incident_html(incident, log.cluster, log.get_lost_reports(incident), log.objectives)
 

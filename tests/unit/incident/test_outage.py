@@ -112,7 +112,7 @@ def test_changes_have_author_and_values_but_no_secrets() -> None:
         ("alice", "archive_command: changed (values not shown)"),
         ("alice", "work_mem: '4MB' -> '8MB'"),
         ("alice", "HBA rule added: host all all 10.0.0.0/8 ldap (options not shown)"),
-        ("alice", "jit (values no longer stored)"),
+        ("alice", "jit (values not available)"),
         ("alice", "a.b: 1 -> 2"),
         (None, "admission: (not recorded) -> false"),
     ]
