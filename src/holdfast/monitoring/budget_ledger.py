@@ -7,7 +7,7 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
@@ -26,6 +26,9 @@ from holdfast.monitoring.error_budget import (
 )
 
 log = structlog.get_logger(__name__)
+
+MAX_PRUNED_RECORDS: Final = 3
+"""Deletions per new record. The ledger still shrinks, but a proxy whose clock is far ahead cannot erase it."""
 
 
 class BudgetLedger:
@@ -96,11 +99,11 @@ class BudgetLedger:
             log.warning("error_budget.save_failed", error=str(error))
 
     async def _prune(self, now_ms: int) -> None:
-        """Delete the records of all proxies, including removed ones, that are older than the longest window."""
+        """Delete some records of any proxy, including removed ones, that are older than the longest window."""
         oldest_key = self._prefix + _format_time(now_ms - (MAX_OBJECTIVE_WINDOW_DAYS + 2) * DAY_MS)
-        for entry in (await self._dcs.list(self._prefix)).entries:
-            if entry.key < oldest_key:
-                await self._dcs.delete(entry.key)
+        keys = sorted(entry.key for entry in (await self._dcs.list(self._prefix)).entries if entry.key < oldest_key)
+        for key in keys[:MAX_PRUNED_RECORDS]:
+            await self._dcs.delete(key)
 
 
 def _create_record(from_ms: int) -> BudgetRecord:

@@ -120,8 +120,9 @@ def build_slo_report(records: Collection[BudgetRecord], policy: Policy, now_ms: 
     """Evaluate the objectives. A period includes the whole clock hour in which it begins."""
 
     def sum_last(period_ms: int) -> RequestCounts:
-        first_hour = (now_ms - period_ms) // HOUR_MS
-        return sum_counts(counts for r in records for hour, counts in r.hours.items() if hour >= first_hour)
+        # A proxy's clock may be slightly ahead. Hours further in the future would distort the burn rates until then.
+        hours = range((now_ms - period_ms) // HOUR_MS, now_ms // HOUR_MS + 2)
+        return sum_counts(counts for r in records for hour, counts in r.hours.items() if hour in hours)
 
     window_ms = policy.objective_window_days * DAY_MS
     window, last_hour, last_hours = sum_last(window_ms), sum_last(HOUR_MS), sum_last(6 * HOUR_MS)

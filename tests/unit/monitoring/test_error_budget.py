@@ -139,6 +139,18 @@ async def test_records_of_removed_proxy_leave_the_window_and_are_deleted_later()
     assert [record.from_ms for record in await world.read_records()] == [T0 + 31 * DAY_MS, T0 + 93 * DAY_MS]
 
 
+async def test_proxy_with_a_clock_in_the_future_neither_erases_the_ledger_nor_burns_the_budget() -> None:
+    world = World()
+    for step_ms, failed in (*[(HOUR_MS, 0)] * 20, (365 * DAY_MS, 10)):
+        world.now_ms += step_ms
+        proxy = FakeProxy(world)
+        proxy.serve(10, failed=failed)
+        await proxy.ledger.close()
+    world.now_ms -= 365 * DAY_MS
+    report = await world.report()
+    assert (report.requests, report.objectives[0].burn_rate_1h) == (170, 0)
+
+
 def test_budget_that_is_used_exactly_is_zero_despite_rounding() -> None:
     record = BudgetRecord("a", T0, T0, {T0 // HOUR_MS: RequestCounts({0: 1000}, 1)})
     report = build_slo_report([record], DEFAULT_POLICY, T0)
