@@ -197,7 +197,13 @@ def _create_slot_service(
 
 
 def _create_game_day_service(agent: Agent, server: Server) -> GameDayService:
-    service = GameDayService(agent, partial(agent.control.switchover, None), server.crashes.inject_crash)
+    service = GameDayService(
+        agent,
+        partial(agent.control.switchover, None),
+        server.crashes.inject_crash,
+        server.durability.list_unlogged_tables,
+        lambda: agent.control.cluster_state,
+    )
     agent.control.start_game_day = service.handle_request
     return service
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
@@ -94,6 +94,21 @@ class DurabilityCheck:
                 findings.append(HealthFinding("durability_opt_out", severity, message, _RISK_DETAIL, hint))
         await self._scan_next_database(rescan=scan_functions)
         return findings + [finding for current in self._by_database.values() for finding in current]
+
+    async def list_unlogged_tables(self) -> list[str]:
+        """Scan every database now, because the findings can be old or incomplete. Raises `PostgresError`."""
+        names: list[str] = []
+        for (database,) in await self._fetch("postgres", _DATABASES_QUERY):
+            names += [f"{database}.{name}" for (name,) in await self._fetch(database, _UNLOGGED_TABLES_QUERY)]
+        return names[:_MAX_LISTED_NAMES]
+
+    async def _fetch(self, database: str, query: str) -> list[tuple[Any, ...]]:
+        # The probe role may lack the right to connect. A superuser must not resolve the owner's operators.
+        session = self._instance.new_session(database=database, settings={"search_path": "pg_catalog"})
+        try:
+            return await session.fetch(query)
+        finally:
+            await session.close()
 
     async def _check_synchronous_commit(self) -> list[HealthFinding]:
         """Derive the server-wide value from its sources, because the agent's sessions override it."""

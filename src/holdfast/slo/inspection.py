@@ -8,7 +8,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.backup.types import JobStatus
 from holdfast.cdc.operations import list_slots_at_risk
 from holdfast.config.game_days import GameDayFault
-from holdfast.config.policy import Policy
+from holdfast.config.policy import Durability, Policy
 from holdfast.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, GAME_DAY_SETTLE_MS, ProxyTimeouts
 from holdfast.ha.durability import is_async
 from holdfast.incident.operations import read_incident_log
@@ -40,8 +40,8 @@ async def list_refusals(cluster: ClusterClient, fault: GameDayFault) -> list[str
         if objective.is_spent
     ]
     reasons += await _list_procedures(cluster, status, state)
-    reasons += _list_risks(fault, status, state, await cluster.read_policy())
     if fault is GameDayFault.CRASH:
+        reasons += _list_risks(status, state, await cluster.read_policy())
         return reasons + await list_slots_at_risk(cluster)
     try:
         await dry_run_switchover(cluster, None)
@@ -65,12 +65,13 @@ async def _list_procedures(cluster: ClusterClient, status: ClusterStatus, state:
     return [reason for reason, applies in procedures.items() if applies]
 
 
-def _list_risks(fault: GameDayFault, status: ClusterStatus, state: ClusterState, policy: Policy) -> Iterator[str]:
-    codes = WEAKENING_CODES if fault is GameDayFault.CRASH else {UNLOGGED_TABLES}
-    yield from (f"a {fault} could lose data: {f.message}" for _, f in _list_findings(status) if f.code in codes)
-    if fault is GameDayFault.CRASH and is_async(state.committed.quorum):
+def _list_risks(status: ClusterStatus, state: ClusterState, policy: Policy) -> Iterator[str]:
+    """Yield the risks of a crash. The primary's agent looks for unlogged tables itself."""
+    codes = WEAKENING_CODES - {UNLOGGED_TABLES}
+    yield from (f"a crash could lose data: {f.message}" for _, f in _list_findings(status) if f.code in codes)
+    if is_async(state.committed.quorum) or policy.durability is Durability.ASYNCHRONOUS:
         yield "a crash could lose data: replication is asynchronous"
-    if fault is GameDayFault.CRASH and policy.needs_approval:
+    if policy.needs_approval:
         yield "the failover would wait for `holdfast approve`"
 
 

@@ -7,11 +7,12 @@ from dataclasses import replace
 
 from holdfast.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.config.policy import Policy
-from holdfast.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
+from holdfast.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, Timeouts
 from holdfast.incident.analysis import Incident
 from holdfast.incident.slo_impact import compute_loss_window_ms
 from holdfast.model.formatting import format_duration, pluralize
 from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.monitoring.error_budget import DAY_MS
 from holdfast.slo.types import GameDay, GameDayHistory, GameDayResult, GameDayTrigger
 
 
@@ -20,12 +21,17 @@ def advance_schedule(history: GameDayHistory, schedule: str | None, now_ms: int)
 
     A new schedule applies from now on, so that setting it never starts a game day for a time in the past.
     """
-    if schedule != history.schedule:
+    # A clock that was wrong must not suspend the schedule until the time that it showed.
+    if schedule != history.schedule or history.scheduled_until_ms > now_ms + DAY_MS:
         return replace(history, schedule=schedule, scheduled_until_ms=now_ms), None
     due_ms = None if schedule is None else WeeklySchedule.parse(schedule).find_previous_ms(now_ms)
     if due_ms is None or due_ms <= history.scheduled_until_ms:
         return history, None
-    return replace(history, scheduled_until_ms=due_ms), due_ms
+    is_repeated = any(  # possible after a clock was set back and forward again
+        day.trigger is GameDayTrigger.SCHEDULE and 0 <= day.started_at_ms - due_ms <= Timeouts.max_switchover_delay_ms
+        for day in history.days
+    )
+    return replace(history, scheduled_until_ms=due_ms), None if is_repeated else due_ms
 
 
 def select_scheduled_fault(history: GameDayHistory, policy: Policy) -> GameDayFault:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from textwrap import shorten
 from typing import Any, TypeVar
 
 import structlog
@@ -19,11 +20,12 @@ from holdfast.config.game_days import GameDayFault
 from holdfast.config.settings import build_client_settings
 from holdfast.config.timeouts import GAME_DAY_POLL_INTERVAL_S, Timeouts
 from holdfast.dcs.interface import ABSENT_REVISION
+from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.model.requester import Requester
 from holdfast.slo import inspection, rules
-from holdfast.slo.types import GameDay, GameDayHistory, GameDayResult, GameDayTrigger
+from holdfast.slo.types import MAX_REASON_LENGTH, GameDay, GameDayHistory, GameDayResult, GameDayTrigger
 
 log = structlog.get_logger(__name__)
 
@@ -34,10 +36,16 @@ class GameDayService:
     """The scheduler, and the handler of ``holdfast game-day run``. It reads the DCS only when it has work to do."""
 
     def __init__(
-        self, agent: AgentContext, switch_over: Callable[[], Awaitable[tuple[bool, str]]], crash: Callable[[], None]
+        self,
+        agent: AgentContext,
+        switch_over: Callable[[], Awaitable[tuple[bool, str]]],
+        crash: Callable[[], None],
+        list_unlogged_tables: Callable[[], Awaitable[list[str]]],
+        get_cluster_state: Callable[[], ClusterState | None],
     ) -> None:
         """``switch_over`` returns whether a switchover has started, and a message. ``crash`` kills the server."""
         self._agent, self._switch_over, self._crash = agent, switch_over, crash
+        self._list_unlogged_tables, self._get_cluster_state = list_unlogged_tables, get_cluster_state
         self._key = DcsKeys(agent.settings.cluster.name).game_days
         self._lock = asyncio.Lock()
         self._history, self._revision = GameDayHistory(), ABSENT_REVISION
@@ -111,24 +119,30 @@ class GameDayService:
             reasons = ["another game day is running"]
         else:
             try:
-                reasons = await self._inspect(lambda cluster: inspection.list_refusals(cluster, day.fault))
+                tables = ", ".join(await self._list_unlogged_tables())
+                reasons = [f"a {day.fault} would empty unlogged tables: {tables}"] if tables else []
+                reasons += await self._inspect(lambda cluster: inspection.list_refusals(cluster, day.fault))
             except HoldfastError as error:
                 reasons = [f"the cluster could not be checked: {error}"]
         return _refuse(day, "; ".join(reasons)) if reasons else day
 
     async def _start(self, history: GameDayHistory, day: GameDay, requester: Requester | None = None) -> GameDay:
         """Inject the fault unless it is refused. The record is written first, so that this happens at most once."""
-        agent, policy = self._agent, self._agent.policy
+        agent, checked = self._agent, (day.epoch, self._agent.policy, self._get_cluster_state())
         day = await self._record(history, await self._check(day), requester)
         if day.result is not GameDayResult.RUNNING:
             return day
-        if not agent.serves_writes() or (agent.epoch, agent.policy) != (day.epoch, policy):
-            has_started, message = False, "the primary or the policy changed during the checks"
+        if not agent.serves_writes() or (agent.epoch, agent.policy, self._get_cluster_state()) != checked:
+            has_started, message = False, "the cluster state or the policy changed during the checks"
         elif day.fault is GameDayFault.SWITCHOVER:
             has_started, message = await self._switch_over()
         else:
-            self._crash()
-            return day
+            try:
+                self._crash()
+            except PostgresError as error:  # a real failure came first, and must not be recorded as a game day
+                has_started, message = False, str(error)
+            else:
+                return day
         return day if has_started else await self._record(self._history, _refuse(day, message), requester)
 
     async def _record(self, history: GameDayHistory, day: GameDay, requester: Requester | None = None) -> GameDay:
@@ -173,4 +187,4 @@ class GameDayService:
 
 
 def _refuse(day: GameDay, reason: str) -> GameDay:
-    return replace(day, result=GameDayResult.REFUSED, reason=reason)
+    return replace(day, result=GameDayResult.REFUSED, reason=shorten(reason, MAX_REASON_LENGTH))

@@ -11,6 +11,8 @@ from holdfast.model.json_record import JsonRecord
 
 GAME_DAY_PATH: Final = "/game-day"
 MAX_GAME_DAYS: Final = 200
+MAX_REASON_LENGTH: Final = 1000
+"""Limit for a refusal, which keeps the history far below the maximum size of a value in etcd."""
 
 
 class GameDayTrigger(StrEnum):
@@ -65,6 +67,8 @@ class GameDayHistory(JsonRecord):
         return next((day for day in self.days if day.result is GameDayResult.RUNNING), None)
 
     def with_day(self, day: GameDay) -> GameDayHistory:
-        """Return a copy in which ``day`` replaces its earlier state, or is appended."""
+        """Return a copy in which ``day`` replaces its earlier state, or is appended. A running one is never dropped."""
         days = {(d.started_at_ms, d.trigger): d for d in (*self.days, day)}
-        return replace(self, days=tuple(days.values())[-MAX_GAME_DAYS:])
+        if len(days) > MAX_GAME_DAYS:
+            del days[next(key for key, d in days.items() if d.result is not GameDayResult.RUNNING)]
+        return replace(self, days=tuple(days.values()))

@@ -6,7 +6,7 @@ import calendar
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -17,14 +17,14 @@ from holdfast.dcs.memory import MemoryDcs
 from holdfast.incident.analysis import build_incidents
 from holdfast.model.cluster_state import Member
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, PostgresError
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
 from holdfast.model.lsn import Lsn
 from holdfast.model.requester import Requester
 from holdfast.slo import inspection
 from holdfast.slo.rules import evaluate_game_day
 from holdfast.slo.service import GameDayService
-from holdfast.slo.types import GameDay, GameDayHistory, GameDayResult, GameDayTrigger
+from holdfast.slo.types import MAX_GAME_DAYS, GameDay, GameDayHistory, GameDayResult, GameDayTrigger
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
 TUESDAY_10_MS = 1000 * calendar.timegm((2026, 12, 22, 10, 0, 0))
@@ -40,7 +40,8 @@ class World:
         self.faults: list[str] = []
         self.refusals: list[str] = []
         self.result: GameDayResult | None = None
-        self.can_switch_over = True
+        self.can_switch_over = self.is_running = True
+        self.list_unlogged_tables = AsyncMock(return_value=[])
         self.agent = Mock(dcs=MemoryDcs("shop"), epoch=1, policy=DAILY)
         self.agent.dcs.clock = HybridClock(lambda: 1000 * self.now_ms)
         self.agent.settings.cluster.name, self.agent.settings.node.name = "shop", "n1"
@@ -57,7 +58,12 @@ class World:
             self.faults += ["switchover"] if self.can_switch_over else []
             return self.can_switch_over, "n2 is behind"
 
-        return GameDayService(self.agent, switch_over, lambda: self.faults.append("crash"))
+        def crash() -> None:
+            if not self.is_running:
+                raise PostgresError("the server is not running")
+            self.faults.append("crash")
+
+        return GameDayService(self.agent, switch_over, crash, self.list_unlogged_tables, lambda: self.agent.state)
 
     async def read_results(self) -> list[str]:
         entry = await self.agent.dcs.get(DcsKeys("shop").game_days)
@@ -134,6 +140,44 @@ async def test_requests_are_audited_and_inject_only_one_permitted_fault(world: W
     assert events == [(f"game_day.{k}", "operator") for k in ("refused", "started", "cancelled", "started", "refused")]
     with pytest.raises(ConfigurationError, match="the body must be"):
         await request(fault="crash", dryrun=True)
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda w: setattr(w.agent, "epoch", 2), "changed during the checks"),
+        (lambda w: setattr(w.agent, "state", "another quorum"), "changed during the checks"),
+        (lambda w: setattr(w.agent, "policy", DEFAULT_POLICY), "changed during the checks"),
+        (lambda w: setattr(w.agent, "serves_writes", lambda: False), "changed during the checks"),
+        (lambda w: setattr(w, "is_running", False), "not running"),
+        (lambda _: ["app.public.cache"], "would empty unlogged tables: app.public.cache"),
+        (Mock(side_effect=PostgresError("timeout")), "could not be checked: timeout"),
+    ],
+)
+async def test_crash_is_not_injected_after(world: World, change: Callable[[World], object], reason: str) -> None:
+    world.list_unlogged_tables.side_effect = lambda: change(world) or []
+    is_started, message = await world.create_service().handle_request({"fault": "crash"}, None)
+    assert (is_started, world.faults, await world.read_results()) == (False, [], ["refused"])
+    assert reason in message
+
+
+@pytest.mark.parametrize(("jump_ms", "results"), [(400 * DAY_MS, ["missed"]), (-400 * DAY_MS, [])])
+async def test_wrong_clock_neither_repeats_nor_suspends_game_days(
+    world: World, jump_ms: int, results: list[str]
+) -> None:
+    service, world.result = world.create_service(), GameDayResult.PASSED
+    for now_ms in (-1000, 0, jump_ms + 3_600_000, 5000, 7000, DAY_MS, DAY_MS + 5000):
+        world.now_ms = TUESDAY_10_MS + now_ms
+        await service.advance()
+    assert (len(world.faults), await world.read_results()) == (2, ["passed", *results, "passed"])
+
+
+def test_refusals_do_not_displace_the_running_game_day() -> None:
+    running = GameDay(0, GameDayFault.CRASH, GameDayTrigger.OPERATOR, 1, "n1")
+    history = GameDayHistory((running,))
+    for at_ms in range(1, MAX_GAME_DAYS + 5):
+        history = history.with_day(replace(running, started_at_ms=at_ms, result=GameDayResult.REFUSED))
+    assert (history.running, len(history.days)) == (running, MAX_GAME_DAYS)
 
 
 def test_schedule_selects_weekdays_in_utc() -> None:
