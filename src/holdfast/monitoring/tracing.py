@@ -30,6 +30,8 @@ _BATCH_SPANS: Final = 32
 """The export thread holds the GIL while it encodes a batch, which delays all clients. The SDK's default is 512."""
 _WAIT_MIN_S: Final = 0.0001
 """A shorter wait is the proxy's own processing time, and gets no span."""
+_INVALID_HEADER: Final = "a header in OTEL_EXPORTER_OTLP_HEADERS is ignored. Use name=value, with the value URL-encoded"
+"""Replacement for the SDK's message, which quotes the header and thus the collector's credentials."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,4 +173,5 @@ class _SdkLogHandler(logging.Handler):
         self._limit = LogRateLimiter(1)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._limit.write(log.warning, "tracing.export_failed", reason=record.getMessage())
+        reason = _INVALID_HEADER if record.name == "opentelemetry.util.re" else record.getMessage()
+        self._limit.write(log.warning, "tracing.export_failed", reason=reason)

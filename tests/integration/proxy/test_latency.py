@@ -165,6 +165,16 @@ async def test_slow_query_log_is_rate_limited(cluster: Cluster, shared_primary: 
     assert len(slow_lines(logs)) == 20
 
 
+async def test_slow_query_log_omits_text_after_an_escaped_quote(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    await cluster.start(slow_query_ms=1)
+    async with await cluster.connect() as connection:
+        await connection.execute("set standard_conforming_strings = off")
+        with capture_logs() as logs:
+            await connection.execute(r"select pg_sleep(0.002), 'it\'s secret'")
+    assert [line["query"] for line in slow_lines(logs)] == ["select pg_sleep (?), ?…"]
+
+
 async def test_login_without_server_is_a_service_failure(cluster: Cluster) -> None:
     proxy = await cluster.start(hold_timeout_ms=100)
     with pytest.raises(psycopg.OperationalError, match="password authentication failed"):

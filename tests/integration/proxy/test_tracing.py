@@ -12,6 +12,7 @@ import psycopg
 import pytest
 from aiohttp import web
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from structlog.testing import capture_logs
 
 from holdfast.model.errors import ConfigurationError
 from holdfast.monitoring.tracing import create_span_writer
@@ -140,6 +141,16 @@ async def test_unresponsive_collector_blocks_no_client_and_rate_is_limited(
     assert parsed(proxy.metrics().decode())["proxy_traces_rate_limited_total",] == 40
     assert receiver.resource["service.name"] == "edge"
     receiver.is_responsive.set()
+
+
+async def test_invalid_header_is_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer secret")
+    with capture_logs() as logs:
+        writer = create_span_writer("http://127.0.0.1:1", "main")
+    assert writer is not None
+    await writer.close()
+    assert "secret" not in str(logs)
+    assert "OTEL_EXPORTER_OTLP_HEADERS" in str(logs)
 
 
 def test_configuration_errors_name_the_fix(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_upcoming
 from holdfast.proxy.protocol.request_timer import RequestObserver, RequestTimer
 from holdfast.proxy.session.fast_path import FastPath
-from holdfast.sql.fingerprint import fingerprint
+from holdfast.sql.fingerprint import READ_BYTES_MAX, fingerprint
 from holdfast.sql.sqlcommenter import TraceParent, parse_traceparent
 from holdfast.system.log_limit import LogRateLimiter
 
@@ -87,6 +87,9 @@ def _describe(timer: RequestTimer, sql: bytes) -> TimedStatement:
     session: FastPath = timer.session
     client, server = session.client.build_identity(session.login), timer.server
     query_id, text = fingerprint(sql)
+    if (end := sql.find(b"\\'", 0, READ_BYTES_MAX)) >= 0:
+        # Whether this quote ends a constant depends on standard_conforming_strings, so the rest may be a value.
+        text = fingerprint(sql[:end].rstrip(b"\\")).text.removesuffix("…") + "…"
     return TimedStatement(
         query=text,
         query_id=query_id,
