@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,7 +27,7 @@ from holdfast.sandbox.ports import iter_free_ports
 
 SOURCES = Path(__file__).resolve().parents[1] / "src"
 COMPILE = Path(__file__).resolve().parents[1] / "tools" / "compile.py"
-START_TIMEOUT_S = 20.0
+START_TIMEOUT_S = 180.0  # enough for Valgrind
 STOP_TIMEOUT_S = 10.0
 _RELAY = Path(__file__).with_name("relay.c")
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -58,6 +59,7 @@ class Pooler:
         self.pooling = pooling
         self.port, self.api_port = ports
         """Client port, and the port of Holdfast's HTTP API."""
+        self.pid = process.pid
         self._process = process
         self._ps_process = psutil.Process(process.pid)
         self._log = log
@@ -150,8 +152,8 @@ class PoolerLauncher:
         self._ports = iter_free_ports(secrets.randbelow(2**31))
         self._running: list[Pooler] = []
 
-    def start(self, name: str, pooling: str) -> Pooler:
-        """Start a pooler and wait until it accepts connections."""
+    def start(self, name: str, pooling: str, wrapper: Sequence[str] = ()) -> Pooler:
+        """Start a pooler, as the argument of the command ``wrapper`` if any, and wait until it accepts connections."""
         port, api_port = ports = next(self._ports), next(self._ports)
         directory = self._pooler_env.scratch / f"{name}-{port}"
         directory.mkdir()
@@ -169,7 +171,7 @@ class PoolerLauncher:
         if owner is not None:
             for path in (directory, *directory.iterdir()):
                 os.chown(path, *owner)
-        log = directory / "log"
+        log, command = directory / "log", [*wrapper, *command]
         with log.open("wb") as output:
             # Use a new session, because the kernel divides CPU time by session (sched_autogroup).
             process = subprocess.Popen(command, env=environ, stdout=output, stderr=output, start_new_session=True)
