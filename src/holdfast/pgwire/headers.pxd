@@ -72,8 +72,13 @@ cdef inline bint may_contain_keyword(bytes text) noexcept:
 cdef inline Py_ssize_t hash_shape(bytes data, Py_ssize_t start) noexcept:
     cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(data) + start
     cdef unsigned int value = 0
-    while at[0]:
-        if at[0] < c'-' or at[0] > c'9':
+    while True:
+        while at[0] > c'9':  # letters take one comparison each
+            value = value * 33 + at[0]
+            at += 1
+        if at[0] < c'-':
+            if not at[0]:
+                break
             value = value * 33 + at[0]
         elif at[0] == c'/' and at[1] == c'*':
             at += 1

@@ -20,6 +20,9 @@ from holdfast.sql.lexer import Statement, TokenKind, TransactionControl, classif
 from holdfast.sql.readonly import may_call_writing_function
 from holdfast.sql.sqlcommenter import strip_tags
 
+_SLASH: Final = ord("/")
+"""Text without this byte has no tags, which spares the compiled module a call of Python code."""
+
 EMIT_TOKEN_SQL: Final = (
     b"SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL "
     b"THEN pg_catalog.pg_logical_emit_message(true, 'holdfast', $1) END"
@@ -86,7 +89,7 @@ class Writes(IntEnum):
 def classify_statement(text: bytes) -> StatementKind:
     if len(text) > TEXT_BYTES_MAX or not text:
         return StatementKind.OTHER
-    return _classify_cached(strip_tags(text))
+    return _classify_cached(strip_tags(text) if _SLASH in text else text)
 
 
 @lru_cache(maxsize=512)
@@ -126,7 +129,8 @@ def classify_writes(text: bytes | None, tag: bytes) -> Writes:
     """Return the evidence of a write that a statement and its command tag, with the final zero byte, provide."""
     if text is None or len(text) > TEXT_BYTES_MAX:
         return Writes.CERTAIN if tag.startswith((b"NOTIFY", b"DECLARE")) else Writes.POSSIBLE
-    text = strip_tags(text)
+    if _SLASH in text:
+        text = strip_tags(text)
     if tag.startswith(b"SELECT"):
         return _classify_writes_cached(text.translate(None, b"0123456789"), b"SELECT")  # more cache hits
     if tag.startswith(_WRITE_TAGS):

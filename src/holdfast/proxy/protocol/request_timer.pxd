@@ -28,7 +28,7 @@ cdef class LatencyHistogram:
     cdef public long long failed_client
 
     @cython.locals(index=int)
-    cpdef add(self, double duration_s)
+    cpdef void add(self, double duration_s) noexcept
 
 
 cdef class RequestObserver:
@@ -57,11 +57,11 @@ cdef class RequestTimer:
     cdef bint _is_in_transaction
     cdef Py_ssize_t _unscanned_bytes
 
-    cpdef restart(self, double now_s)
+    cpdef void restart(self, double now_s) noexcept
 
-    cpdef enter(self, int phase, double now_s)
+    cpdef void enter(self, int phase, double now_s) noexcept
 
-    cpdef on_sent(self, object server, double now_s)
+    cpdef void on_sent(self, object server, double now_s) noexcept
 
     @cython.locals(elapsed_s=double)
     cdef void _advance(self, double now_s) noexcept
@@ -71,8 +71,7 @@ cdef class RequestTimer:
     @cython.locals(position=Py_ssize_t, size=Py_ssize_t, end=Py_ssize_t, kind=int, length="long long")
     cpdef scan(self, bytes data, double now_s)
 
-    @cython.locals(duration_s=double, observer=RequestObserver)
+    @cython.locals(duration_s=double)
     cpdef finish(self, int status, bytes text, double now_s)
 
-    @cython.locals(histogram=LatencyHistogram)
-    cdef _end_transaction(self)
+    cdef void _end_transaction(self) noexcept

@@ -178,11 +178,12 @@ class RequestTimer:
     def finish(self, status: int, text: bytes | None, now_s: float) -> None:
         """End the request with the transaction ``status``. ``text`` contains its SQL, or is None if that is unknown."""
         self._advance(now_s)
-        duration_s, observer = self.hold_s + self.queue_s + self.execution_s, self._observer
-        if duration_s >= observer.slow_s or (
-            observer.is_tracing and (text is None or now_s >= observer.next_sample_s or text.find(b"traceparent") >= 0)
+        duration_s = self.hold_s + self.queue_s + self.execution_s
+        if duration_s >= self._observer.slow_s or (
+            self._observer.is_tracing
+            and (text is None or now_s >= self._observer.next_sample_s or text.find(b"traceparent") >= 0)
         ):
-            observer.observe(self, now_s)
+            self._observer.observe(self, now_s)
         self._transaction_s += duration_s
         self._is_in_transaction = status != _IDLE
         if status == _IDLE:
@@ -191,14 +192,18 @@ class RequestTimer:
             self._failure = _SUCCEEDED  # rolled back to a savepoint
         # A pipelined request is timed from here, so that each period is counted once.
         self.hold_s = self.queue_s = self.execution_s = 0.0
-        self.request, self.server, self.sqlstate, self.phase = b"", None, "", _EXECUTING
+        self.request = b""
+        self.server = None
+        self.phase = _EXECUTING
+        if self.sqlstate:
+            self.sqlstate = ""
 
     def _end_transaction(self) -> None:
-        histogram = self.histogram
-        if histogram is not None:
-            histogram.add(self._transaction_s)
-            histogram.failed_service += self._failure == _FAILED_SERVICE
-            histogram.failed_client += self._failure == _FAILED_CLIENT
+        if self.histogram is not None:
+            self.histogram.add(self._transaction_s)
+            if self._failure != _SUCCEEDED:
+                self.histogram.failed_service += self._failure == _FAILED_SERVICE
+                self.histogram.failed_client += self._failure == _FAILED_CLIENT
         self._transaction_s, self._failure = 0.0, _SUCCEEDED
 
     def close(self, now_s: float) -> None:

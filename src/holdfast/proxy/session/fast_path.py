@@ -239,7 +239,10 @@ class FastPath(QueuedSession):
     def on_data(self, sock: Socket, data: bytes) -> None:
         if sock is self.socket:
             now_s = syscalls.monotonic()
-            self._restart_timer(now_s)
+            if self._is_fast_path_ready and not self.timer.request:  # the common case, without a call
+                self.timer.restart(now_s)
+            else:
+                self._restart_timer(now_s)
             self._dispatch_client_data(data, now_s)
         else:
             self._dispatch_server_data(data)
