@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from holdfast.config.policy import Policy
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
 from holdfast.forensics.lost.loss_proof import assess_losses, get_quorums_by_epoch, was_synchronous
 from holdfast.incident import slo_impact
@@ -101,11 +102,13 @@ def build_incidents(
     unreachable: Sequence[str] = (),
     now_ms: float | None = None,
     config_history: Sequence[ConfigChange] = (),
+    policy: Policy | None = None,
 ) -> tuple[Incident, ...]:
     """Return the incidents in the event log, oldest first.
 
     ``unreachable`` names the agents whose lost transaction reports could not be read. ``now_ms`` is Unix time and
     defaults to the time of the last event. ``config_history`` provides the values of changed PostgreSQL parameters.
+    ``policy`` is the current policy, whose settings are not recommended again.
     """
     failovers = split_by_failover(events)
     now_ms = max((e.time_ms for e in events), default=0.0) if now_ms is None else now_ms
@@ -113,7 +116,7 @@ def build_incidents(
     result = []
     for n, ((history, incident_events), end_ms) in enumerate(zip(failovers, ends, strict=False)):
         previous_epoch = failovers[n - 1][0].epoch if n else 1
-        incident = _build_incident(history, incident_events, events, lost_reports, unreachable, previous_epoch)
+        incident = _build_incident(history, incident_events, events, lost_reports, unreachable, previous_epoch, policy)
         context = PlaybookContext(
             history, incident_events, events, incident.losses.nothing_lost, incident.losses.transactions, end_ms
         )
@@ -129,6 +132,7 @@ def _build_incident(
     lost_reports: Sequence[LostTransactionReport],
     unreachable: Sequence[str],
     previous_epoch: int,
+    policy: Policy | None,
 ) -> Incident:
     phases = _build_phases(history, incident_events, previous_epoch)
     impact = _sum_client_impact(incident_events, previous_epoch)
@@ -150,6 +154,7 @@ def _build_incident(
             earlier,
             refused=impact.refused if impact is not None else 0,
             unknown=impact.unknown if impact is not None else 0,
+            policy=policy,
         ),
         attribution=attribute_transactions(incident_events),
         evidence=tuple(
@@ -242,13 +247,15 @@ def _summarize_duration(incident: Incident) -> str:
 def _summarize_clients(impact: ClientImpact | None) -> str:
     if impact is None:
         return "Client impact is unknown: no proxy has reported held statements."
-    text = f"{pluralize(impact.held, 'statement')} had to wait, the longest for {format_duration(impact.longest_ms)}"
+    text = f"{pluralize(impact.held, 'statement')} had to wait"
+    if impact.held:
+        text += f"{', the longest' if impact.held > 1 else ''} for {format_duration(impact.longest_ms)}"
     failed = [
-        f"{format_count(count)} {label}"
-        for count, label in (
-            (impact.refused, "refused"),
-            (impact.unknown, "with an unknown outcome"),
-            (impact.rolled_back, "in transactions that were rolled back"),
+        f"{format_count(count)} {singular if count == 1 else plural}"
+        for count, singular, plural in (
+            (impact.refused, "statement was refused", "statements were refused"),
+            (impact.unknown, "commit had an unknown outcome", "commits had an unknown outcome"),
+            (impact.rolled_back, "transaction was rolled back", "transactions were rolled back"),
         )
         if count
     ]

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 
+from holdfast.config.policy import Durability, Policy, ThrottlingMode
 from holdfast.forensics.capture.symptoms import SymptomKind, parse_symptoms
 from holdfast.incident.failover_history import FailoverHistory, format_policy_changes
 from holdfast.model.cluster_state import Quorum
@@ -94,11 +95,12 @@ _DEGRADED_STATUSES = {HealthState.OVERLOADED.value, HealthState.REPLICATION_STAL
 def find_causes(
     history: FailoverHistory, incident_events: Sequence[Event], earlier_events: Sequence[Event]
 ) -> tuple[PossibleCause, ...]:
-    """Return the possible causes, most likely first."""
+    """Return the possible causes, most likely first. The cause of a game day is known, so it is the only one."""
+    if history.game_day:
+        return (_GAME_DAY_CAUSE,)
     opened = [e for e in incident_events if e.kind == "epoch.opened"]
     health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
     return (
-        *([_GAME_DAY_CAUSE] if history.game_day else []),
         *_find_switchover_cause(history, incident_events),
         *_find_health_causes(history, health_events),
         *_find_symptom_causes(history, (*earlier_events, *incident_events)),
@@ -263,49 +265,64 @@ def build_recommendations(
     *,
     refused: int,
     unknown: int = 0,
+    policy: Policy | None = None,
 ) -> tuple[Recommendation, ...]:
-    """Return recommendations. ``refused`` and ``unknown`` count refused statements and in-doubt commits."""
+    """Return recommendations. ``refused`` and ``unknown`` count refused statements and in-doubt commits.
+
+    No setting is recommended that the current ``policy`` already has. It is None if it could not be read.
+    """
     return (
-        *_recommend_for_durability(incident_events),
-        *_recommend_for_clients(refused, unknown),
-        *_recommend_for_load(history, (*earlier_events, *incident_events)),
+        *_recommend_for_durability(incident_events, policy),
+        *_recommend_for_clients(refused, unknown, policy),
+        *_recommend_for_load(history, (*earlier_events, *incident_events), policy),
         *_recommend_for_standbys(history, incident_events),
         *_recommend_drill(history, incident_events),
     )
 
 
-def _recommend_for_durability(incident_events: Sequence[Event]) -> Iterator[Recommendation]:
+def _format_policy_command(policy: Policy | None, **settings: bool | str) -> str:
+    """Return the command that applies those ``settings`` that are not in effect, or "" if all are."""
+    missing = [f"{k}={str(v).lower()}" for k, v in settings.items() if policy is None or getattr(policy, k) != v]
+    return f"holdfast policy set {' '.join(missing)}" if missing else ""
+
+
+def _recommend_for_durability(incident_events: Sequence[Event], policy: Policy | None) -> Iterator[Recommendation]:
     opened = [Quorum.parse(str(e.detail.get("quorum", ""))) for e in incident_events if e.kind == "epoch.opened"]
-    if any(quorum is not None and quorum.num_sync == 0 for quorum in opened):
+    command = _format_policy_command(policy, durability=Durability.STRICT)
+    if command and any(quorum is not None and quorum.num_sync == 0 for quorum in opened):
         yield Recommendation(
             "Replication was asynchronous, so acknowledged commits could be lost: require a synchronous standby",
-            "holdfast policy set durability=strict",
+            command,
         )
 
 
-def _recommend_for_clients(refused: int, unknown: int) -> Iterator[Recommendation]:
+def _recommend_for_clients(refused: int, unknown: int, policy: Policy | None) -> Iterator[Recommendation]:
     if refused:
         yield Recommendation(
             "Statements were refused during the failover: raise `timeouts.hold_timeout_ms` on the proxies"
         )
     if unknown:
         yield Recommendation(
-            "Some commits had an unknown outcome: check that commit tracking is on and that the proxies have "
-            "`proxy.agent_token_file`. It does not cover every kind of statement",
-            "holdfast policy set commit_tracking=true",
+            "Some commits had an unknown outcome: commit tracking needs `proxy.agent_token_file` on the proxies, "
+            "and does not cover every kind of statement",
+            _format_policy_command(policy, commit_tracking=True),
         )
 
 
 _OVERLOAD_SYMPTOMS = {SymptomKind.LONG_QUERY.value, SymptomKind.IDENTICAL_QUERIES.value, SymptomKind.FULL_SCAN.value}
 
 
-def _recommend_for_load(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Recommendation]:
+def _recommend_for_load(
+    history: FailoverHistory, events: Sequence[Event], policy: Policy | None
+) -> Iterator[Recommendation]:
+    if history.game_day:
+        return
     symptom_kinds = {symptom_kind for symptom_kind, _ in _collect_symptoms(history, events)}
     statuses = {e.detail.get("state") for e in events if _is_recent_health_event(history, e)}
     if symptom_kinds & _OVERLOAD_SYMPTOMS or HealthState.OVERLOADED.value in statuses:
         yield Recommendation(
-            "The primary was overloaded: make sure that all clients connect through a proxy and that throttling is on",
-            "holdfast policy set admission=true throttling=on",
+            "The primary was overloaded: make sure that all clients connect through a proxy, which can throttle them",
+            _format_policy_command(policy, admission=True, throttling=ThrottlingMode.ON),
         )
     if SymptomKind.LOCKS.value in symptom_kinds:
         yield Recommendation(

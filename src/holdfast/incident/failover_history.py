@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -17,6 +18,7 @@ from holdfast.model.node_report import HealthState
 MAX_ONSET_LOOKBACK_MS = 600_000
 """Maximum time by which a health status change or switchover request may precede the election that it caused."""
 
+_COUNTED_NOUN = re.compile(r"\{(\w+)\} (?:statement|transaction|file|row|byte)s\b")
 _HEALTHY = {HealthState.HEALTHY.value, HealthState.UNKNOWN.value}
 
 
@@ -180,6 +182,7 @@ def format_event(event: Event) -> str:
     fields = _TemplateFields(event)
     template = _FAILOVER_TEMPLATES.get(event.kind) or _OTHER_TEMPLATES.get(event.kind)
     if template is not None:
+        template = _COUNTED_NOUN.sub(lambda match: match[0][:-1] if fields[match[1]] == "1" else match[0], template)
         return template.format_map(fields)
     excluded = ("author", "address", "origin", "readings", "symptoms", "traffic")
     text = ", ".join(f"{name} {value}" for name, value in event.detail.items() if name not in excluded)
@@ -274,8 +277,8 @@ _FAILOVER_TEMPLATES = {
     "role.restored": "restored role {role} from its password file: its password or LOGIN attribute had been changed",
     "walsender.killed": "killed the stalled WAL sender of {node} while commits were waiting for standbys",
     "node.rejoined": "rejoined and streams from {upstream}",
-    "clients.held": "held {held} statements for up to {longest_ms} ms; {refused} were refused, {unknown} have an "
-    "unknown outcome, and {rolled_back} transactions were rolled back",
+    "clients.held": "held {held} statements for up to {longest_ms} ms, and counted {refused} statements as "
+    "refused, {unknown} with an unknown outcome, and {rolled_back} transactions as rolled back",
     "writes.resumed": "acknowledged its last commit {before_ms} ms before it saw the new primary, and the next "
     "{after_ms} ms afterwards",
     "crash.attributed": "attributed the crash to a backend: {evidence}",

@@ -70,8 +70,9 @@ async def read_incident_log(cluster: ClusterClient, *, with_config: bool = True)
         lost_reports, unreachable = [], list(cluster.nodes)
     config = await cluster.dcs().get(DcsKeys(cluster.name).config) if from_dcs and with_config else None
     config_history = () if config is None else ClusterConfig.from_json(config.value).history
-    all_incidents = build_incidents(events, lost_reports, unreachable, time.time() * 1000, config_history)
-    objectives = get_objectives(await cluster.read_policy()) if from_dcs else ServiceObjectives()
+    policy = await cluster.read_policy() if from_dcs else None
+    all_incidents = build_incidents(events, lost_reports, unreachable, time.time() * 1000, config_history, policy)
+    objectives = ServiceObjectives() if policy is None else get_objectives(policy)
     return IncidentLog(cluster.name, all_incidents, events, tuple(lost_reports), from_dcs, objectives)
 
 

@@ -45,7 +45,7 @@ def test_page_contains_incident_summary() -> None:
     page = render_incident_html(make_incident(HELD), "shop", objectives=ServiceObjectives(500, 99.95))
     for fragment in (
         "n1 failed, and n2 took over.",
-        "12 statements had to wait, the longest for 870 ms; 1 refused.",
+        "12 statements had to wait, the longest for 870 ms; 1 statement was refused.",
         "RTO missed: the outage was 870 ms, the objective is 500 ms.",
         "host, network or power failure",
         "holdfast drill run power-loss",

@@ -6,10 +6,12 @@ import dataclasses
 
 from pydantic import JsonValue
 
+from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.drill.catalogue import CATALOGUE
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast.incident.analysis import Incident, build_incidents, describe_against_objectives
 from holdfast.incident.causes import _CAUSES_BY_RULE
+from holdfast.incident.failover_history import format_event
 from holdfast.incident.phases import PHASES
 from holdfast.incident.slo_impact import ServiceObjectives
 from holdfast.model.cluster_state import Member
@@ -83,7 +85,7 @@ def test_impact_is_summed_over_proxies() -> None:
     assert incident.impact.proxies == ("p1", "p2")
     assert incident.summary[2] == (
         "10 statements had to wait, the longest for 900 ms; "
-        "1 with an unknown outcome, 2 in transactions that were rolled back."
+        "1 commit had an unknown outcome, 2 transactions were rolled back."
     )
     assert "is unknown" in build_incident(PLAIN).summary[2]
 
@@ -93,7 +95,7 @@ def test_summary_has_five_lines() -> None:
     assert incident.summary == (
         "n1 failed, and n2 took over.",
         "The outage lasted about 240 ms (at least 140 ms): no proxy has reported a commit.",
-        "1 statement had to wait, the longest for 240 ms; none failed.",
+        "1 statement had to wait for 240 ms; none failed.",
         "No acknowledged commit was lost: proved from the WAL of the former primary.",
         "n1 rejoined as a standby after 900 ms.",
     )
@@ -194,3 +196,32 @@ def test_impact_includes_clients_rejected_before_promotion() -> None:
 def test_outage_is_time_until_serving_if_no_statement_was_held() -> None:
     incident = build_incident([*PLAIN, held(230, "p1", 2, unknown=1)])
     assert incident.outage_ms == incident.history.serving_ms == 190
+
+
+def test_game_day_is_the_only_cause_of_its_incident() -> None:
+    changed = event(-900, "n1", "policy.changed", 1, None, changes={"game_day_faults": "crash"})
+    before = [*BEFORE, changed, health_event(-800, "n2", "overloaded"), health_event(-700, "n2", "healthy")]
+    assert len(build_incident([*before, *failover(0, "n1", "n2", 2)]).causes) > 1
+    incident = build_incident([*before, event(-20, "n1", "game_day.started", 1), *failover(0, "n1", "n2", 2)])
+    assert ["game day" in cause.description for cause in incident.causes] == [True]
+    assert incident.recommendations == ()
+
+
+def test_settings_in_effect_are_not_recommended() -> None:
+    events = [*BEFORE, health_event(-800, "n2", "overloaded"), *failover(0, "n1", "n2", 2, quorum=ASYNC)]
+    events.append(held(250, "p1", 2, unknown=1))
+
+    def list_settings(**changes: object) -> list[str]:
+        (incident,) = build_incidents(events, policy=DEFAULT_POLICY.with_changes(changes))
+        return [r.command.removeprefix("holdfast policy set ") for r in incident.recommendations if "=" in r.command]
+
+    assert list_settings() == []
+    assert list_settings(durability="asynchronous", commit_tracking=False, throttling="observe") == [
+        *("durability=strict", "commit_tracking=true", "throttling=on")
+    ]
+
+
+def test_event_text_uses_the_singular_for_one() -> None:
+    text = format_event(held(0, "p1", 2, held=1, rolled_back=11))
+    assert "held 1 statement for" in text
+    assert "11 transactions" in text
