@@ -22,13 +22,13 @@ from holdfast.cli.output import (
     print_json,
 )
 from holdfast.config.game_days import GameDayFault, WeeklySchedule
-from holdfast.model.formatting import format_count, format_duration, pluralize
+from holdfast.model.formatting import format_count, format_duration, format_period, pluralize
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.config.policy import Policy
     from holdfast.monitoring.error_budget import SloReport
-    from holdfast.slo.types import GameDay
+    from holdfast.slo.types import GameDay, GameDayHistory
 
 
 @click.command()
@@ -63,7 +63,7 @@ def format_slo_report(report: SloReport) -> Iterator[str]:
         for o in report.objectives
     ]
     yield from _format_table(rows)
-    window, covered = pluralize(report.window_days, "day"), _format_percent(report.covered_percent, 2)
+    window, covered = pluralize(report.window_days, "day"), format_period(report.covered_s)
     yield ""
     yield f"{format_count(report.requests)} requests in the last {window}. The data cover {covered} of that window."
     if report.updated_at_ms is None:
@@ -127,23 +127,29 @@ def run(ctx: click.Context, fault: str, dry_run: bool, as_json: bool) -> None:
 @json_option
 def history(as_json: bool) -> None:
     """List the last 200 game days, including refused ones, and show when the next is scheduled."""
-    from holdfast.slo.operations import read_game_days
+    from holdfast.slo.operations import read_game_day_history
+    from holdfast.slo.types import SUSPENSION_REASON
 
-    async def read(cluster: ClusterClient) -> tuple[tuple[GameDay, ...], Policy]:
-        return await read_game_days(cluster), await cluster.read_policy()
+    async def read(cluster: ClusterClient) -> tuple[GameDayHistory, Policy]:
+        return await read_game_day_history(cluster), await cluster.read_policy()
 
-    days, policy = run_with_cluster(read)
-    schedule = policy.active_game_day_schedule
+    stored, policy = run_with_cluster(read)
+    days, schedule = stored.days, policy.active_game_day_schedule
+    is_suspended = stored.is_suspended and schedule is not None and schedule == stored.schedule
+    schedule = None if is_suspended else schedule
     next_ms = None if schedule is None else WeeklySchedule.parse(schedule).find_next_ms(round(time.time() * 1000))
     if as_json:
-        print_json({"game_days": [asdict(day) for day in days], "next_at_ms": next_ms})
+        print_json({"game_days": [asdict(day) for day in days], "next_at_ms": next_ms, "suspended": is_suspended})
         return
     if days:
         _print_game_days(days)
     else:
         echo("No game day has been recorded.")
-    if next_ms is None:
-        echo("None is scheduled: that needs the policy settings game_day_faults and game_day_schedule.")
+    if is_suspended:
+        echo(expand_commands(f"None is scheduled: {SUSPENSION_REASON}."))
+    elif next_ms is None:
+        missing = [name for name in ("game_day_faults", "game_day_schedule") if not getattr(policy, name)]
+        echo(f"None is scheduled: set {' and '.join(missing)} in the policy.")
     else:
         echo(f"The next is scheduled for {format_timestamp(next_ms)}.")
 

@@ -105,6 +105,8 @@ class SloReport:
     window_days: int
     covered_percent: float
     """Share of the window in which at least one proxy was counting."""
+    covered_s: int
+    """The same as a duration."""
     gap_s: int
     """Time in the window, after the first record, in which no proxy is known to have been counting."""
     requests: int
@@ -147,6 +149,7 @@ def build_slo_report(records: Collection[BudgetRecord], policy: Policy, now_ms: 
     return SloReport(
         policy.objective_window_days,
         round(100 * covered_ms / window_ms, 4),
+        covered_ms // 1000,
         max(0, now_ms - start_ms - covered_ms) // 1000,
         window.requests,
         max((r.until_ms for r in records), default=None),

@@ -31,10 +31,14 @@ async def read_slo_report(cluster: ClusterClient) -> SloReport:
     return build_slo_report(newest.values(), policy, now_ms)
 
 
+async def read_game_day_history(cluster: ClusterClient) -> GameDayHistory:
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).game_days)
+    return GameDayHistory() if entry is None else GameDayHistory.from_json(entry.value)
+
+
 async def read_game_days(cluster: ClusterClient) -> tuple[GameDay, ...]:
     """Return the recorded game days, oldest first."""
-    entry = await cluster.dcs().get(DcsKeys(cluster.name).game_days)
-    return () if entry is None else GameDayHistory.from_json(entry.value).days
+    return (await read_game_day_history(cluster)).days
 
 
 async def start_game_day(cluster: ClusterClient, fault: GameDayFault, *, dry_run: bool = False) -> str:

@@ -23,7 +23,8 @@ def advance_schedule(history: GameDayHistory, schedule: str | None, now_ms: int)
     """
     # A clock that was wrong must not suspend the schedule until the time that it showed.
     if schedule != history.schedule or history.scheduled_until_ms > now_ms + DAY_MS:
-        return replace(history, schedule=schedule, scheduled_until_ms=now_ms), None
+        is_suspended = history.is_suspended and schedule == history.schedule
+        return replace(history, schedule=schedule, scheduled_until_ms=now_ms, is_suspended=is_suspended), None
     due_ms = None if schedule is None else WeeklySchedule.parse(schedule).find_previous_ms(now_ms)
     if due_ms is None or due_ms <= history.scheduled_until_ms:
         return history, None

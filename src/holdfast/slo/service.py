@@ -25,7 +25,14 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.model.requester import Requester
 from holdfast.slo import inspection, rules
-from holdfast.slo.types import MAX_REASON_LENGTH, GameDay, GameDayHistory, GameDayResult, GameDayTrigger
+from holdfast.slo.types import (
+    MAX_REASON_LENGTH,
+    SUSPENSION_REASON,
+    GameDay,
+    GameDayHistory,
+    GameDayResult,
+    GameDayTrigger,
+)
 
 log = structlog.get_logger(__name__)
 
@@ -83,6 +90,8 @@ class GameDayService:
         if day.started_at_ms - due_ms > Timeouts.max_switchover_delay_ms:
             reason = "no primary's agent could reach the DCS at the scheduled time"
             await self._record(history, replace(day, started_at_ms=due_ms, result=GameDayResult.MISSED, reason=reason))
+        elif history.is_suspended:
+            await self._record(history, _refuse(day, SUSPENSION_REASON))
         else:
             await self._start(history, day)
 

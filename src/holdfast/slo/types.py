@@ -13,6 +13,10 @@ GAME_DAY_PATH: Final = "/game-day"
 MAX_GAME_DAYS: Final = 200
 MAX_REASON_LENGTH: Final = 1000
 """Limit for a refusal, which keeps the history far below the maximum size of a value in etcd."""
+SUSPENSION_REASON: Final = (
+    "the schedule is suspended because a game day failed: pass one with `holdfast game-day run`, or change "
+    "game_day_schedule"
+)
 
 
 class GameDayTrigger(StrEnum):
@@ -61,6 +65,8 @@ class GameDayHistory(JsonRecord):
     """The schedule that the primary's agent saw last."""
     scheduled_until_ms: int = 0
     """Scheduled times up to this one have been handled, or precede ``schedule``."""
+    is_suspended: bool = False
+    """Whether a game day has failed, and since then none has passed and ``schedule`` has not changed."""
 
     @property
     def running(self) -> GameDay | None:
@@ -71,4 +77,7 @@ class GameDayHistory(JsonRecord):
         days = {(d.started_at_ms, d.trigger): d for d in (*self.days, day)}
         if len(days) > MAX_GAME_DAYS:
             del days[next(key for key, d in days.items() if d.result is not GameDayResult.RUNNING)]
-        return replace(self, days=tuple(days.values()))
+        is_suspended = day.result is GameDayResult.FAILED or (
+            self.is_suspended and day.result is not GameDayResult.PASSED
+        )
+        return replace(self, days=tuple(days.values()), is_suspended=is_suspended)

@@ -228,3 +228,25 @@ def test_only_the_incident_that_a_game_day_caused_is_marked(is_cancelled: bool) 
         first.summary[0].startswith("Game day: ") == ("game day" in first.causes[0].description) == (not is_cancelled)
     )
     assert not second.history.game_day
+
+
+@pytest.mark.parametrize("is_run_by_hand", [False, True])
+async def test_failed_game_day_suspends_the_schedule_until_the_operator_acts(
+    world: World, is_run_by_hand: bool
+) -> None:
+    service, world.result = world.create_service(), GameDayResult.FAILED
+
+    async def advance(*offsets_ms: int) -> None:
+        for offset_ms in offsets_ms:
+            world.now_ms = TUESDAY_10_MS + offset_ms
+            await service.advance()
+
+    await advance(-1000, 0, 5000, DAY_MS, 2 * DAY_MS, 2 * DAY_MS + 5000)
+    assert (len(world.faults), await world.read_results()) == (1, ["failed", "refused", "refused"])
+    world.result = GameDayResult.PASSED
+    if is_run_by_hand:
+        assert (await service.handle_request({"fault": "crash"}, None))[0]
+    else:
+        world.agent.policy = DAILY.with_changes({"game_day_schedule": "10:00:01"})
+    await advance(2 * DAY_MS + 9000, 3 * DAY_MS + 1000)
+    assert (await world.read_results())[-1] == "running"
