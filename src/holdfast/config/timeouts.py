@@ -40,6 +40,8 @@ CONSOLE_INTERVALS_S = {
 """Interval at which each section of the web console is collected while it has a viewer."""
 CONSOLE_WAIT_S = 0.3
 """Time for which a poll of the console waits for new results before it returns the earlier ones."""
+CONSOLE_VIEWING_GAP_S = 10.0
+"""Time without a poll of the console after which an agent discards the results that it collected earlier."""
 CONSOLE_SECTION_TIMEOUT_S = 30.0
 CONSOLE_IDLE_S = 90.0
 """Time without a result after which the console's collector is ended. A background tab polls once a minute."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from holdfast.config.policy import Policy
 from holdfast.config.timeouts import Timeouts
-from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
+from holdfast.ha.candidate_selection import ChoiceReason, SelectionCriteria, choose_candidate
 from holdfast.ha.durability import WalLossLimit, compute_num_sync, is_async, lease_duration_ms
 from holdfast.ha.election import prevote_passes, would_join
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, CANNOT_VOTE, find_finding, is_receiving
@@ -21,6 +21,14 @@ from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 
 NodeReports = Mapping[str, NodeReport | None]
 """Report of each voter's agent; None if it does not respond."""
+
+_PREDICTIONS = {
+    ChoiceReason.MOST_WAL: "enough standbys could join an election; the one with the most WAL at that time would win",
+    ChoiceReason.HAS_ALL_LEADER_WAL: "the primary could join an election, and this node would have all of its WAL",
+    ChoiceReason.FORMER_LEADER: "only the primary would be known to have every acknowledged commit",
+    ChoiceReason.SWITCHOVER_TARGET: "the primary would stop, and this node would have all of its WAL",
+    ChoiceReason.WITHIN_LAG: "replication is asynchronous, and the lag would be within max_failover_lag_bytes",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +166,9 @@ def forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str])
     candidate = choice.candidate
     rpo_bytes = 0 if committed.quorum.num_sync > 0 else _lag_bytes(snapshot.reports, committed.leader, candidate)
     local = is_async(committed.quorum)
-    return FailoverForecast(candidate.node, choice.reason.value, rpo_bytes, snapshot.rto, tuple(problems), local)
+    return FailoverForecast(
+        candidate.node, _PREDICTIONS[choice.reason], rpo_bytes, snapshot.rto, tuple(problems), local
+    )
 
 
 def simulate_prevote(snapshot: ClusterSnapshot, extra_members: frozenset[Member]) -> tuple[frozenset[Member], bool]:

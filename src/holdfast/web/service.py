@@ -20,7 +20,13 @@ from aiohttp import web
 
 from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.config.settings import NodeSettings, WitnessSettings
-from holdfast.config.timeouts import CONSOLE_IDLE_S, CONSOLE_INTERVALS_S, CONSOLE_SECTION_TIMEOUT_S, CONSOLE_WAIT_S
+from holdfast.config.timeouts import (
+    CONSOLE_IDLE_S,
+    CONSOLE_INTERVALS_S,
+    CONSOLE_SECTION_TIMEOUT_S,
+    CONSOLE_VIEWING_GAP_S,
+    CONSOLE_WAIT_S,
+)
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.topology import ClusterTopology
 from holdfast.web.site import list_member_origins
@@ -110,6 +116,9 @@ class _Section:
         else:
             self.error = value
 
+    def clear(self) -> None:
+        self.requested_s, self.collected_s, self.data, self.error = None, None, b"null", b"null"
+
     def to_json(self) -> bytes:
         age_s = None if self.collected_s is None else time.monotonic() - self.collected_s
         times = json.dumps({"interval_s": self.interval_s, "collected_s": self.collected_s, "age_s": age_s})
@@ -124,6 +133,7 @@ class ConsoleService:
         self._get_topology = get_topology
         self._collector = Collector(settings)
         self._sections = {name: _Section(interval_s) for name, interval_s in CONSOLE_INTERVALS_S.items()}
+        self._polled_s = float("-inf")
         self.routes = (
             ServiceRoute("GET", "/console/state", self._handle_state),
             ServiceRoute("GET", "/console/report", self._handle_report),
@@ -131,6 +141,10 @@ class ConsoleService:
 
     async def _handle_state(self, request: web.Request) -> web.Response:
         topology, now_s, started = self._get_topology(), time.monotonic(), []
+        if now_s - self._polled_s > CONSOLE_VIEWING_GAP_S:  # nothing was collected while there was no viewer
+            for section in self._sections.values():
+                section.clear()
+        self._polled_s = now_s
         for name, section in self._sections.items():
             # The margin keeps a viewer that polls at exactly the interval from missing every other refresh.
             is_due = section.requested_s is None or now_s - section.requested_s >= 0.8 * section.interval_s

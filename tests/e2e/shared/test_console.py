@@ -242,6 +242,8 @@ async def test_data_that_cannot_be_refreshed_is_marked_as_stale(cluster: LocalCl
         await page.context.set_offline(True)
         await console.wait_for_headline("State unknown")
         await expect(page.locator("#readiness .title")).to_contain_text("Stale")
+        for card in ("readiness", "findings", "topology"):
+            await expect(page.locator(f"#{card}")).not_to_contain_text(re.compile("Ready|no problem|streaming"))
         await expect(page.locator("#actions button")).to_have_count(0)
         await console.check_accessibility()
         await page.context.set_offline(False)

@@ -85,6 +85,7 @@ class Chart {
       ? { distr: 3, range: (_, min, max) => [power(Math.floor, Math.min(min ?? 1, 1)), power(Math.ceil, Math.max(max ?? 0, 10))] }
       : { range: (_, min, max) => [0, Math.max(this.minTop, 1.1 * (max ?? 0))] };
     const decades = { splits: (_, i, min, max) => [1e-3, 0.01, 0.1, 1, 10, 100, 1e3, 1e4, 1e5].filter((v) => v >= min && v <= max), filter: (_, s) => s };
+    const steps = this.format === bytes && { incrs: Array.from({ length: 50 }, (_, i) => 2 ** i) };
     const visibleRange = (_, min) => {
       const nowS = Date.now() / 1000;
       return [Math.max(nowS - MAX_WINDOW_S, Math.min(min ?? nowS, nowS - MIN_WINDOW_S)), nowS];
@@ -100,7 +101,7 @@ class Chart {
       series: [{}, ...names.map(line)],
       axes: [
         { ...axis, size: 24, space: 72, incrs: [15, 30, 60, 120, 300, 600], values: (_, ticks) => ticks.map((s) => clock(s * 1000)) },
-        { ...axis, size: 56, space: 26, values: (_, ticks) => ticks.map(this.format), ...(this.isLogarithmic && decades) },
+        { ...axis, size: 56, space: 26, values: (_, ticks) => ticks.map(this.format), ...steps, ...(this.isLogarithmic && decades) },
       ],
     };
     this.plot = new uPlot(options, [[], ...names.map(() => [])], this.target);
@@ -110,7 +111,7 @@ class Chart {
 export class History {
   throughput = new Chart("throughput", rate, { minTop: 4 });
   latency = new Chart("latency", duration, { isLogarithmic: true });
-  lag = new Chart("lag", bytes, { minTop: 4000 });
+  lag = new Chart("lag", bytes, { minTop: 4096 });
   #last = {};
 
   /** Add the samples that are new, and draw the charts. */

@@ -78,7 +78,7 @@ export class Client {
     for (const [name, { data, error, age_s, collected_s, interval_s }] of Object.entries(sections)) {
       const known = (this.sections[name] ??= { at: 0 });
       const [at, version] = [Date.now() - age_s * 1000, `${this.origin} ${collected_s}`];
-      // An agent that has had no viewer lately has nothing newer than the page, unless the browser's clock was set back.
+      // Another agent's data may be older than the page's, which is kept unless the browser's clock was set back.
       const isNewer = at > known.at || known.at > Date.now();
       if (data !== null && version !== known.version && isNewer) Object.assign(known, { data, at, version });
       Object.assign(known, { error, intervalMs: interval_s * 1000 });

@@ -48,7 +48,7 @@ const scaled = (units) => (value) => {
   const [size, unit] = units.findLast(([size]) => value >= size) ?? units[0];
   return `${number(value / size, value / size < 1 ? 2 : value / size < 10 ? 1 : 0)} ${unit}`.trim();
 };
-export const bytes = scaled([[1, "B"], [1e3, "kB"], [1e6, "MB"], [1e9, "GB"], [1e12, "TB"]]);
+export const bytes = scaled([[1, "B"], [2 ** 10, "KiB"], [2 ** 20, "MiB"], [2 ** 30, "GiB"], [2 ** 40, "TiB"]]);
 export const duration = scaled([[1, "ms"], [1e3, "s"], [6e4, "min"], [36e5, "h"], [864e5, "d"]]);
 export const rate = (value) => (value == null ? "–" : `${number(value, value < 10 ? 1 : 0)}/s`);
 export const clock = (ms) => new Date(ms).toISOString().slice(11, 19);

@@ -2,6 +2,8 @@
 
 import { badge, bytes, clock, count, duration, el, icon, number, prose, timestamp } from "./dom.js";
 
+/** Replaces a reassuring verdict in a stale section. */
+const UNKNOWN = "Unknown until the data is current.";
 const soft = (...children) => el("p.soft", ...children);
 const facts = (rows) => el("dl.facts", rows.filter(Boolean).map(([name, ...value]) => [el("dt", name), el("dd", value)]));
 const sentence = (text) => text && prose(/[.!?]$/.test(text) ? `${text} ` : `${text}. `);
@@ -29,7 +31,9 @@ export function assess(client) {
   if (s.paused) return ["warn", "Paused", "There is no automatic failover until the cluster is resumed"];
   const summary = `Primary ${s.primary}. Fault tolerance: ${s.tolerates}`;
   if (!s.healthy) return ["warn", "Degraded", summary];
-  return getDiagnosis(client, s)?.problems.length ? ["warn", "Needs attention", summary] : ["good", "Healthy", summary];
+  const [problem] = getDiagnosis(client, s)?.problems ?? [];
+  if (!problem) return ["good", "Healthy", summary];
+  return ["warn", "Needs attention", `Primary ${s.primary}. Diagnosis${problem.node ? ` of ${problem.node}` : ""}: ${problem.message}`];
 }
 
 export const renderHeadline = ([tone, title, text]) => [icon(tone), el("div", el("h1", title), el("p", sentence(text)))];
@@ -56,15 +60,16 @@ export function renderFindings(s, client) {
   ].flat().filter(Boolean);
   const error = client.sections.diagnosis?.error;
   return [
-    items.length ? el("ul.findings", items) : soft(isDiagnosed ? "The diagnosis and the health checks find no problem." : "The health checks find no problem."),
+    items.length ? el("ul.findings", items) : !client.isCurrent("status") ? soft(UNKNOWN) : soft(isDiagnosed ? "The diagnosis and the health checks find no problem." : "The health checks find no problem."),
     !isDiagnosed && soft(error ? `The diagnosis is unavailable: ${error}` : "Waiting for a current diagnosis."),
   ];
 }
 
-function renderNode(node, s) {
+function renderNode(node, s, isCurrent) {
   const isPrimary = node.name === s.primary;
   const [tone, state] =
-    isPrimary && s.primary_lost ? ["bad", s.primary_lost]
+    !isCurrent ? ["idle", "unknown"]
+    : isPrimary && s.primary_lost ? ["bad", s.primary_lost]
     : !node.agent_alive ? ["bad", "no response"]
     : node.isolated ? ["warn", "isolated"]
     : node.streaming ? ["good", "streaming"]
@@ -89,7 +94,7 @@ function renderProxy(record, client) {
 
 export function renderTopology(s, client) {
   const column = (title, boxes) => el("div", el("h3", title), el("ul", boxes.length ? boxes : el("li.box.empty", "none")));
-  const nodes = (isPrimary) => s.nodes.filter((node) => (node.name === s.primary) === isPrimary).map((node) => renderNode(node, s));
+  const nodes = (isPrimary) => s.nodes.filter((node) => (node.name === s.primary) === isPrimary).map((node) => renderNode(node, s, client.isCurrent("status")));
   const votes = s.voters.filter((voter) => voter.would_fail_over).length;
   const witness = (name) => badge(...(s.voters.find((v) => v.name === name)?.health_status ? ["good", `${name} votes`] : ["warn", `${name} has no assessment`]));
   return [
@@ -104,6 +109,7 @@ export function renderTopology(s, client) {
 }
 
 export function renderReadiness({ primary, on_primary_loss: loss, on_standby_loss, slots_not_ready }, client) {
+  if (!client.isCurrent("readiness")) return soft(UNKNOWN);
   const status = client.sections.status?.data;
   if (status?.dcs_reachable && status.primary !== primary) return soft("The primary has changed. Waiting for a new forecast.");
   const risks = [...loss.blockers, ...slots_not_ready];
@@ -124,14 +130,14 @@ export function renderReadiness({ primary, on_primary_loss: loss, on_standby_los
   ];
 }
 
-export function renderSlo({ objectives, window_days, requests, covered_percent }) {
+export function renderSlo({ objectives, window_days, requests, covered_s }, client) {
   const render = ({ description, measured_percent: measured, budget_remaining_percent: left, burn_rate_1h: burn }) => {
-    const tone = left === null ? "idle" : left <= 0 ? "bad" : left < 25 ? "warn" : "good";
+    const tone = left === null ? "idle" : left <= 0 ? "bad" : left < 25 ? "warn" : client.isCurrent("slo") ? "good" : "idle";
     return el("div.objective", el("div", el("b", description), badge(tone, left === null ? "no data" : left <= 0 ? "budget spent" : `${number(Math.floor(left))} % left`)),
       el(`progress.${tone}`, { max: 100, value: Math.max(0, left ?? 0), "aria-label": `Error budget left: ${description}` }),
       measured !== null && soft(`Measured ${number(Math.floor(measured * 1000) / 1000, 3)} %`, burn !== null && ` · burn rate ${number(burn, 1)} in the last hour`));
   };
-  return [objectives.map(render), soft(`${count(requests, "request")} in the last ${count(window_days, "day")}; the proxies counted for ${covered_percent < 0.1 ? "less than 0.1" : number(covered_percent, 1)} % of that time.`)];
+  return [objectives.map(render), soft(`${count(requests, "request")} in the last ${count(window_days, "day")}; the proxies counted for ${covered_s ? duration(1000 * covered_s) : "none"} of that time.`)];
 }
 
 export function renderBackups({ backups }) {
@@ -150,8 +156,8 @@ export function renderBackups({ backups }) {
   ]);
 }
 
-export const renderThrottled = ({ proxy_restrictions: limits }) =>
-  limits.length ? el("ul.notes", limits.map((text) => el("li", text))) : soft("No proxy throttles or quarantines a query, or limits its clients.");
+export const renderThrottled = ({ proxy_restrictions: limits }, client) =>
+  limits.length ? el("ul.notes", limits.map((text) => el("li", text))) : soft(client.isCurrent("status") ? "No proxy throttles or quarantines a query, or limits its clients." : UNKNOWN);
 
 /** Render a table that becomes a list of labelled values on a phone. A column is a title and a class. */
 const table = (columns, rows) =>
