@@ -25,7 +25,7 @@ from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.role_repair import password_matches
-from holdfast.postgres.session import DATABASE, connect, format_error
+from holdfast.postgres.session import DATABASE, UNTRACKED, connect, format_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.wal.timelines import list_timelines, locate_lsn, read_history
 
@@ -33,6 +33,7 @@ PATRONI_FILE: Final = "patroni.dynamic.json"
 WAIT_TIMEOUT_S: Final = 60
 _POLL_S: Final = 0.02
 _SESSION_SETTINGS: Final = {
+    **UNTRACKED,
     "synchronous_commit": "local",  # the quorum may be the very thing that has to be changed
     "session_replication_role": "replica",
     "log_statement": "none",

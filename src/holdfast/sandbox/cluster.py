@@ -350,11 +350,11 @@ class LocalCluster(ClusterClient):
         import psycopg
         from psycopg import sql
 
-        from holdfast.postgres.session import connect
+        from holdfast.postgres.session import UNTRACKED, connect
 
         dsn = self.superuser_dsn(primary, "postgres")
         try:
-            async with await connect(dsn, connect_timeout=10) as connection:
+            async with await connect(dsn, UNTRACKED, connect_timeout=10) as connection:
                 verifier = connection.pgconn.encrypt_password(
                     self.layout.read_secret("app").encode(), APP_USER.encode(), b"scram-sha-256"
                 ).decode()

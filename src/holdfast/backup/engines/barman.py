@@ -49,6 +49,7 @@ _SEGMENT = re.compile(r"/([0-9A-F]{24})\.gz$")
 _STARTED = re.compile(r"\[(\d+)\] INFO: Starting backup")
 _SESSION_OPTIONS = (
     "-c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 "
+    "-c pg_stat_statements.track=none "
     "-c client_connection_check_interval=1s"  # ends the session of a cancelled backup even while it waits
 )
 _AWS_CONFIG = """[default]
