@@ -252,9 +252,10 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
 
 
 def link_sources(env: str, site: str) -> None:
-    """Make the clone's package, its compiled modules and the downloaded programs available in an environment."""
+    """Make the clone's packages, its compiled modules and the downloaded programs available in an environment."""
     with open(os.path.join(site, "holdfast.pth"), "w", encoding="utf-8") as stream:
-        stream.write(os.path.join(ROOT, "src") + "\nimport _holdfast_build_cache; _holdfast_build_cache.install()\n")
+        stream.writelines(os.path.join(ROOT, sources) + "\n" for sources in ("src", "client/src", "examples/shop"))
+        stream.write("import _holdfast_build_cache; _holdfast_build_cache.install()\n")
     os.symlink(os.path.join(ROOT, "tools/launcher/build_cache.py"), os.path.join(site, "_holdfast_build_cache.py"))
     os.symlink(os.path.join(os.pardir, PROGRAMS_DIR), os.path.join(env, PROGRAMS_LINK))
 

@@ -1,0 +1,1 @@
+"""An order service that keeps selling through failures. Each module shows one pattern."""

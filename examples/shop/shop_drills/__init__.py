@@ -1,0 +1,1 @@
+"""The drills and the demonstration of the example shop."""
