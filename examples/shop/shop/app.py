@@ -1,0 +1,63 @@
+"""The web application: the modules' routes behind the client library's middleware."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import structlog
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from shop import context
+from shop.modules import collect
+
+RESTART_DELAY_S = 1
+
+log = structlog.get_logger()
+
+
+async def show_health(request: Request) -> Response:
+    """Answer without using the database: a failover must not make a load balancer remove every process."""
+    return JSONResponse({"status": "ok"})
+
+
+async def show_counters(request: Request) -> Response:
+    numbers = dict(context.counters)
+    for statistics in collect("statistics"):
+        numbers |= statistics()
+    return JSONResponse(numbers)
+
+
+async def show_error(request: Request, error: Exception) -> Response:
+    assert isinstance(error, HTTPException)
+    return JSONResponse({"error": error.detail}, error.status_code, error.headers)
+
+
+async def supervise(task: Callable[[], Awaitable[None]]) -> None:
+    """Run a background task until it returns, and start it again whenever it fails."""
+    while True:
+        try:
+            return await task()
+        except Exception:
+            log.exception("background_task.failed", task=task.__name__)
+            await asyncio.sleep(RESTART_DELAY_S)
+
+
+@contextlib.asynccontextmanager
+async def lifespan(app: Starlette) -> AsyncIterator[None]:
+    async with asyncio.TaskGroup() as group:
+        running = [group.create_task(supervise(task)) for tasks in collect("background") for task in tasks]
+        yield
+        for task in running:
+            task.cancel()
+    if context.http.cache_info().currsize:
+        await context.http().close()
+
+
+def create_app() -> Starlette:
+    routes = [Route("/health", show_health), Route("/internal/counters", show_counters)]
+    routes += [route for module_routes in collect("routes") for route in module_routes]
+    return Starlette(routes=routes, exception_handlers={HTTPException: show_error}, lifespan=lifespan)

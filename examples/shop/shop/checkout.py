@@ -1,0 +1,99 @@
+"""Checkout: one transaction reserves the stock, records the order and queues its payment."""
+
+import uuid
+from collections import Counter
+from typing import Any
+
+from pydantic import BaseModel, Field, ValidationError
+from sqlalchemy import select, update
+from sqlalchemy.ext.asyncio import AsyncSession
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from shop.catalogue import MAX_ID
+from shop.context import browsing_db, checkout_db, checkout_sessions, counters
+from shop.models import Order, OrderItem, Product
+from shop.settings import enabled
+
+DEADLINE_S = 20
+"""Longer than a failover, so that the customer sees a slow response instead of an error."""
+
+
+class Item(BaseModel):
+    """A line of a cart."""
+
+    product_id: int = Field(ge=1, le=MAX_ID)
+    quantity: int = Field(ge=1, le=1000)
+
+
+class Cart(BaseModel):
+    """The body of a checkout request."""
+
+    items: list[Item] = Field(min_length=1, max_length=100)
+
+
+async def write_order(session: AsyncSession, customer: str, key: str, items: list[tuple[int, int]]) -> dict[str, Any]:
+    """Place an order for pairs of product id and quantity, or raise HTTP 409 if a product is not in stock."""
+    counters["checkout_attempts"] += 1
+    order = Order(id=uuid.uuid4(), customer=customer, request_key=key, total_cents=0)
+    for product_id, quantity in items:
+        # The condition is evaluated under the row lock, so concurrent orders cannot take the same unit.
+        price_cents = await session.scalar(
+            update(Product)
+            .where(Product.id == product_id, Product.stock >= quantity)
+            .values(stock=Product.stock - quantity, version=Product.version + 1)
+            .returning(Product.price_cents)
+            .execution_options(synchronize_session=False)
+        )
+        if price_cents is None:
+            raise HTTPException(409, "out_of_stock")
+        order.total_cents += price_cents * quantity
+        order.items.append(OrderItem(product_id=product_id, quantity=quantity))
+    session.add(order)
+    return {"order_id": str(order.id), "total_cents": order.total_cents}
+
+
+place_order = checkout_db.transaction(deadline=DEADLINE_S)(write_order)
+
+
+def customer_of(request: Request) -> str:
+    """Return the customer's id. A real shop takes it from the authenticated session instead of a header."""
+    return request.headers.get("x-customer", "anonymous")
+
+
+async def check_out(request: Request) -> Response:
+    counters["checkouts"] += 1
+    customer, key = customer_of(request), request.headers.get("idempotency-key")
+    if not key:
+        raise HTTPException(400, "idempotency_key_missing")
+    try:
+        cart = Cart.model_validate_json(await request.body())
+    except ValidationError:
+        raise HTTPException(400, "invalid_cart") from None
+    quantities: Counter[int] = Counter()
+    for item in cart.items:
+        quantities[item.product_id] += item.quantity
+    items = sorted(quantities.items())  # Transactions that lock products in one order cannot deadlock.
+
+    if enabled("connection_recovery"):
+        order = (await place_order.run(customer, key, items, key=key, scope=customer)).value
+    else:
+        async with checkout_sessions.begin() as session:
+            order = await write_order(session, customer, key, items)
+    return JSONResponse(order, 202)
+
+
+async def show_order(request: Request) -> Response:
+    """Return one of the customer's orders. The position cookie makes the read wait for the customer's last write."""
+    order_id = request.path_params["id"]
+    query = select(Order.total_cents).where(Order.id == order_id, Order.customer == customer_of(request))
+    async with browsing_db.read() as session:
+        total_cents = await session.scalar(query)
+    if total_cents is None:
+        raise HTTPException(404, "unknown_order")
+    return JSONResponse({"order_id": str(order_id), "total_cents": total_cents})
+
+
+routes = [Route("/checkout", check_out, methods=["POST"]), Route("/orders/{id:uuid}", show_order)]

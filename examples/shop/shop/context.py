@@ -1,0 +1,43 @@
+"""The objects that all modules of a process share. None of them connects before its first use."""
+
+import functools
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import procrastinate
+from redis.asyncio import Redis
+
+from holdfast_client import AsyncDatabase
+from shop.pools import connection_parameters, create_sessions
+from shop.settings import settings
+
+if TYPE_CHECKING:
+    import aiohttp
+
+VALKEY_TIMEOUT_S = 0.5
+
+checkout_sessions = create_sessions("checkout", size=10, traffic_class="critical")
+browsing_sessions = create_sessions("browsing", size=8, traffic_class="normal")
+background_sessions = create_sessions("background", size=4, traffic_class="background")
+
+checkout_db = AsyncDatabase(checkout_sessions)
+browsing_db = AsyncDatabase(browsing_sessions)
+background_db = AsyncDatabase(background_sessions)
+
+valkey = Redis.from_url(settings.cache_url, socket_timeout=VALKEY_TIMEOUT_S, socket_connect_timeout=VALKEY_TIMEOUT_S)
+
+queue = procrastinate.App(
+    connector=procrastinate.PsycopgConnector(kwargs=connection_parameters(), min_size=1, max_size=4)
+)
+"""The job queue. Only workers open it: web processes add jobs on the connection of their own transaction."""
+
+counters: Counter[str] = Counter()
+"""Events in this process since it started, which `GET /internal/counters` reports."""
+
+
+@functools.cache
+def http() -> "aiohttp.ClientSession":
+    """Return the HTTP client for calls to other services. Call it on the event loop."""
+    import aiohttp  # Most processes never need it, and the import is slow.
+
+    return aiohttp.ClientSession()

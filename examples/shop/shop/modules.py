@@ -1,0 +1,32 @@
+"""The list of modules that make up the shop.
+
+Importing a module registers its tables (subclasses of `models.Base`) and its jobs. It may also define:
+
+- `routes`: Starlette routes.
+- `background`: coroutine functions that run in each web process until it stops.
+- `setup`: a coroutine function that receives an `AsyncSession` when the tables have been created or emptied.
+- `statistics`: a function that returns numbers by name, which `/internal/counters` adds to `context.counters`.
+"""
+
+import importlib
+from typing import Any
+
+MODULES = (
+    "pools",
+    "catalogue",
+    "checkout",
+    # Transactions
+    #
+    # Caches
+    #
+    # Jobs and other services
+    #
+    # Real-time features
+    #
+)
+
+
+def collect(attribute: str) -> list[Any]:
+    """Import every module, and return the values of an attribute in those that define it."""
+    modules = [importlib.import_module(f"shop.{name}") for name in MODULES]
+    return [getattr(module, attribute) for module in modules if hasattr(module, attribute)]

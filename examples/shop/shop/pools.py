@@ -1,0 +1,73 @@
+"""One connection pool for each class of work, so that one class cannot take the connections of another."""
+
+import functools
+import time
+from collections import Counter
+from typing import Any
+
+import structlog
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy import AsyncAdaptedQueuePool, PoolProxiedConnection
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
+
+from shop.settings import enabled, settings
+
+POOL_TIMEOUT_S = 2
+ALERT_FRACTION = 0.7
+ALERT_INTERVAL_S = 10
+
+log = structlog.get_logger()
+_statistics: Counter[str] = Counter()
+
+
+class MonitoredPool(AsyncAdaptedQueuePool):
+    """A pool that records the longest wait for a connection, and warns before it is exhausted."""
+
+    _next_alert = 0.0
+
+    def connect(self) -> PoolProxiedConnection:
+        started = time.monotonic()
+        if self.checkedout() >= ALERT_FRACTION * self.size() and started >= self._next_alert:
+            self._next_alert = started + ALERT_INTERVAL_S
+            _statistics["pool_alerts"] += 1
+            log.warning("pool.nearly_exhausted", pool=self.logging_name, used=self.checkedout(), size=self.size())
+        try:
+            return super().connect()
+        finally:
+            waited_ms = round((time.monotonic() - started) * 1000)
+            _statistics["pool_wait_max_ms"] = max(_statistics["pool_wait_max_ms"], waited_ms)
+
+
+def statistics() -> dict[str, int]:
+    return dict(_statistics)
+
+
+def connection_parameters(traffic_class: str = "normal") -> dict[str, Any]:
+    """Return the libpq parameters for a connection in one of the proxy's traffic classes."""
+    parameters = {"application_name": settings.name, "connect_timeout": 3, **conninfo_to_dict(settings.database_url)}
+    if enabled("load_shedding"):
+        parameters["options"] = f"{parameters.get('options', '')} -c holdfast.class={traffic_class}"
+    if not enabled("connection_recovery"):
+        parameters |= {name: str(parameters[name]).split(",")[0] for name in ("host", "port") if name in parameters}
+    return parameters
+
+
+def _create_engine(traffic_class: str, **pool: Any) -> AsyncEngine:
+    parameters = connection_parameters(traffic_class)
+    return create_async_engine("postgresql+psycopg://", connect_args=parameters, poolclass=MonitoredPool, **pool)
+
+
+@functools.cache
+def _shared_engine() -> AsyncEngine:
+    return _create_engine("normal")
+
+
+def create_sessions(name: str, *, size: int, traffic_class: str) -> async_sessionmaker[AsyncSession]:
+    """Return a session factory with its own pool of `size` connections, which are opened on demand."""
+    if enabled("separate_pools"):
+        engine = _create_engine(
+            traffic_class, pool_logging_name=name, pool_size=size, max_overflow=0, pool_timeout=POOL_TIMEOUT_S
+        )
+    else:
+        engine = _shared_engine()
+    return async_sessionmaker(engine, expire_on_commit=False)

@@ -1,0 +1,67 @@
+"""Settings from the environment, and the switches that turn protections off for a control trial."""
+
+import os
+from dataclasses import dataclass
+
+SWITCHES = {
+    # Overload
+    "connection_recovery": "Connections list every proxy, and interrupted transactions run again.",
+    "separate_pools": "Each class of work has its own connection pool, with a short wait.",
+    "load_shedding": "nginx rejects excess requests, and the proxy gives priority to checkouts.",
+    "retry_budget": "Retries follow the proxy's hint and share a budget, and a 503 has Retry-After.",
+    # Transactions
+    #
+    # Caches
+    #
+    # Jobs and other services
+    #
+    # Real-time features
+    #
+}
+"""Name and effect of each protection. All are on unless `SHOP_DISABLED` lists them."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The values that differ between deployments. Each comes from the variable `SHOP_` plus its name."""
+
+    name: str
+    database_url: str
+    cache_url: str
+    provider_urls: tuple[str, ...]
+    recommendations_url: str
+    secret: str
+    data_dir: str
+    disabled: frozenset[str]
+
+
+def _split(text: str) -> tuple[str, ...]:
+    return tuple(part.strip() for part in text.split(",") if part.strip())
+
+
+def read_settings() -> Settings:
+    """Read the settings from the environment, and exit if `SHOP_DISABLED` names an unknown switch."""
+    variable = os.environ.get
+    disabled = frozenset(_split(variable("SHOP_DISABLED", "")))
+    if unknown := disabled - SWITCHES.keys():
+        raise SystemExit(f"unknown switch in SHOP_DISABLED: {', '.join(sorted(unknown))}. Use: {', '.join(SWITCHES)}.")
+    return Settings(
+        name=variable("SHOP_NAME", "shop"),
+        database_url=variable("SHOP_DATABASE_URL", ""),
+        cache_url=variable("SHOP_CACHE_URL", "redis://127.0.0.1:6379/0"),
+        provider_urls=_split(variable("SHOP_PROVIDER_URLS", "")),
+        recommendations_url=variable("SHOP_RECOMMENDATIONS_URL", ""),
+        secret=variable("SHOP_SECRET", ""),
+        data_dir=variable("SHOP_DATA_DIR", "."),
+        disabled=disabled,
+    )
+
+
+settings = read_settings()
+
+
+def enabled(switch: str) -> bool:
+    """Return whether a protection is on. Raise `KeyError` if it is not in `SWITCHES`."""
+    if switch not in SWITCHES:
+        raise KeyError(switch)
+    return switch not in settings.disabled
