@@ -27,6 +27,7 @@ from holdfast.sandbox.layout import (
     APP_USER,
     LOOPBACK,
     MAX_NODES,
+    PROXY_NAME,
     WITNESS_NAME,
     ClusterFile,
     ClusterLayout,
@@ -64,6 +65,8 @@ class LocalCluster(ClusterClient):
         self.layout = layout
         self.file = file
         self.detached = False
+        self.with_proxy = True
+        """False if the caller runs the proxies, instead of the supervisor."""
         self._files = RunFiles(layout.run_dir)
         self._supervisor: subprocess.Popen[bytes] | None = None
 
@@ -255,6 +258,8 @@ class LocalCluster(ClusterClient):
 
     def _write_plan(self) -> None:
         plan = make_plan(self.layout, self.file, self.timeouts)
+        if not self.with_proxy:
+            plan = replace(plan, processes=tuple(spec for spec in plan.processes if spec.name != PROXY_NAME))
         write_atomically(self._files.plan, plan.to_json(), None, synced=True)
 
     def has_running_processes(self) -> bool:

@@ -150,6 +150,7 @@ async def temporary_cluster(
     on_primary_ready: Callable[[], None] | None = None,
     tls: bool = False,
     backup: Mapping[str, JsonValue] | None = None,
+    with_proxy: bool = True,
 ) -> AsyncIterator[LocalCluster]:
     """Yield a running cluster, then remove its processes and files unless `LocalCluster.detach` was called.
 
@@ -167,9 +168,11 @@ async def temporary_cluster(
         raise
     try:
         report_components(cluster, progress)
+        cluster.with_proxy = with_proxy
         cluster.start(remove_unless_detached=True)
         await cluster.wait_until_serving(progress, on_primary_ready)
-        await cluster.wait_until_proxy_ready()
+        if with_proxy:
+            await cluster.wait_until_proxy_ready()
         yield cluster
     finally:
         if not cluster.detached:

@@ -1,0 +1,352 @@
+"""The shop on loopback: a three-node cluster, two proxies, and the processes that a drill asks for."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import json
+import os
+import resource
+import secrets
+import shutil
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import aiohttp
+import psycopg
+
+from holdfast.api.requests import send_request
+from holdfast.config.toml_writer import to_toml
+from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.probes import expect_stopped, probe_connection, wait_until
+from holdfast.model.errors import HostEnvironmentError
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.configs import build_proxy_settings
+from holdfast.sandbox.layout import LOOPBACK
+from holdfast.sandbox.ports import iter_free_ports
+from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster
+from holdfast.sandbox.startup import temporary_cluster
+from holdfast.sandbox.supervisor import wait_for_exit
+from shop_drills.spawner import Spawner, open_spawner
+
+PROXIES: Final = ("proxy1", "proxy2")
+APPS: Final = ("app1", "app2")
+PROVIDERS: Final = ("provider1", "provider2")
+_SERVICES: Final = ("valkey", *PROVIDERS, "recommendations")
+_LISTENERS: Final = (*_SERVICES, *APPS, "nginx1", "nginx2", "proxy2", "proxy2-read", "proxy2-api")
+_POLICY_FILE: Final = Path(__file__).parents[1] / "deploy" / "policy.json"
+_TIMEOUT_S: Final = 90
+
+
+def find_program(*names: str) -> str:
+    """Return the path of the first program that is installed or that the launcher has downloaded."""
+    downloaded = sorted(Path(sys.prefix, "programs").glob("*/*bin"))
+    path = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", *map(str, downloaded)])
+    for name in names:
+        if program := shutil.which(name, path=path):
+            return program
+    raise HostEnvironmentError(f"the shop requires {' or '.join(names)}: install it, or run `./holdfast demo shop`")
+
+
+async def wait_for(condition: Callable[[], Awaitable[bool]], description: str, timeout_s: float = _TIMEOUT_S) -> None:
+    """Poll ``condition`` until it is true. Raises `FaultInjectionError` on timeout."""
+    if not await wait_until(condition, timeout_s, 0.05):
+        raise FaultInjectionError(f"timed out after {timeout_s:g} s waiting for {description}")
+
+
+class Deployment:
+    """The processes of the shop and the faults that apply to them. Failures raise `FaultInjectionError`.
+
+    The components are ``app1``, ``app2``, ``nginx1``, ``nginx2``, ``valkey``, ``provider1``, ``provider2``,
+    ``recommendations``, ``worker1`` (and any other number), ``proxy1`` and ``proxy2``. None restarts by itself, whereas
+    an agent restarts its PostgreSQL server.
+    """
+
+    def __init__(self, cluster: LocalCluster, spawner: Spawner, http: aiohttp.ClientSession) -> None:
+        self.cluster, self.http = cluster, http
+        self.directory = cluster.layout.root / "shop"
+        """Files of the processes, which `reset` removes."""
+        self.components: tuple[str, ...] = ()
+        self.disabled: frozenset[str] = frozenset()
+        spare = iter_free_ports(secrets.randbits(32), (port for _, port in cluster.file.ports.iter_labelled()))
+        self.ports = {"proxy1": cluster.file.ports.write, **{name: next(spare) for name in _LISTENERS}}
+        self._spawner = spawner
+        self._secret = secrets.token_hex(16)
+        self._processes: dict[str, ProcessHandle] = {}
+        self._cleanup = contextlib.AsyncExitStack()
+
+    @property
+    def dsn(self) -> str:
+        """The application's connection string, which lists proxy1 and then proxy2."""
+        first, second = map(self._address, PROXIES)
+        return self.cluster.write_dsn.replace(f"@{first}/", f"@{first},{second}/")
+
+    def _address(self, name: str) -> str:
+        return f"{LOOPBACK}:{self.ports[name]}"
+
+    def url(self, name: str) -> str:
+        return f"redis://{self._address(name)}/0" if name == "valkey" else f"http://{self._address(name)}"
+
+    def pid(self, name: str) -> int:
+        return self._processes[name].pid
+
+    def is_running(self, name: str) -> bool:
+        return name in self._processes and self._processes[name].is_alive()
+
+    @property
+    def running(self) -> list[str]:
+        return list(filter(self.is_running, self._processes))
+
+    def log_file(self, name: str) -> Path:
+        return (
+            self.cluster.layout.proxy_log.with_name(f"{name}.log")
+            if name in PROXIES
+            else self.directory / f"{name}.log"
+        )
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables that configure the shop's processes."""
+        has_recommendations = "recommendations" in self.components
+        return {
+            "SHOP_DATABASE_URL": self.dsn,
+            "SHOP_CACHE_URL": self.url("valkey"),
+            "SHOP_PROVIDER_URLS": ",".join(map(self.url, PROVIDERS)),
+            **({"SHOP_RECOMMENDATIONS_URL": self.url("recommendations")} if has_recommendations else {}),
+            "SHOP_SECRET": self._secret,
+            "SHOP_DISABLED": ",".join(sorted(self.disabled)),
+            "SHOP_DATA_DIR": str(self.directory),
+        }
+
+    async def reset(self, components: Sequence[str], disabled: Collection[str] = ()) -> None:
+        """Undo all faults, restore the initial data, and start new processes with the switches ``disabled`` off."""
+        from shop.schema import reset
+
+        await self.stop()
+        self.components, self.disabled = tuple(components), frozenset(disabled)
+        shutil.rmtree(self.directory, ignore_errors=True)
+        self.directory.mkdir()
+        self.directory.chmod(0o711)  # if root starts nginx, its workers run as another user
+        await self.start(*PROXIES)
+        await reset(self.dsn)
+        async with await psycopg.AsyncConnection.connect(
+            await self.cluster.direct_dsn(await self.primary())
+        ) as session:
+            await self.cluster.wait_for_replay(session)
+        await self.start(*(name for name in components if name in _SERVICES))
+        await self.start(*components)
+
+    async def stop(self) -> None:
+        """Kill all components but the proxies, and wait until the cluster has recovered from all faults."""
+        await self.kill(*(name for name in self.running if name not in PROXIES))
+        await self._cleanup.aclose()
+        await self.wait_until_healthy()
+
+    async def start(self, *names: str, command: Sequence[str] | None = None) -> None:
+        """Start the components that are not running, and wait until they answer. Workers are not waited for.
+
+        ``command``, such as ``["-m", "module", "argument"]``, runs a drill's own process under a name of its choice.
+        """
+        missing = [name for name in names if not self.is_running(name)]
+        for name in missing:
+            environment = {} if name in PROXIES else {**self.environment, "SHOP_NAME": name}
+            pid = await self._spawner.spawn(command or self._prepare(name), environment, self.log_file(name))
+            if (process := ProcessHandle.from_pid(pid)) is not None:
+                self._processes[name] = process
+        for name in missing:
+            if command is None:
+                await self._wait_until_ready(name)
+
+    def _prepare(self, name: str) -> list[str]:
+        """Write a component's configuration, and return its command."""
+        if name.startswith("worker"):
+            return ["-m", "shop.worker"]
+        port = str(self.ports[name])
+        if name in APPS:
+            return ["-m", "shop", "--port", port]
+        if name in PROXIES:
+            return [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(self._configure_proxy(name))]
+        if name == "valkey":
+            server = find_program("valkey-server", "redis-server")
+            return [server, "--bind", LOOPBACK, "--port", port, "--save", ""]
+        if name in _SERVICES:
+            return ["-m", "shop.providers", "--port", port, "--ledger", str(self.directory / f"{name}.ledger")]
+        from shop_drills.nginx import render
+
+        directory = self.directory / name
+        directory.mkdir(exist_ok=True)
+        directory.chmod(0o711)
+        app_ports = [self.ports[app] for app in APPS if app in self.components]
+        (directory / "nginx.conf").write_text(render(self.ports[name], app_ports, directory, self.disabled))
+        return [find_program("nginx"), "-p", str(directory), "-c", "nginx.conf", "-e", "stderr", "-g", "daemon off;"]
+
+    def _configure_proxy(self, name: str) -> Path:
+        layout, file = self.cluster.layout, self.cluster.file
+        if name == "proxy2":
+            write, read, api = (self.ports[name + suffix] for suffix in ("", "-read", "-api"))
+            file = replace(file, ports=replace(file.ports, write=write, read=read, proxy_api=api))
+        layout.proxy_config(name).write_text(to_toml(build_proxy_settings(layout, file), name))
+        return layout.proxy_config(name)
+
+    async def _wait_until_ready(self, name: str) -> None:
+        async def is_ready() -> bool:
+            if not self.is_running(name):
+                output = "\n".join(self.log_file(name).read_text(errors="replace").splitlines()[-15:])
+                raise FaultInjectionError(f"{name} exited during startup:\n{output}")
+            if name not in self.ports:
+                return True
+            if name not in (*APPS, *PROVIDERS, "recommendations"):
+                return await probe_connection(LOOPBACK, self.ports[name]) == "connected"
+            with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+                async with asyncio.timeout(5), self.http.get(f"{self.url(name)}/health") as response:
+                    return response.ok
+            return False
+
+        await wait_for(is_ready, f"{name} to start")
+
+    async def kill(self, *names: str) -> None:
+        """Send SIGKILL to components, and wait for them to exit."""
+        processes = [process for name in names for process in self._signal(name, signal.SIGKILL)]
+        await asyncio.gather(*map(wait_for_exit, processes))
+
+    async def restart(self, name: str) -> None:
+        """Kill a component if it is running, and start it again. Valkey starts empty."""
+        if self.is_running(name):
+            await self.kill(name)
+        await self.start(name)
+
+    async def freeze(self, name: str) -> None:
+        """Send SIGSTOP to a component."""
+        await self._await_stop(self._signal(name, signal.SIGSTOP))
+
+    def thaw(self, name: str) -> None:
+        self._signal(name, signal.SIGCONT)
+
+    def _signal(self, name: str, number: signal.Signals) -> list[ProcessHandle]:
+        if not self.is_running(name):
+            raise FaultInjectionError(f"could not send {number.name} to {name}: it is not running")
+        process = self._processes[name]
+        processes = _list_family(process) if name.startswith("nginx") else [process]
+        os.killpg(process.pid, number)
+        return processes
+
+    async def _await_stop(self, processes: list[ProcessHandle]) -> None:
+        self._cleanup.callback(_send_signal, processes, signal.SIGCONT)
+        await expect_stopped(tuple(filter(ProcessHandle.is_alive, processes)))
+
+    async def primary(self, *, other_than: str | None = None) -> str:
+        """Wait for a node other than ``other_than`` to accept writes, and return its name."""
+        deadline = time.monotonic() + _TIMEOUT_S
+        while (node := await self.cluster.find_serving_primary()) is None or node == other_than:
+            if time.monotonic() > deadline:
+                raise FaultInjectionError(f"timed out after {_TIMEOUT_S} s waiting for a new primary")
+            await asyncio.sleep(0.05)
+        return node
+
+    async def standbys(self) -> list[str]:
+        primary = await self.primary()
+        return [node for node in self.cluster.nodes if node != primary]
+
+    async def kill_primary(self) -> str:
+        """Send SIGKILL to the primary's PostgreSQL processes, and return its name without waiting for a failover."""
+        node = await self.primary()
+        await self.cluster.kill_postgres(node)
+        return node
+
+    async def freeze_primary(self) -> str:
+        """Send SIGSTOP to the primary's PostgreSQL processes, and return its name."""
+        node = await self.primary()
+        if (postmaster := find_postmaster(self.cluster.layout.data_dir(node))) is None:
+            raise FaultInjectionError(f"could not stop PostgreSQL on {node}: it is not running")
+        postmaster.send_signal(signal.SIGSTOP)
+        processes = await asyncio.to_thread(_list_family, postmaster)
+        _send_signal(processes, signal.SIGSTOP)
+        await self._await_stop(processes)
+        return node
+
+    async def pause_replay(self, node: str) -> None:
+        """Pause WAL replay on a standby until `resume_replay` or the end of the trial."""
+        self._cleanup.push_async_callback(self.resume_replay, node)
+        await self.query("SELECT pg_wal_replay_pause()", node=node)
+
+    async def resume_replay(self, node: str) -> None:
+        with contextlib.suppress(psycopg.OperationalError):  # a restart also resumes it, and replay can cancel this
+            await self.query("SELECT pg_wal_replay_resume() WHERE pg_is_in_recovery()", node=node)
+
+    async def set_policy(self, **changes: Any) -> None:
+        """Change the cluster's policy until the end of the trial."""
+        before = (await self.cluster.read_policy()).model_dump(mode="json")
+        self._cleanup.push_async_callback(self._send_policy, {name: before[name] for name in changes})
+        await self._send_policy(changes)
+
+    async def _send_policy(self, changes: dict[str, Any]) -> None:
+        await self.primary()
+        await send_request(self.cluster, "/policy", changes)
+
+    async def wait_until_healthy(self) -> None:
+        """Wait until a primary accepts writes and both standbys stream from it."""
+        if not await self.cluster.wait_until_healthy(_TIMEOUT_S):
+            raise FaultInjectionError(f"the cluster was not healthy within {_TIMEOUT_S} s")
+
+    async def query(self, statement: str, parameters: Any = None, *, node: str | None = None) -> list[tuple[Any, ...]]:
+        """Run a statement on a new connection that bypasses the proxies, and return its rows.
+
+        It runs as the application's role on the primary, or as superuser on ``node``.
+        """
+        dsn = await (self.cluster.direct_dsn(node) if node else self.cluster.reader_dsn(await self.primary()))
+        async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, connect_timeout=10) as session:
+            cursor = await session.execute(statement.encode(), parameters)
+            return await cursor.fetchall() if cursor.description else []
+
+    async def counters(self, *apps: str) -> dict[str, float]:
+        """Return the sums of the counters of ``apps``, by default of all that are running. A missing counter is 0."""
+        totals: dict[str, float] = collections.defaultdict(int)
+        for app in apps or filter(self.is_running, APPS):
+            async with self.http.get(f"{self.url(app)}/internal/counters", raise_for_status=True) as response:
+                for name, value in (await response.json()).items():
+                    totals[name] += value
+        return totals
+
+    def save_logs(self, target: Path) -> None:
+        """Replace the directory ``target`` with the logs of all processes."""
+        root = self.cluster.layout.root
+        shutil.rmtree(target, ignore_errors=True)
+        target.mkdir(parents=True)
+        for path in (*root.glob("*/*.log"), *root.glob("*/log/*"), *self.directory.glob("*/*.log")):
+            with contextlib.suppress(OSError):
+                shutil.copyfile(path, target / "-".join(path.relative_to(root).parts))
+
+
+def _list_family(parent: ProcessHandle) -> list[ProcessHandle]:
+    return [parent, *filter(None, map(ProcessHandle.from_pid, find_descendants(parent.pid)))]
+
+
+def _send_signal(processes: Iterable[ProcessHandle], number: signal.Signals) -> None:
+    for process in processes:
+        process.send_signal(number)
+
+
+@contextlib.asynccontextmanager
+async def deploy(report: Callable[[str], None]) -> AsyncIterator[Deployment]:
+    """Start a temporary cluster; `Deployment.reset` then starts the shop. Nothing outlives this process."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # for thousands of sockets
+    connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)  # shorter than that of any server
+    async with (
+        aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as http,
+        open_spawner() as spawner,
+        temporary_cluster(nodes=3, progress=report, with_proxy=False) as cluster,
+    ):
+        deployment = Deployment(cluster, spawner, http)
+        try:
+            if _POLICY_FILE.exists():
+                await send_request(cluster, "/policy", json.loads(_POLICY_FILE.read_text()))
+            yield deployment
+        finally:
+            await deployment.kill(*deployment.running)
