@@ -65,9 +65,10 @@ _PREFILTER = re.compile(rf"\b(?:{'|'.join(RETIRED)})\b")
 """Matches the lower-case form of the same lines as `_PATTERN`, several times faster."""
 _FIXED_NAMES = re.compile(
     r"""structlog\.processors|\bprocessors=|(["'`])(nobody|fork_lsn)\1|\}journal"""
-    r"""|"handover":null|"parity",|BatchSpanProcessor|add_span_processor"""
+    r"""|"handover":null|"parity",|BatchSpanProcessor|add_span_processor|(?i:waiting.?room)"""
 )
-"""Names that cannot change: library APIs, an OS user, names in stored data, and a former command under test."""
+"""Names that cannot change: library APIs, an OS user, names in stored data, a former command under test, and the
+standard term for a queue of visitors."""
 _WORD_BOUNDARY = re.compile(r"_|(?<=[a-z])(?=[A-Z][a-z])")
 _QUESTION = re.compile(r"(What|Who|Whose|Whom|Whether|Which|How|Where|When|Why)\b")
 _GENERATED = re.compile(r"\.(png|lock)$|\.min\.|LICENSE")

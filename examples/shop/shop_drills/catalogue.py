@@ -1,16 +1,32 @@
-"""The list of the shop's drills."""
+"""The drills of the shop, as the commands ``holdfast drill`` and ``holdfast demo`` see them."""
 
 from __future__ import annotations
 
 import importlib
+import pkgutil
 
+import shop_drills
+from shop_drills.runner import Demo, Series
 from shop_drills.trial import ShopDrill
 
-MODULES = ("example",)
-"""The modules of this package that define ``DRILLS``, a tuple of `ShopDrill`."""
+DEMO = Demo()
 
 
 def load_drills() -> dict[str, ShopDrill]:
-    """Return the drills by name, in the order of their duties."""
-    drills = [drill for name in MODULES for drill in importlib.import_module(f"shop_drills.{name}").DRILLS]
-    return {drill.name: drill for drill in sorted(drills, key=lambda drill: (drill.duty[0], int(drill.duty[1:])))}
+    """Return the ``DRILLS`` of all modules of this package by name, in the order of their scenarios."""
+    modules = [importlib.import_module(m.name) for m in pkgutil.iter_modules(shop_drills.__path__, "shop_drills.")]
+    drills = [drill for module in modules for drill in getattr(module, "DRILLS", ())]
+    return {
+        drill.name: drill for drill in sorted(drills, key=lambda drill: (drill.scenario[0], int(drill.scenario[1:])))
+    }
+
+
+def list_series() -> list[Series]:
+    """Return a series for each drill."""
+    return [Series(drill.name, (drill,), drill.title, drill.fault, drill.proves) for drill in load_drills().values()]
+
+
+def select_series(names: str) -> Series:
+    """Return the drills in a comma-separated list, or all for ``shop``. Raises `KeyError` with an unknown name."""
+    drills = load_drills()
+    return Series(names, tuple(drills[name] for name in (drills if names == "shop" else names.split(","))))

@@ -28,6 +28,7 @@ from holdfast.drill.hosts.probes import expect_stopped, probe_connection, wait_u
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.configs import build_proxy_settings
+from holdfast.sandbox.inventory import find_application_server
 from holdfast.sandbox.layout import LOOPBACK
 from holdfast.sandbox.ports import iter_free_ports
 from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster
@@ -44,14 +45,10 @@ _POLICY_FILE: Final = Path(__file__).parents[1] / "deploy" / "policy.json"
 _TIMEOUT_S: Final = 90
 
 
-def find_program(*names: str) -> str:
-    """Return the path of the first program that is installed or that the launcher has downloaded."""
-    downloaded = sorted(Path(sys.prefix, "programs").glob("*/*bin"))
-    path = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", *map(str, downloaded)])
-    for name in names:
-        if program := shutil.which(name, path=path):
-            return program
-    raise HostEnvironmentError(f"the shop requires {' or '.join(names)}: install it, or run `./holdfast demo shop`")
+def _find_server(package: str) -> str:
+    if (path := find_application_server(package)) is None:
+        raise HostEnvironmentError(f"the shop requires {package}: install it, or let ./holdfast download it")
+    return path
 
 
 async def wait_for(condition: Callable[[], Awaitable[bool]], description: str, timeout_s: float = _TIMEOUT_S) -> None:
@@ -173,8 +170,7 @@ class Deployment:
         if name in PROXIES:
             return [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(self._configure_proxy(name))]
         if name == "valkey":
-            server = find_program("valkey-server", "redis-server")
-            return [server, "--bind", LOOPBACK, "--port", port, "--save", ""]
+            return [_find_server("valkey"), "--bind", LOOPBACK, "--port", port, "--save", ""]
         if name in _SERVICES:
             return ["-m", "shop.providers", "--port", port, "--ledger", str(self.directory / f"{name}.ledger")]
         from shop_drills.nginx import render
@@ -184,7 +180,7 @@ class Deployment:
         directory.chmod(0o711)
         app_ports = [self.ports[app] for app in APPS if app in self.components]
         (directory / "nginx.conf").write_text(render(self.ports[name], app_ports, directory, self.disabled))
-        return [find_program("nginx"), "-p", str(directory), "-c", "nginx.conf", "-e", "stderr", "-g", "daemon off;"]
+        return [_find_server("nginx"), "-p", str(directory), "-c", "nginx.conf", "-e", "stderr", "-g", "daemon off;"]
 
     def _configure_proxy(self, name: str) -> Path:
         layout, file = self.cluster.layout, self.cluster.file
@@ -335,6 +331,8 @@ def _send_signal(processes: Iterable[ProcessHandle], number: signal.Signals) -> 
 @contextlib.asynccontextmanager
 async def deploy(report: Callable[[str], None]) -> AsyncIterator[Deployment]:
     """Start a temporary cluster; `Deployment.reset` then starts the shop. Nothing outlives this process."""
+    for package in ("nginx", "valkey"):
+        _find_server(package)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # for thousands of sockets
     connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)  # shorter than that of any server
@@ -347,6 +345,7 @@ async def deploy(report: Callable[[str], None]) -> AsyncIterator[Deployment]:
         try:
             if _POLICY_FILE.exists():
                 await send_request(cluster, "/policy", json.loads(_POLICY_FILE.read_text()))
+            await deployment.start(*PROXIES)
             yield deployment
         finally:
             await deployment.kill(*deployment.running)

@@ -22,7 +22,7 @@ async def _run(trial: Trial) -> None:
 DRILLS = (
     ShopDrill(
         name="shop-example",
-        duty="A5",
+        scenario="A5",
         title="Checkout continues through a failover",
         fault="SIGKILL of the primary, then of a proxy",
         proves="No checkout fails.",

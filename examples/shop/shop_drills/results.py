@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 TRIALS = {"on-1": (True, 1), "on-10": (True, 10), "off-1": (False, 1), "off-10": (False, 10)}
-"""Whether the protection is on, and the factor of the request rate, by the name of the trial."""
+"""The state of the protection and the factor of the request rate, by the name of the trial."""
+COLUMNS = {"off-1": "Off, 1×", "on-1": "On, 1×", "off-10": "Off, 10×", "on-10": "On, 10×"}
 
 Kind = Literal["requirement", "target", "invariant", "note"]
 
@@ -41,7 +42,7 @@ class Measurement:
         return ", ".join(f"{sign} {self._format(limit)}" for sign, limit in limits if limit is not None)
 
     def _format(self, value: float) -> str:
-        digits = f"{value:,.0f}" if abs(value) >= 100 else f"{value:.2f}".rstrip("0").rstrip(".")
+        digits = f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
         return f"{digits} {self.unit}".strip()
 
     def __str__(self) -> str:
@@ -68,15 +69,23 @@ class TrialResult:
         return [m for m in self.measurements if m.kind in kinds and not m.met]
 
 
+class Row(NamedTuple):
+    """A row of a result table. Each cell has a text, and is marked True unless it misses the criterion."""
+
+    name: str
+    criterion: str
+    cells: list[tuple[str, bool]]
+
+
 @dataclass(slots=True)
 class DrillResult:
     """The trials of one drill."""
 
     name: str
-    duty: str
     title: str
     fault: str
     switches: tuple[str, ...]
+    started_at: str
     postgresql: str
     cpus: int
     trials: list[TrialResult] = field(default_factory=list)
@@ -88,7 +97,7 @@ class DrillResult:
         problems += self._list_missed("requirement", "invariant")
         controls = {trial.name: trial for trial in self.trials if not trial.protected and not trial.error}
         # Some faults do harm only under the higher load.
-        if "off-10" in controls and not any(t.missed("requirement", "target") for t in controls.values()):
+        if "off-10" in controls and not any(t.missed("requirement", "invariant", "target") for t in controls.values()):
             problems.append("every criterion was also met with the protection off, so the drill shows nothing")
         return problems
 
@@ -99,11 +108,40 @@ class DrillResult:
     def _list_missed(self, *kinds: Kind) -> list[str]:
         return [f"{trial.name}: {m}" for trial in self.trials if trial.protected for m in trial.missed(*kinds)]
 
-    def tabulate(self) -> list[tuple[Measurement, list[Measurement | None]]]:
-        """Return a row per measurement: its criterion, and its values in the order of `COLUMNS`."""
-        values = {(trial.name, m.name): m for trial in self.trials for m in trial.measurements}
-        rows = {m.name: m for name in COLUMNS for (trial, _), m in values.items() if trial == name}
-        return [(m, [values.get((trial, name)) for trial in COLUMNS]) for name, m in rows.items()]
+    @property
+    def status(self) -> str:
+        return "failed" if self.problems else "passed, but missed a target" if self.missed_targets else "passed"
 
+    @property
+    def conditions(self) -> str:
+        """A sentence about the machine and the load generator."""
+        text = f"Measured on {self.started_at[:10]} with PostgreSQL {self.postgresql} on {self.cpus} CPU cores."
+        delays_ms = [t.generator_delay_p99_ms for t in self.trials if t.generator_delay_p99_ms is not None]
+        if delays_ms:
+            text += f" The load generator sent 99 % of the requests within {max(delays_ms):.0f} ms of their schedule."
+        return text
 
-COLUMNS = {"off-1": "Off, 1×", "on-1": "On, 1×", "off-10": "Off, 10×", "on-10": "On, 10×"}
+    @property
+    def columns(self) -> list[str]:
+        """The names of the trials that ran, with each control before its protected trial."""
+        return [name for name in COLUMNS if any(trial.name == name for trial in self.trials)]
+
+    def tabulate(self) -> list[Row]:
+        """Return a row for each measurement. A criterion that differs between trials is shown with each value."""
+        by_name: dict[str, dict[str, Measurement]] = {}
+        for trial in self.trials:
+            for measurement in trial.measurements:
+                by_name.setdefault(measurement.name, {})[trial.name] = measurement
+        rows = []
+        for name, values in by_name.items():
+            criteria = {m.criterion for m in values.values()}
+            is_common = len(criteria) == 1
+            criterion = criteria.pop() if is_common else "per trial"
+            if any(m.kind == "target" for m in values.values()):
+                criterion += " (target)"
+            cells = {
+                trial: (m.text if is_common or not m.criterion else f"{m.text} ({m.criterion})", m.met)
+                for trial, m in values.items()
+            }
+            rows.append(Row(name, criterion, [cells.get(trial, ("–", True)) for trial in self.columns]))
+        return rows

@@ -41,7 +41,8 @@ class Spawner:
         return await asyncio.shield(self._exchange(json.dumps(request)))  # an unread reply would go to the next caller
 
     async def _exchange(self, request: str) -> int:
-        assert self._process.stdin is not None and self._process.stdout is not None
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
         async with self._lock:
             self._process.stdin.write(request.encode() + b"\n")
             if not (reply := await self._process.stdout.readline()):

@@ -11,9 +11,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from shop.models import INITIAL_STOCK, PRODUCTS
-
 from holdfast.drill.errors import FaultInjectionError
+from shop.models import INITIAL_STOCK, PRODUCTS
 from shop_drills.deployment import APPS, PROVIDERS, Deployment
 from shop_drills.load import Replies, Reply, generate, percentile, send
 from shop_drills.results import TRIALS, Kind, Measurement, TrialResult
@@ -26,10 +25,10 @@ _MAX_MEDIAN_DELAY_MS: Final = 50
 
 @dataclass(frozen=True, slots=True)
 class ShopDrill:
-    """A drill of one duty. ``run`` performs one trial; in a control trial, the shop's ``switches`` are off."""
+    """A drill of one scenario. ``run`` performs one trial; in a control trial, the shop's ``switches`` are off."""
 
     name: str
-    duty: str
+    scenario: str
     title: str
     fault: str
     proves: str
@@ -37,10 +36,6 @@ class ShopDrill:
     components: tuple[str, ...]
     """The processes that run when a trial begins, besides the cluster and its proxies; see `Deployment`."""
     run: Callable[[Trial], Coroutine[Any, Any, None]]
-
-    @property
-    def scenarios(self) -> tuple[str, ...]:
-        return (self.duty,)
 
 
 class Trial:
@@ -182,7 +177,8 @@ class Trial:
         purchases = {order: (customer, key or order) for order, customer, key in orders}
         charges = collections.Counter(purchases.get(order, order) for order in await self._list_charged_orders())
         products = await self.shop.query(
-            "SELECT id, stock, coalesce(sum(quantity), 0) FROM products LEFT JOIN order_items ON product_id = id GROUP BY id"
+            "SELECT id, stock, coalesce(sum(quantity), 0)::bigint FROM products "
+            "LEFT JOIN order_items ON product_id = id GROUP BY id"
         )
         # A unit that was sold but is still in stock will be sold again.
         oversold = sum(max(sold + max(stock, 0) - self.supplied[product], 0) for product, stock, sold in products)

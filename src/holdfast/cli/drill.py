@@ -2,35 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from holdfast.cli.drill_options import (
+    SHOP,
     DrillArguments,
     check_output_paths,
     drill_options,
+    import_shop_catalogue,
     run_on_existing_cluster,
     run_on_temporary_cluster,
+    run_standalone,
 )
 from holdfast.cli.exit_status import EXIT_FAILED, run_async
 from holdfast.cli.output import StepPrinter, emit_result, expand_commands, json_option, print_json
+from holdfast.model.errors import HostEnvironmentError
 from holdfast.model.formatting import format_duration
 
 if TYPE_CHECKING:
     from holdfast.config.settings import PoolMode
-    from holdfast.drill.adoption.scenario import AdoptionDrill, AdoptionResult
-    from holdfast.drill.backup.context import BackupDrill, BackupDrillResult, RepositoryKind
-    from holdfast.drill.cdc.scenario import CdcDrill, CdcResult
-    from holdfast.drill.game_day import GameDayDrill, GameDayDrillResult
-    from holdfast.drill.replay.scenario import ReplayDrill, ReplayResult
-    from holdfast.drill.response.context import ResponseDrill, ResponseResult
+    from holdfast.drill.backup.context import RepositoryKind
     from holdfast.drill.results.archive import ArchiveEntry
     from holdfast.drill.scenario import Drill
+    from holdfast.drill.standalone import StandaloneDrill
 
 ALL = "all"
 LOOPBACK_DRILL = "primary-crash"
@@ -50,7 +51,7 @@ def _load_catalogue() -> dict[str, Drill]:
     return CATALOGUE
 
 
-def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill | GameDayDrill | ReplayDrill | ResponseDrill]:
+def _load_standalone() -> dict[str, StandaloneDrill]:
     """Return the drills that build their own servers."""
     from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
@@ -71,9 +72,25 @@ def _load_scenarios() -> dict[str, AdoptionDrill | BackupDrill | CdcDrill | Game
     }
 
 
+def _is_shop(name: str) -> bool:
+    return name.partition("-")[0] == SHOP
+
+
+def _find_standalone(name: str) -> StandaloneDrill:
+    if not _is_shop(name):
+        return _load_standalone()[name]
+    shop = import_shop_catalogue()
+    try:
+        series: StandaloneDrill = shop.select_series(name)
+    except KeyError as error:
+        choices = ", ".join([*shop.load_drills(), SHOP])
+        raise click.BadParameter(f"unknown drill {error}; choose from {choices}.", param_hint="NAME") from None
+    return series
+
+
 def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
-    names = [*_load_catalogue(), *_load_scenarios(), ALL]
-    if value not in names:
+    names = [*_load_catalogue(), *_load_standalone(), SHOP, ALL]
+    if value not in names and not _is_shop(value):
         raise click.BadParameter(f"unknown drill {value!r}; choose from {', '.join(names)}.")
     return value
 
@@ -82,7 +99,9 @@ def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: 
 @json_option
 def list_drills(as_json: bool) -> None:
     """List the available drills."""
-    drills = list((_load_catalogue() | _load_scenarios()).values())
+    drills: list[Drill | StandaloneDrill] = [*_load_catalogue().values(), *_load_standalone().values()]
+    with contextlib.suppress(HostEnvironmentError):  # an installed package has no example
+        drills += import_shop_catalogue().list_series()
     if as_json:
         print_json(
             [
@@ -138,6 +157,12 @@ def list_drills(as_json: bool) -> None:
     default=None,
     help="Number of crashes in transaction-replay.  [default: 30]",
 )
+@click.option(
+    "--trial",
+    type=click.Choice(("on-1", "on-10", "off-1", "off-10")),
+    default=None,
+    help="Run only this trial of a shop drill (protection and rate factor), and keep its logs.",
+)
 @click.pass_context
 def run_drill(
     ctx: click.Context,
@@ -153,21 +178,27 @@ def run_drill(
     offender: str | None,
     no_control: bool,
     crashes: int | None,
+    trial: str | None,
 ) -> None:
-    """Run one drill, or `all`. Exit with status 0 only if every run passes."""
+    """Run one drill, or `all`. Exit with status 0 only if every run passes.
+
+    `shop` runs all drills of the example shop, and a comma-separated list runs some of them.
+    """
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
 
     if repository is not None and name not in BACKUP_DRILLS:
         raise click.UsageError(f"--repository is for the backup drills: {', '.join(BACKUP_DRILLS)}.")
     if crashes is not None and name != REPLAY_DRILL:
         raise click.UsageError(f"--crashes is for {REPLAY_DRILL}.")
+    if trial is not None and not _is_shop(name):
+        raise click.UsageError("--trial is for the drills of the shop.")
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
     if (pool_mode or offender or no_control) and (on_loopback or directory or name not in _load_catalogue()):
         raise click.UsageError("--pool-mode, --offender and --no-control are for a single drill on simulated hosts.")
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
-        ctx.exit(_run_scenario(name, drill_args, repository or "directory", crashes))
+        ctx.exit(run_standalone(_find_standalone(name), drill_args, repository, crashes, trial))
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")
@@ -185,43 +216,6 @@ def run_drill(
     else:
         passed = run_async(run_on_existing_cluster(drill_args, directory))
     ctx.exit(0 if passed else EXIT_FAILED)
-
-
-def _run_scenario(name: str, drill_args: DrillArguments, repository: RepositoryKind, crashes: int | None) -> int:
-    """Run a drill that builds its own servers, and return the exit status."""
-    from holdfast.drill.adoption.scenario import run_adoption_drill
-    from holdfast.drill.backup.context import BackupDrill, run_backup_drill
-    from holdfast.drill.cdc.scenario import CdcDrill, run_cdc_drill
-    from holdfast.drill.game_day import GameDayDrill, run_game_day_drill
-    from holdfast.drill.hosts.namespaces import enter_namespace
-    from holdfast.drill.replay.scenario import DEFAULT_CRASHES, ReplayDrill, run_replay_drill
-    from holdfast.drill.response.context import ResponseDrill
-    from holdfast.system.logging_setup import configure_quiet_logs
-
-    configure_quiet_logs()
-    steps = StepPrinter(err=drill_args.as_json)
-    scenario = _load_scenarios()[name]
-    result: AdoptionResult | BackupDrillResult | CdcResult | GameDayDrillResult | ReplayResult | ResponseResult
-    if isinstance(scenario, BackupDrill):
-        result = run_async(run_backup_drill(scenario, repository, drill_args.seed, steps, drill_args.report_dir))
-    elif isinstance(scenario, CdcDrill):
-        result = run_async(run_cdc_drill(steps))
-    elif isinstance(scenario, ResponseDrill):
-        if scenario.needs_hosts:
-            enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
-        result = run_async(scenario.run(steps))
-    elif isinstance(scenario, GameDayDrill):
-        result = run_async(run_game_day_drill(steps))
-    elif isinstance(scenario, ReplayDrill):
-        result = run_async(run_replay_drill(steps, crashes or DEFAULT_CRASHES))
-    else:
-        result = run_async(run_adoption_drill(scenario, steps))
-    for problem in result.problems:
-        steps(f"PROBLEM: {problem}")
-    steps(f"{'FAILED' if result.problems else 'passed'}: {result.acknowledged} writes acknowledged, {result.lost} lost")
-    text = json.dumps({"drill": name, "passed": not result.problems, **asdict(result)}, indent=2) + "\n"
-    emit_result(text, as_json=drill_args.as_json, output=drill_args.output)
-    return EXIT_FAILED if result.problems else 0
 
 
 def _select_drills(name: str, pool_mode: PoolMode | None, offender: str | None, no_control: bool) -> list[Drill]:

@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 import functools
+import importlib
+import json
 import os
+import sys
 import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from holdfast.cli.exit_status import EXIT_FAILED, run_async
 from holdfast.cli.output import StepPrinter, emit_result, json_option, output_option
-from holdfast.model.errors import ConfigurationError
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 if TYPE_CHECKING:
+    from holdfast.drill.backup.context import RepositoryKind
     from holdfast.drill.results.result import DrillResult
+    from holdfast.drill.standalone import StandaloneDrill
     from holdfast.sandbox.cluster import LocalCluster
+
+SHOP = "shop"
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +77,44 @@ def drill_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in reversed(options):
         wrapper = option(wrapper)
     return wrapper
+
+
+def import_shop_catalogue() -> ModuleType:
+    """Import the drills of the example application. Raises `HostEnvironmentError` if they are not available."""
+    try:
+        return importlib.import_module("shop_drills.catalogue")
+    except ModuleNotFoundError as error:
+        raise HostEnvironmentError(
+            f"the example shop is not available: there is no module {error.name}; "
+            "run this command with ./holdfast in a clone of the repository"
+        ) from error
+
+
+def run_standalone(
+    drill: StandaloneDrill,
+    drill_args: DrillArguments,
+    repository: RepositoryKind | None = None,
+    crashes: int | None = None,
+    trial: str | None = None,
+) -> int:
+    """Run a drill that builds its own servers, and return the exit status."""
+    from holdfast.drill.hosts.namespaces import enter_namespace
+    from holdfast.drill.standalone import StandaloneOptions
+    from holdfast.system.logging_setup import configure_quiet_logs
+
+    check_output_paths(drill_args)
+    if drill.needs_hosts:
+        enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
+    configure_quiet_logs()
+    steps = StepPrinter(err=drill_args.as_json)
+    options = StandaloneOptions(steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial)
+    result = run_async(drill.execute(options))
+    for problem in result.problems:
+        steps(f"PROBLEM: {problem}")
+    steps(f"{'FAILED' if result.problems else 'passed'}: {result.acknowledged} writes acknowledged, {result.lost} lost")
+    text = json.dumps({"drill": drill.name, "passed": not result.problems, **asdict(result)}, indent=2) + "\n"
+    emit_result(text, as_json=drill_args.as_json, output=drill_args.output)
+    return EXIT_FAILED if result.problems else 0
 
 
 async def run_on_temporary_cluster(

@@ -17,6 +17,7 @@ from holdfast.config.game_days import GameDayFault
 from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.cdc.scenario import wait_for_primary
 from holdfast.drill.hosts.probes import fetch
+from holdfast.drill.standalone import StandaloneOptions
 from holdfast.incident.operations import read_incident_log
 from holdfast.model.errors import HoldfastError
 from holdfast.ops.status import read_status
@@ -43,6 +44,10 @@ class GameDayDrill:
     fault: str = "a scheduled switchover and crash; paused replay on a standby; slow queries that spend the budget"
     proves: str = "Each runs once, loses no write and enters the history; none runs when unhealthy or out of budget."
     scenarios: tuple[str, ...] = ("E3", "E5")
+    needs_hosts: bool = False
+
+    async def execute(self, options: StandaloneOptions) -> GameDayDrillResult:
+        return await run_game_day_drill(options.report)
 
 
 GAME_DAY: Final = GameDayDrill()

@@ -7,12 +7,14 @@ PostgreSQL versions to back up. For speed, it imports no third-party packages.
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from holdfast.backup.engines.programs import find_barman_problem, find_pgbackrest_problem, find_program
+from holdfast.backup.engines.programs import FETCHED_DIR, find_barman_problem, find_pgbackrest_problem, find_program
 from holdfast.model.errors import HoldfastError
 from holdfast.postgres.installation import Installation, find_default_installation, inspect_bin_dir
 from holdfast.sandbox.etcd_installation import find_etcd
@@ -26,8 +28,22 @@ def take_inventory(names: list[str], bin_dirs: list[Path]) -> dict[str, dict[str
         "pgbackrest": lambda: _probe_pgbackrest(bin_dirs),
         "barman": lambda: _describe_program("barman", "barman-cloud-backup", find_barman_problem()),
         "seaweedfs": lambda: _describe_program("seaweedfs", "weed", None),
+        "nginx": lambda: _probe_application_server("nginx"),
+        "valkey": lambda: _probe_application_server("valkey"),
     }
     return {name: probes[name]() for name in names}
+
+
+def find_application_server(package: str) -> str | None:
+    """Return the path of ``nginx``, or of ``valkey`` or its substitute Redis, which example applications need."""
+    directories = os.pathsep.join([str(FETCHED_DIR / package / "bin"), os.environ.get("PATH", os.defpath), "/usr/sbin"])
+    names = ("valkey-server", "redis-server") if package == "valkey" else (package,)
+    return next(filter(None, (shutil.which(name, path=directories) for name in names)), None)
+
+
+def _probe_application_server(package: str) -> dict[str, str]:
+    path = find_application_server(package)
+    return {"path": path or "", "lacks": "" if path else f"{package} is not installed"}
 
 
 def _describe_program(package: str, name: str, problem: str | None) -> dict[str, str]:

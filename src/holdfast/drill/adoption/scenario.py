@@ -18,6 +18,7 @@ from holdfast.config.settings import parse_client_settings
 from holdfast.drill.adoption.hosts import HOLDFAST, NODES, Hosts, open_hosts, wait_for
 from holdfast.drill.adoption.sources import HandBuiltCluster, PatroniCluster, SourceCluster
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.standalone import StandaloneOptions
 from holdfast.system.tasks import cancel_and_wait
 
 _WRITE_INTERVAL_S: Final = 0.01
@@ -38,6 +39,10 @@ class AdoptionDrill:
     fault: str = "adoption, SIGKILL of the primary, release"
     proves: str = "Adoption and release restart no server, fail no write, and keep the configuration."
     scenarios: tuple[str, ...] = ()
+    needs_hosts: bool = False
+
+    async def execute(self, options: StandaloneOptions) -> AdoptionResult:
+        return await run_adoption_drill(self, options.report)
 
 
 ADOPTION_DRILLS: Final = {

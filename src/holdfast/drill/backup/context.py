@@ -23,6 +23,7 @@ from holdfast.drill.backup.load import Commit, CommitLoad, read_commits
 from holdfast.drill.campaign import archive_logs
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import fetch
+from holdfast.drill.standalone import StandaloneOptions
 from holdfast.model.archive import ArchiveState
 from holdfast.postgres.installation import find_installation
 from holdfast.sandbox import prerequisites
@@ -49,6 +50,12 @@ class BackupDrill:
     scenarios: tuple[str, ...] = ()
     settings: dict[str, int] = field(default_factory=dict)
     """Additional settings of ``[backup]``."""
+    needs_hosts: bool = False
+
+    async def execute(self, options: StandaloneOptions) -> BackupDrillResult:
+        return await run_backup_drill(
+            self, options.repository or "directory", options.seed, options.report, options.report_dir
+        )
 
 
 @dataclass(slots=True)

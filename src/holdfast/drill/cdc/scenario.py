@@ -21,6 +21,7 @@ from holdfast.drill.cdc.checks import Change, check_stream
 from holdfast.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, open_consumers
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import fetch
+from holdfast.drill.standalone import StandaloneOptions
 from holdfast.model.errors import HoldfastError
 from holdfast.ops.switchover import dry_run_switchover, switch_over
 from holdfast.sandbox.cluster import LocalCluster
@@ -53,6 +54,10 @@ class CdcDrill:
     fault: str = "SIGKILL of the primary, with and without unreplicated commits; switchovers; SIGSTOP of a consumer"
     proves: str = "No change is lost or reordered, no discarded commit is delivered, and a stall is reported in 5 s."
     scenarios: tuple[str, ...] = ("A19",)
+    needs_hosts: bool = False
+
+    async def execute(self, options: StandaloneOptions) -> CdcResult:
+        return await run_cdc_drill(options.report)
 
 
 CDC_FAILOVER: Final = CdcDrill()

@@ -23,6 +23,7 @@ from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import fetch
 from holdfast.drill.replay import checks
 from holdfast.drill.replay.clients import EXPECTED_BY_KIND, Clients, find_jdbc_command
+from holdfast.drill.standalone import StandaloneOptions
 from holdfast.model.errors import HoldfastError
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.startup import temporary_cluster
@@ -47,6 +48,10 @@ class ReplayDrill:
     fault: str = "SIGKILL of the primary during statements, between them, and before and after commits are replicated"
     proves: str = "99 % of eligible transactions see no error; none is lost, duplicated or committed after a mismatch."
     scenarios: tuple[str, ...] = ("A17",)
+    needs_hosts: bool = False
+
+    async def execute(self, options: StandaloneOptions) -> ReplayResult:
+        return await run_replay_drill(options.report, options.crashes or DEFAULT_CRASHES)
 
 
 TRANSACTION_REPLAY: Final = ReplayDrill()

@@ -13,6 +13,7 @@ import psycopg
 
 from holdfast.api.requests import send_request
 from holdfast.drill.hosts.probes import fetch, wait_until
+from holdfast.drill.standalone import StandaloneOptions
 from holdfast.model.first_response import IncidentKind
 from holdfast.postgres.session import connect
 from holdfast.response.operations import diagnose
@@ -47,6 +48,9 @@ class ResponseDrill:
     run: Callable[[Callable[[str], None]], Coroutine[None, None, ResponseResult]]
     scenarios: tuple[str, ...]
     needs_hosts: bool = False
+
+    async def execute(self, options: StandaloneOptions) -> ResponseResult:
+        return await self.run(options.report)
 
 
 class ResponseContext:

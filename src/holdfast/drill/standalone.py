@@ -1,0 +1,64 @@
+"""Interface of the drills that build their own servers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import Field, dataclass
+from pathlib import Path
+from typing import Any, ClassVar, Literal, Protocol
+
+
+@dataclass(frozen=True, slots=True)
+class StandaloneOptions:
+    """The options of a run. Each of the last three applies to some drills only."""
+
+    report: Callable[[str], None]
+    """Prints a line of progress."""
+    seed: int
+    report_dir: Path
+    repository: Literal["directory", "s3"] | None = None
+    crashes: int | None = None
+    trial: str | None = None
+
+
+class StandaloneResult(Protocol):
+    """A dataclass with the result of one run, which has passed if there are no ``problems``."""
+
+    __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
+
+    @property
+    def acknowledged(self) -> int: ...
+
+    @property
+    def lost(self) -> int: ...
+
+    @property
+    def problems(self) -> list[str]: ...
+
+
+class StandaloneDrill(Protocol):
+    """A drill, or a series of drills, that creates and removes the servers that it needs."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def title(self) -> str: ...
+
+    @property
+    def fault(self) -> str: ...
+
+    @property
+    def proves(self) -> str: ...
+
+    @property
+    def scenarios(self) -> tuple[str, ...]: ...
+
+    @property
+    def needs_hosts(self) -> bool:
+        """True if the drill must run in a new network namespace."""
+        ...
+
+    async def execute(self, options: StandaloneOptions) -> StandaloneResult:
+        """Run the drill once. Raises `HoldfastError` if it cannot run."""
+        ...
