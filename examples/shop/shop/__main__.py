@@ -26,6 +26,8 @@ def main() -> None:
         return
     if not settings.secret:
         parser.error("SHOP_SECRET is not set. Give all web processes the same 32 or more random characters.")
+    if not settings.provider_urls:
+        parser.error("SHOP_PROVIDER_URLS is not set. List the payment providers' URLs, the preferred one first.")
     uvicorn.run(
         create_app(),
         host=arguments.host,

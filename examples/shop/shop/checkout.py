@@ -12,9 +12,11 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from shop import payments
 from shop.catalogue import MAX_ID
 from shop.context import browsing_db, checkout_db, checkout_sessions, counters
 from shop.models import Order, OrderItem, Product
+from shop.recommendations import related_products
 from shop.settings import enabled
 
 DEADLINE_S = 20
@@ -52,6 +54,7 @@ async def write_order(session: AsyncSession, customer: str, key: str, items: lis
         order.total_cents += price_cents * quantity
         order.items.append(OrderItem(product_id=product_id, quantity=quantity))
     session.add(order)
+    await payments.enqueue(session, order)
     return {"order_id": str(order.id), "total_cents": order.total_cents}
 
 
@@ -77,12 +80,15 @@ async def check_out(request: Request) -> Response:
         quantities[item.product_id] += item.quantity
     items = sorted(quantities.items())  # Transactions that lock products in one order cannot deadlock.
 
-    if enabled("connection_recovery"):
-        order = (await place_order.run(customer, key, items, key=key, scope=customer)).value
-    else:
-        async with checkout_sessions.begin() as session:
-            order = await write_order(session, customer, key, items)
-    return JSONResponse(order, 202)
+    async with related_products(items[0][0]) as related:
+        if enabled("connection_recovery"):
+            order = (await place_order.run(customer, key, items, key=key, scope=customer)).value
+        else:
+            async with checkout_sessions.begin() as session:
+                order = await write_order(session, customer, key, items)
+    # Recommendations go in a header, because a repeated request must get the same body.
+    links = ", ".join(f"</products/{product_id}>; rel=related" for product_id in related)
+    return JSONResponse(order, 202, {"Link": links} if links else None)
 
 
 async def show_order(request: Request) -> Response:

@@ -20,6 +20,10 @@ MODULES = (
     # Caches
     #
     # Jobs and other services
+    "payments",
+    "backlog",
+    "invoices",
+    "images",
     #
     # Real-time features
     #

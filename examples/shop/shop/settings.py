@@ -14,6 +14,10 @@ SWITCHES = {
     # Caches
     #
     # Jobs and other services
+    "payment_queue": "A job takes the payment after the commit, and changes the provider only after a refusal.",
+    "service_isolation": "Calls for recommendations have a time budget, a concurrency limit and a circuit breaker.",
+    "queue_isolation": "Each queue has its own supervised worker slots, and a late queue rejects optional work.",
+    "staged_pipeline": "Thumbnails have priority, and an image is set aside after three attempts.",
     #
     # Real-time features
     #
