@@ -8,6 +8,9 @@ theme:
 extra_css:
   - style.css
 
+hooks:
+  - tools/guide.py
+
 markdown_extensions:
   - toc:
       permalink: true
@@ -74,6 +77,8 @@ nav:
       - client/replay.md
       - client/read-routing.md
       - client/compatibility.md
+  - Failure modes:
+      - client/failure-modes/index.md
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md

@@ -1,4 +1,4 @@
-"""Generate the table in docs/internals/drills.md from the catalogue. With ``--check``, only verify it."""
+"""Generate the tables in docs/internals/drills.md from the catalogues. With ``--check``, only verify them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 
 from holdfast.drill.catalogue import CATALOGUE
 from holdfast.drill.scenario import Drill
+from shop_drills.catalogue import load_drills
 
 PAGE = Path(__file__).parents[1] / "docs" / "internals" / "drills.md"
-BEGIN, END = "<!-- drills -->\n", "\n<!-- /drills -->\n"
 HEADER = (
     "\n| Drill | Faults and repairs | Failover | Stall: target / maximum | What it shows |\n|---|---|---|---|---|\n"
 )
@@ -26,11 +26,20 @@ def format_row(drill: Drill) -> str:
     return f"| `{drill.name}` | {faults} | {failover} | {stall} | {drill.proves}{suffix} |\n"
 
 
+def format_shop_table() -> str:
+    rows = (f"| `{d.name}` | {d.fault} | {d.proves} |\n" for d in load_drills().values())
+    return "\n| Drill | Faults | What it shows |\n|---|---|---|\n" + "".join(rows)
+
+
+def replace_block(page: str, name: str, text: str) -> str:
+    begin, end = f"<!-- {name} -->\n", f"\n<!-- /{name} -->\n"
+    return page[: page.index(begin)] + begin + text + page[page.index(end) :]
+
+
 def main() -> int:
     page = PAGE.read_text()
-    before, _, rest = page.partition(BEGIN)
-    _, _, after = rest.partition(END)
-    expected = before + BEGIN + HEADER + "".join(map(format_row, CATALOGUE.values())) + END + after
+    expected = replace_block(page, "drills", HEADER + "".join(map(format_row, CATALOGUE.values())))
+    expected = replace_block(expected, "shop drills", format_shop_table())
     if "--check" not in sys.argv[1:]:
         PAGE.write_text(expected)
     elif page != expected:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.project_files import ROOT, project_files, relative
 
-LOCKS = ("requirements.lock", *(f"requirements-{kind}.lock" for kind in ("dev", "build", "barman", "extras")))
+LOCKS = ("requirements.lock", *(f"requirements-{kind}.lock" for kind in ("dev", "build", "barman", "extras", "shop")))
 PUBLIC = {"https://pypi.org/simple", "https://files.pythonhosted.org"}
 # The groups keep this pattern from matching its own source.
 MACHINE_PATH = re.compile(r"(?<![\w.~*/}-])/(?:(?:work)|(?:root)|(?:home)|(?:opt)|(?:Users))/\w")
@@ -74,7 +74,8 @@ def test_locks_agree_with_each_other() -> None:
     versions = {package["name"]: package["version"] for package in uv_lock()["package"]}
     for lock in LOCKS:
         assert {n: v for n, v in pinned(lock).items() if versions.get(n) != v} == {}, f"{lock}: run tools/lock"
-    assert pinned("requirements.lock").items() <= pinned("requirements-dev.lock").items()
+    assert pinned("requirements.lock").items() <= pinned("requirements-shop.lock").items()
+    assert pinned("requirements-shop.lock").items() <= pinned("requirements-dev.lock").items()
 
 
 def test_every_dependency_is_locked() -> None:

@@ -1,4 +1,4 @@
-"""Download of a backup engine, and of SeaweedFS for tests of S3, when a command first needs them.
+"""Download of a backup engine, of SeaweedFS for tests of S3, and of the shop's servers, when first needed.
 
 A running agent finds the download without a restart. Failures are reported but are not fatal.
 """
@@ -9,6 +9,7 @@ import os
 from tools.launcher.environment import (
     BARMAN,
     PROGRAMS_DIR,
+    SHOP_PROGRAMS,
     LauncherError,
     engine_record_path,
     environment_name,
@@ -24,13 +25,12 @@ def provide_engines(env: str, argv: "list[str]") -> None:
     if not os.access(os.path.dirname(env), os.W_OK):
         return  # another user's environment; the command itself reports a missing engine
     wanted, paths = wanted_programs(argv), []
-    pgbackrest = provide_package("pgbackrest", env)
+    pgbackrest = provide_package("pgbackrest", env) if "engine" in wanted else {"path": ""}
     if pgbackrest["path"]:
         paths.append(pgbackrest["path"])
     if "barman" in wanted or pgbackrest.get("unsupported"):
         paths.append(provide_barman(env))
-    if "seaweedfs" in wanted:
-        paths.append(provide_package("seaweedfs", env)["path"])
+    paths += [provide_package(name, env)["path"] for name in ("seaweedfs", *SHOP_PROGRAMS) if name in wanted]
     record = engine_record_path(env, argv)
     os.makedirs(os.path.dirname(record), exist_ok=True)
     with open(record, "w", encoding="utf-8") as stream:

@@ -8,14 +8,15 @@ import time
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 MARKER = "holdfast-environment.json"  # written last, so an environment without it is incomplete
 FORMAT = "2"  # increment when the layout of an environment changes
-RUN, DEV, BUILD, BARMAN = "run", "dev", "build", "barman"
-LOCKS = {RUN: "requirements.lock", **{kind: f"requirements-{kind}.lock" for kind in (DEV, BUILD, BARMAN)}}
+RUN, DEV, BUILD, BARMAN, SHOP = "run", "dev", "build", "barman", "shop"
+LOCKS = {RUN: "requirements.lock", **{kind: f"requirements-{kind}.lock" for kind in (DEV, BUILD, BARMAN, SHOP)}}
 EXTRAS_LOCK = "requirements-extras.lock"
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """Server programs, and the variables that override their location."""
 SERVER_COMMANDS = ("demo", "drill", "test", "up")  # commands that start these servers
 ENGINE_COMMANDS = ("backup", "drill", "rescue", "restore")  # commands that need a backup engine
+SHOP_PROGRAMS = ["nginx", "valkey"]
 BIN_DIR_VARIABLES = ("HOLDFAST_PG_BINDIR", "HOLDFAST_TESTED_PG_BINDIR")
 PROXY_COMMANDS = ("demo", "drill", "proxy", "up")  # commands that start a proxy
 PROGRAMS_DIR = "programs"  # beside the environments, so that downloads are shared among them
@@ -124,6 +125,22 @@ def is_complete(env: str) -> bool:
     return os.access(os.path.join(env, MARKER), os.R_OK) and os.access(python_path(env), os.X_OK)
 
 
+def runs_shop(argv: "list[str]") -> bool:
+    """Return True if the command starts the example shop."""
+    paths = [number + 1 for number, word in enumerate(argv) if word in ("--dir", "--output", "--report")]
+    names = [word.partition("-")[0] for number, word in enumerate(argv) if number not in paths]
+    return argv[:1] in (["demo"], ["drill"]) and SHOP in names
+
+
+def list_kinds(argv: "list[str]") -> "tuple[str, ...]":
+    """Return the kinds of environment that can run the command. The first is created if none exists."""
+    if argv[:1] == ["test"]:
+        return (DEV,)  # a superset of the others
+    if argv[:2] == ["drill", "list"]:
+        return (SHOP, DEV, RUN)  # RUN lists all drills but the shop's
+    return (SHOP if runs_shop(argv) else RUN, DEV)
+
+
 def find_environment(kinds: "tuple[str, ...]") -> str:
     """Return the first complete environment of one of these kinds, or ""."""
     for kind in kinds:
@@ -158,10 +175,12 @@ def needs_servers(env: str, argv: "list[str]") -> bool:
 
 
 def wanted_programs(argv: "list[str]") -> "list[str]":
-    """Return what the command needs for backups: "engine" for any suitable one, "barman" and "seaweedfs"."""
+    """Return the further programs that the command needs; "engine" is any suitable backup engine."""
+    if runs_shop(argv):
+        return SHOP_PROGRAMS
     if argv[:1] == ["test"]:
         is_extended = any(word == "--all" or "extended" in word for word in argv)
-        return ["engine", "barman"] + ["seaweedfs"] * is_extended
+        return ["engine", "barman", *SHOP_PROGRAMS] + ["seaweedfs"] * is_extended
     if set(argv[:1]) & set(ENGINE_COMMANDS):
         return ["engine"] + ["seaweedfs"] * (argv[0] == "drill" and any(word.endswith("s3") for word in argv))
     # A later `backup` command may lack the variable that selected this cluster's PostgreSQL.
@@ -176,7 +195,7 @@ def engine_record_path(env: str, argv: "list[str]") -> str:
 
 
 def needs_engines(env: str, argv: "list[str]") -> bool:
-    """Return True if the command needs programs for backups that should be looked for now."""
+    """Return True if the command needs further programs that should be looked for now."""
     if not wanted_programs(argv):
         return False
     try:

@@ -24,8 +24,14 @@ from tools.launcher.environment import (
 )
 from tools.launcher.installing import InstallError, acquire_lock, capture_output, run_step, which
 
-PACKAGES = {"postgresql": "postgresql", "etcd": "etcd-server", "pgbackrest": "pgbackrest"}  # Debian, Ubuntu
-CONDA_PACKAGES = ("postgresql", "etcd", "seaweedfs")
+PACKAGES = {  # Debian, Ubuntu
+    "postgresql": ["postgresql"],
+    "etcd": ["etcd-server"],
+    "pgbackrest": ["pgbackrest"],
+    "nginx": ["nginx"],
+    "valkey": ["redis-server", "redis-tools"],  # older releases have no Valkey; the first links to the second's program
+}
+CONDA_PACKAGES = {"valkey": "valkey-server", **{name: name for name in ("postgresql", "etcd", "seaweedfs", "nginx")}}
 APT = ["env", "LC_ALL=C", "apt-get", "--quiet", "-o", "APT::Sandbox::User=root", "-o", "Acquire::Retries=1"]
 APT += ["-o", "Acquire::http::Timeout=20", "-o", "Acquire::https::Timeout=20"]
 NEEDS_LISTS = re.compile(r"unable to locate package|no installation candidate|can't find a source|404 +not found", re.I)
@@ -142,12 +148,12 @@ def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
     elif name == "postgresql":
         wrap_postgresql(target)
     else:
-        wrap_programs(target, "usr/bin/" + name)
+        wrap_programs(target, "usr/*bin/" + PACKAGES[name][0])
 
 
 def download(name: str, work: str, options: "list[str]", lock_fd: int) -> None:
     """Download a server's packages and the libraries that are not installed."""
-    packages = [PACKAGES[name]]
+    packages = PACKAGES[name]
     if name != "etcd":
         plan = [*APT, *options, "--simulate", "--no-install-recommends", "install", *packages]
         output = run_step("choosing packages", plan, lock_fd, work)
@@ -206,7 +212,8 @@ def fetch_from_conda(name: str, target: str, lock_fd: int) -> None:
     if home_dir() and os.path.exists(mirrors) and "CONDARC" not in os.environ:
         settings.append("CONDARC=" + mirrors)
     conda = next(filter(None, map(which, CONDA_PROGRAMS)))
-    create = [conda, "create", "--yes", "--prefix", target, "--override-channels", "--channel", "conda-forge", name]
+    create = [conda, "create", "--yes", "--prefix", target, "--override-channels", "--channel", "conda-forge"]
+    create.append(CONDA_PACKAGES[name])
     os.makedirs(work, exist_ok=True)
     try:
         run_step("installing from conda-forge", ["env", *settings, *create], lock_fd)

@@ -26,7 +26,7 @@ DRILLS = (
         title="Checkout continues through a failover",
         fault="SIGKILL of the primary, then of a proxy",
         proves="No checkout fails.",
-        switches=("retries",),
+        switches=("connection_recovery",),
         components=("app1",),
         run=_run,
     ),

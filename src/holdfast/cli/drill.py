@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import sys
 from dataclasses import replace
@@ -100,8 +99,10 @@ def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: 
 def list_drills(as_json: bool) -> None:
     """List the available drills."""
     drills: list[Drill | StandaloneDrill] = [*_load_catalogue().values(), *_load_standalone().values()]
-    with contextlib.suppress(HostEnvironmentError):  # an installed package has no example
+    try:
         drills += import_shop_catalogue().list_series()
+    except HostEnvironmentError:
+        click.echo("note: the shop's drills are listed once `./holdfast demo shop` has run in a clone", err=True)
     if as_json:
         print_json(
             [

@@ -207,6 +207,20 @@ def test_barman_is_not_installed_if_pgbackrest_suffices(clone: Clone, machine: M
     assert "fetching" not in clone.run("backup", "create").errors
 
 
+def test_shop_gets_its_own_environment_and_a_missing_server(clone: Clone, machine: Machine) -> None:
+    machine.install_etcd("3.6.7")
+    (machine.bin / "valkey-server").unlink()
+    conda = CONDA.format(version="9").replace("bin/etcd", "bin/valkey-server")
+    write_program(machine.bin / "micromamba", "import sys\n" + conda)
+    assert Path(clone.run("demo", "--report", "shop").invocation["prefix"]).name.startswith("run-")
+    assert not (clone.programs / "valkey").exists()
+    prefix = Path(clone.run("demo", "shop").invocation["prefix"])
+    subprocess.run([prefix / "bin/python", "-c", "import uvicorn"], check=True)
+    assert (prefix / "holdfast-programs/valkey/bin/valkey-server").exists()
+    later = clone.run("drill", "run", "shop-stampede,shop-hot-key")
+    assert (later.invocation["prefix"], later.errors) == (str(prefix), NO_COMPILER)
+
+
 @pytest.mark.skipif(os.getuid() != 0, reason="only root runs servers as another user")
 def test_conda_download_into_private_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "closed").mkdir(mode=0o700)

@@ -33,6 +33,7 @@ LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> mod
     "requirements.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic")},
     "requirements-extras.lock": {"stubextras": ("obstore", "pyrage")},
     "requirements-barman.lock": {"stubbarman": ("boto3", "lz4", "psycopg2")},
+    "requirements-shop.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic"), "stubshop": ("uvicorn",)},
     "requirements-dev.lock": {
         "stubruntime": ("aiohttp", "click", "psycopg", "pydantic"),
         "stubdev": ("pytest",),
@@ -69,8 +70,8 @@ class Machine:
         write_program(self.bin / "etcd", f"print('etcd Version: {version}')")
 
     def install_engines(self) -> None:
-        """Put both backup engines on PATH."""
-        for program in ("pgbackrest", "barman-cloud-backup"):
+        """Put both backup engines and the shop's servers on PATH."""
+        for program in ("pgbackrest", "barman-cloud-backup", "nginx", "valkey-server"):
             write_program(self.bin / program, "print('99.0')")
 
     def install_postgresql(self) -> None:
