@@ -1,0 +1,353 @@
+"""`Database` and `AsyncDatabase`, the synchronous and asynchronous forms of the same operations."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import inspect
+import json
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any, ClassVar, Final, Generic, TypeVar
+
+from holdfast_client import queries, rules
+from holdfast_client.connections import Connection, adapt, resolve
+from holdfast_client.context import current_request
+from holdfast_client.leases import Lease
+from holdfast_client.outcomes import Outcome, OutcomeApi
+from holdfast_client.runner import (
+    CLEANUP_TIMEOUT_S,
+    DEFAULT_DEADLINE_S,
+    AsyncRunner,
+    Call,
+    Runner,
+    Stats,
+    SyncRunner,
+    complete,
+    validate_duration,
+)
+from holdfast_client.transactions import Commit, Definition, Scope, fetch_position, resolve_scope
+
+R = TypeVar("R")
+DEFAULT_KEY_TTL_S: Final = 24 * 3600.0
+
+
+class _Result(Generic[R]):
+    def __init__(self, runner: Runner, commit: Commit) -> None:
+        self._runner, self._commit = runner, commit
+        self.value: R = commit.value
+        """The function's result, after conversion to JSON and back."""
+        self.repeated = commit.repeated
+        """True if the key was already committed, by another call or by an attempt whose response was lost."""
+        self.key = commit.key
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(value={self.value!r}, repeated={self.repeated})"
+
+    async def _get_position(self) -> str:
+        self._commit.position = self._commit.position or await fetch_position(self._runner)
+        return self._commit.position
+
+
+class Done(_Result[R]):
+    """The result of a committed transaction."""
+
+    @property
+    def position(self) -> str:
+        """A position that covers the commit, for `Database.read`. The first use may query the primary."""
+        return complete(self._get_position())
+
+
+class AsyncDone(_Result[R]):
+    """The result of a committed transaction."""
+
+    @property
+    def position(self) -> Awaitable[str]:
+        """A position that covers the commit, for `AsyncDatabase.read`. The first use may query the primary."""
+        return self._get_position()
+
+
+class Transaction(Generic[R]):
+    """A function that `Database.transaction` has decorated. Calling it returns the value of `run`."""
+
+    def __init__(self, definition: Definition) -> None:
+        functools.update_wrapper(self, definition.function)
+        self._definition = definition
+
+    def run(
+        self, *args: Any, key: str | None = None, scope: Scope = None, fence: Lease | None = None, **kwargs: Any
+    ) -> Done[R]:
+        """Commit the function's work, unless `key` is already committed in `scope`, and only while `fence` is held.
+
+        Raise `KeyReused`, `LeaseLost`, `Unavailable`, `OutcomeUnknown` or the function's own exception.
+        """
+        return Done(self._definition.runner, complete(self._definition.run(args, kwargs, key, scope, fence)))
+
+    async def arun(self, *args: Any, **kwargs: Any) -> Done[R]:
+        """Call `run` from an asynchronous Django view, in the request's thread. The position is fetched there too."""
+        from asgiref.sync import sync_to_async
+
+        def run() -> Done[R]:
+            done = self.run(*args, **kwargs)
+            _ = done.position
+            return done
+
+        return await sync_to_async(run)()
+
+    def __call__(self, *args: Any, **kwargs: Any) -> R:
+        return self.run(*args, **kwargs).value
+
+
+class AsyncTransaction(Generic[R]):
+    """A function that `AsyncDatabase.transaction` has decorated. Calling it returns the value of `run`."""
+
+    def __init__(self, definition: Definition) -> None:
+        functools.update_wrapper(self, definition.function)
+        self._definition = definition
+
+    async def run(
+        self, *args: Any, key: str | None = None, scope: Scope = None, fence: Lease | None = None, **kwargs: Any
+    ) -> AsyncDone[R]:
+        """Commit the function's work; see `Transaction.run`. After a cancellation, the outcome is unknown."""
+        return AsyncDone(self._definition.runner, await self._definition.run(args, kwargs, key, scope, fence))
+
+    async def __call__(self, *args: Any, **kwargs: Any) -> R:
+        return (await self.run(*args, **kwargs)).value
+
+
+class _Operations:
+    _runner_class: ClassVar[type[Runner]]
+
+    def __init__(
+        self,
+        source: Any,
+        *,
+        retry: rules.RetryPolicy | None = None,
+        key_ttl: float = DEFAULT_KEY_TTL_S,
+        outcome_api: OutcomeApi | None = None,
+    ) -> None:
+        self._is_async = self._runner_class is AsyncRunner
+        self._runner = self._runner_class(adapt(source, is_async=self._is_async), retry or rules.RetryPolicy())
+        self._key_ttl_s, self._outcome_api = validate_duration("key_ttl", key_ttl), outcome_api
+
+    @property
+    def stats(self) -> Stats:
+        return self._runner.stats
+
+    def _check_function(self, function: Callable[..., Any], deadline: float, reserved: Collection[str]) -> None:
+        validate_duration("deadline", deadline)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("a generator would run after its connection was released. Return a list instead.")
+        if inspect.iscoroutinefunction(function) and not self._is_async:
+            raise TypeError("Database needs a plain function. Use AsyncDatabase, or arun() in a Django view.")
+        for name, parameter in inspect.signature(function).parameters.items():
+            if name in reserved and parameter.default is not parameter.empty:
+                raise TypeError(f"the keyword {name} belongs to the library and is not passed on. Rename it.")
+
+    def _define(
+        self, function: Callable[..., Any], deadline: float, name: str | None, ignore: Collection[str], idempotent: bool
+    ) -> Definition:
+        self._check_function(function, deadline, ("key", "scope", "fence"))
+        return Definition(
+            self._runner, function, name or function.__name__, deadline, self._key_ttl_s, ignore, idempotent
+        )
+
+    async def _read(self, after: Any, deadline: float, function: Callable[[Any], Any] | None) -> Any:
+        """Return the result of `function`, or without one the connection, which must be closed, and its handle."""
+        request = current_request.get()
+        position = await resolve(after) if after is not None else request and request.position
+        if position is not None and not rules.is_position(position):
+            raise ValueError(f"invalid position {position!r}. Use the position of a transaction, or PRIMARY.")
+
+        async def work(connection: Connection) -> Any:
+            handle = await connection.begin_read(position)
+            return (connection, handle) if function is None else await resolve(function(handle))
+
+        return await self._runner.run(Call(validate_duration("deadline", deadline)), work, keep=function is None)
+
+    async def _install(self) -> None:
+        async def work(connection: Connection) -> None:
+            await connection.begin()
+            await connection.execute(queries.LOCK_INSTALLATION)
+            # CREATE INDEX IF NOT EXISTS would need ownership of the table, and would block its writers.
+            if await connection.execute(queries.IS_INSTALLED) is None:
+                await connection.execute(queries.SCHEMA_SQL)
+            await connection.commit()
+
+        await self._runner.run(Call(DEFAULT_DEADLINE_S, is_internal=True), work)
+
+    async def _clean_up(self) -> int:
+        total = 0
+        while count := (await self._runner.run_statement(queries.PURGE, None, DEFAULT_DEADLINE_S))[0]:
+            total += count
+        return total
+
+    async def _outcome(self, key: str, scope: Scope, epoch: int | None) -> Outcome:
+        parameters = {"key": key, "scope": resolve_scope(scope)}
+        rules.validate_key(key.partition("\t")[0] if isinstance(key, str) else key)
+        result, token = await self._runner.run_statement(queries.CONFIRM_KEY, parameters, DEFAULT_DEADLINE_S)
+        if result is not None:
+            return Outcome("committed", "the key is in the database", json.loads(result))
+        if self._outcome_api is None:
+            return Outcome("unknown", "the key is not in the database. Pass outcome_api to search the WAL.")
+        if self._is_async:
+            return await asyncio.to_thread(self._outcome_api.look_up, token, epoch)
+        return self._outcome_api.look_up(token, epoch)
+
+
+class Database(_Operations):
+    """A database behind a psycopg `ConnectionPool`, a SQLAlchemy `sessionmaker` or a Django alias.
+
+    The caller opens and closes the pool. Keys expire after `key_ttl`. All times are in seconds.
+    """
+
+    _runner_class = SyncRunner
+
+    def transaction(
+        self,
+        *,
+        deadline: float = DEFAULT_DEADLINE_S,
+        name: str | None = None,
+        ignore: Collection[str] = (),
+        idempotent: bool = False,
+    ) -> Callable[[Callable[..., R]], Transaction[R]]:
+        """Decorate a function of a connection or session. It may run several times, and commits at most once per key.
+
+        A key is bound to `name`, by default the function's, and to the arguments except those in `ignore`. A function
+        that is `idempotent` is harmless to commit twice, and gets no key.
+        """
+        return lambda function: Transaction(self._define(function, deadline, name, ignore, idempotent))
+
+    def query(self, *, deadline: float = DEFAULT_DEADLINE_S) -> Callable[[Callable[..., R]], Callable[..., R]]:
+        """Decorate a function that only reads. It runs as in `read`, takes the keyword `after`, and is retried."""
+
+        def decorate(function: Callable[..., R]) -> Callable[..., R]:
+            self._check_function(function, deadline, ("after",))
+
+            @functools.wraps(function)
+            def run(*args: Any, after: str | None = None, **kwargs: Any) -> Any:
+                return complete(self._read(after, deadline, lambda handle: function(handle, *args, **kwargs)))
+
+            return run
+
+        return decorate
+
+    @contextmanager
+    def read(self, *, after: str | None = None, deadline: float = DEFAULT_DEADLINE_S) -> Iterator[Any]:
+        """Yield a connection or session in autocommit mode, whose reads see all commits up to `after`.
+
+        The deadline and the retries cover only obtaining the connection, because the block cannot be repeated.
+        """
+        connection, handle = complete(self._read(after, deadline, None))
+        try:
+            yield handle
+        finally:
+            complete(self._runner.close(connection))
+
+    @contextmanager
+    def lease(self, name: str, *, ttl: float = 10.0, wait: float | None = None) -> Iterator[Lease]:
+        """Hold a lease, which a thread renews. Raise `LeaseHeld` if it is not free within `wait`."""
+        lease, is_released = Lease(self._runner, name, ttl), threading.Event()
+        complete(lease.acquire(wait))
+
+        async def sleep(seconds: float) -> None:
+            is_released.wait(seconds)
+
+        def renew() -> None:
+            try:
+                complete(lease.renew_until_lost(sleep))
+            finally:
+                self._runner.connect().end_thread()
+
+        renewal = threading.Thread(target=renew, name="holdfast-lease", daemon=True)
+        renewal.start()
+        try:
+            yield lease
+        finally:
+            lease.mark_lost()
+            is_released.set()
+            complete(lease.release())
+            renewal.join(CLEANUP_TIMEOUT_S)
+
+    def outcome(self, key: str, *, scope: Scope = None, epoch: int | None = None) -> Outcome:
+        """Return the outcome of a key without running its transaction, which ran in `epoch` if that is given."""
+        return complete(self._outcome(key, scope, epoch))
+
+    def install(self) -> None:
+        """Create the library's tables if they are missing."""
+        complete(self._install())
+
+    def clean_up(self) -> int:
+        """Delete all expired keys and return their number. Transactions also delete them, a few at a time."""
+        return complete(self._clean_up())
+
+
+class AsyncDatabase(_Operations):
+    """The form of `Database` for a psycopg `AsyncConnectionPool` or a SQLAlchemy `async_sessionmaker`."""
+
+    _runner_class = AsyncRunner
+
+    def transaction(
+        self,
+        *,
+        deadline: float = DEFAULT_DEADLINE_S,
+        name: str | None = None,
+        ignore: Collection[str] = (),
+        idempotent: bool = False,
+    ) -> Callable[[Callable[..., Awaitable[R]]], AsyncTransaction[R]]:
+        """Decorate a coroutine function; see `Database.transaction`."""
+        return lambda function: AsyncTransaction(self._define(function, deadline, name, ignore, idempotent))
+
+    def query(
+        self, *, deadline: float = DEFAULT_DEADLINE_S
+    ) -> Callable[[Callable[..., Awaitable[R]]], Callable[..., Coroutine[Any, Any, R]]]:
+        """Decorate a coroutine function that only reads; see `Database.query`."""
+
+        def decorate(function: Callable[..., Awaitable[R]]) -> Callable[..., Coroutine[Any, Any, R]]:
+            self._check_function(function, deadline, ("after",))
+
+            @functools.wraps(function)
+            async def run(*args: Any, after: str | Awaitable[str] | None = None, **kwargs: Any) -> Any:
+                return await self._read(after, deadline, lambda handle: function(handle, *args, **kwargs))
+
+            return run
+
+        return decorate
+
+    @asynccontextmanager
+    async def read(
+        self, *, after: str | Awaitable[str] | None = None, deadline: float = DEFAULT_DEADLINE_S
+    ) -> AsyncIterator[Any]:
+        """Yield a connection or session for reads; see `Database.read`."""
+        connection, handle = await self._read(after, deadline, None)
+        try:
+            yield handle
+        finally:
+            await self._runner.close(connection)
+
+    @asynccontextmanager
+    async def lease(self, name: str, *, ttl: float = 10.0, wait: float | None = None) -> AsyncIterator[Lease]:
+        """Hold a lease, which a task renews; see `Database.lease`."""
+        lease = Lease(self._runner, name, ttl)
+        await lease.acquire(wait)
+        renewal = asyncio.create_task(lease.renew_until_lost(asyncio.sleep), context=contextvars.Context())
+        try:
+            yield lease
+        finally:
+            renewal.cancel()
+            await asyncio.shield(lease.release())
+            await asyncio.wait([renewal])
+
+    async def outcome(self, key: str, *, scope: Scope = None, epoch: int | None = None) -> Outcome:
+        """Return the outcome of a key; see `Database.outcome`."""
+        return await self._outcome(key, scope, epoch)
+
+    async def install(self) -> None:
+        """Create the library's tables if they are missing."""
+        await self._install()
+
+    async def clean_up(self) -> int:
+        """Delete all expired keys and return their number."""
+        return await self._clean_up()
