@@ -11,7 +11,6 @@ import resource
 import secrets
 import shutil
 import signal
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
@@ -168,7 +167,7 @@ class Deployment:
         if name in APPS:
             return ["-m", "shop", "--port", port]
         if name in PROXIES:
-            return [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(self._configure_proxy(name))]
+            return ["-m", "holdfast.cli", "proxy", "--config", str(self._configure_proxy(name))]
         if name == "valkey":
             return [_find_server("valkey"), "--bind", LOOPBACK, "--port", port, "--save", ""]
         if name in _SERVICES:
