@@ -7,12 +7,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import structlog
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from holdfast_client.asgi import ASGIMiddleware
 from shop import context
 from shop.modules import collect
+from shop.settings import settings
 
 RESTART_DELAY_S = 1
 
@@ -33,7 +36,7 @@ async def show_counters(request: Request) -> Response:
 
 async def show_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
-    return JSONResponse({"error": error.detail}, error.status_code, error.headers)
+    return JSONResponse({"status": error.status_code, "code": error.detail}, error.status_code, error.headers)
 
 
 async def supervise(task: Callable[[], Awaitable[None]]) -> None:
@@ -60,4 +63,6 @@ async def lifespan(app: Starlette) -> AsyncIterator[None]:
 def create_app() -> Starlette:
     routes = [Route("/health", show_health), Route("/internal/counters", show_counters)]
     routes += [route for module_routes in collect("routes") for route in module_routes]
-    return Starlette(routes=routes, exception_handlers={HTTPException: show_error}, lifespan=lifespan)
+    middleware = [Middleware(ASGIMiddleware, secret=settings.secret)]
+    handlers = {HTTPException: show_error}
+    return Starlette(routes=routes, middleware=middleware, exception_handlers=handlers, lifespan=lifespan)

@@ -14,10 +14,9 @@ from starlette.routing import Route
 
 from shop import payments
 from shop.catalogue import MAX_ID
-from shop.context import browsing_db, checkout_db, checkout_sessions, counters
+from shop.context import browsing_db, checkout_db
 from shop.models import Order, OrderItem, Product
 from shop.recommendations import related_products
-from shop.settings import enabled
 
 DEADLINE_S = 20
 """Longer than a failover, so that the customer sees a slow response instead of an error."""
@@ -36,9 +35,9 @@ class Cart(BaseModel):
     items: list[Item] = Field(min_length=1, max_length=100)
 
 
-async def write_order(session: AsyncSession, customer: str, key: str, items: list[tuple[int, int]]) -> dict[str, Any]:
+@checkout_db.transaction(deadline=DEADLINE_S)
+async def place_order(session: AsyncSession, customer: str, key: str, items: list[tuple[int, int]]) -> dict[str, Any]:
     """Place an order for pairs of product id and quantity, or raise HTTP 409 if a product is not in stock."""
-    counters["checkout_attempts"] += 1
     order = Order(id=uuid.uuid4(), customer=customer, request_key=key, total_cents=0)
     for product_id, quantity in items:
         # The condition is evaluated under the row lock, so concurrent orders cannot take the same unit.
@@ -58,19 +57,15 @@ async def write_order(session: AsyncSession, customer: str, key: str, items: lis
     return {"order_id": str(order.id), "total_cents": order.total_cents}
 
 
-place_order = checkout_db.transaction(deadline=DEADLINE_S)(write_order)
-
-
 def customer_of(request: Request) -> str:
     """Return the customer's id. A real shop takes it from the authenticated session instead of a header."""
     return request.headers.get("x-customer", "anonymous")
 
 
 async def check_out(request: Request) -> Response:
-    counters["checkouts"] += 1
     customer, key = customer_of(request), request.headers.get("idempotency-key")
     if not key:
-        raise HTTPException(400, "idempotency_key_missing")
+        raise HTTPException(400, "idempotency_key_required")
     try:
         cart = Cart.model_validate_json(await request.body())
     except ValidationError:
@@ -81,25 +76,27 @@ async def check_out(request: Request) -> Response:
     items = sorted(quantities.items())  # Transactions that lock products in one order cannot deadlock.
 
     async with related_products(items[0][0]) as related:
-        if enabled("connection_recovery"):
-            order = (await place_order.run(customer, key, items, key=key, scope=customer)).value
-        else:
-            async with checkout_sessions.begin() as session:
-                order = await write_order(session, customer, key, items)
+        done = await place_order.run(customer, key, items, key=key, scope=customer)
     # Recommendations go in a header, because a repeated request must get the same body.
     links = ", ".join(f"</products/{product_id}>; rel=related" for product_id in related)
-    return JSONResponse(order, 202, {"Link": links} if links else None)
+    return JSONResponse(done.value, 202, {"Link": links} if links else None)
+
+
+@browsing_db.query()
+async def read_total(session: AsyncSession, customer: str, order_id: uuid.UUID) -> int | None:
+    return await session.scalar(select(Order.total_cents).where(Order.id == order_id, Order.customer == customer))
 
 
 async def show_order(request: Request) -> Response:
     """Return one of the customer's orders. The position cookie makes the read wait for the customer's last write."""
     order_id = request.path_params["id"]
-    query = select(Order.total_cents).where(Order.id == order_id, Order.customer == customer_of(request))
-    async with browsing_db.read() as session:
-        total_cents = await session.scalar(query)
-    if total_cents is None:
+    if (total_cents := await read_total(customer_of(request), order_id)) is None:
         raise HTTPException(404, "unknown_order")
     return JSONResponse({"order_id": str(order_id), "total_cents": total_cents})
+
+
+def statistics() -> dict[str, int]:
+    return {"checkout_calls": checkout_db.stats.calls, "checkout_attempts": checkout_db.stats.attempts}
 
 
 routes = [Route("/checkout", check_out, methods=["POST"]), Route("/orders/{id:uuid}", show_order)]

@@ -2,17 +2,14 @@
 
 import functools
 from collections import Counter
-from typing import TYPE_CHECKING
 
+import aiohttp
 import procrastinate
 from redis.asyncio import Redis
 
-from holdfast_client import AsyncDatabase
+from holdfast_client import AsyncDatabase, RetryPolicy
 from shop.pools import connection_parameters, create_sessions
-from shop.settings import settings
-
-if TYPE_CHECKING:
-    import aiohttp
+from shop.settings import enabled, settings
 
 VALKEY_TIMEOUT_S = 0.5
 
@@ -20,9 +17,15 @@ checkout_sessions = create_sessions("checkout", size=10, traffic_class="critical
 browsing_sessions = create_sessions("browsing", size=8, traffic_class="normal")
 background_sessions = create_sessions("background", size=4, traffic_class="background")
 
-checkout_db = AsyncDatabase(checkout_sessions)
-browsing_db = AsyncDatabase(browsing_sessions)
-background_db = AsyncDatabase(background_sessions)
+retry_policy = RetryPolicy(
+    max_attempts=None if enabled("retries") else 1,
+    budget_ratio=0.1 if enabled("retry_budget") else None,
+    use_hints=enabled("retry_budget"),
+)
+
+checkout_db = AsyncDatabase(checkout_sessions, retry=retry_policy)
+browsing_db = AsyncDatabase(browsing_sessions, retry=retry_policy)
+background_db = AsyncDatabase(background_sessions, retry=retry_policy)
 
 valkey = Redis.from_url(settings.cache_url, socket_timeout=VALKEY_TIMEOUT_S, socket_connect_timeout=VALKEY_TIMEOUT_S)
 
@@ -36,8 +39,6 @@ counters: Counter[str] = Counter()
 
 
 @functools.cache
-def http() -> "aiohttp.ClientSession":
+def http() -> aiohttp.ClientSession:
     """Return the HTTP client for calls to other services. Call it on the event loop."""
-    import aiohttp  # Most processes never need it, and the import is slow.
-
     return aiohttp.ClientSession()

@@ -47,7 +47,7 @@ def connection_parameters(traffic_class: str = "normal") -> dict[str, Any]:
     parameters = {"application_name": settings.name, "connect_timeout": 3, **conninfo_to_dict(settings.database_url)}
     if enabled("load_shedding"):
         parameters["options"] = f"{parameters.get('options', '')} -c holdfast.class={traffic_class}"
-    if not enabled("connection_recovery"):
+    if not enabled("multiple_proxies"):
         parameters |= {name: str(parameters[name]).split(",")[0] for name in ("host", "port") if name in parameters}
     return parameters
 

@@ -9,6 +9,7 @@ import holdfast_client
 from shop.models import INITIAL_STOCK, PRODUCTS, Base
 from shop.modules import collect
 
+_LIBRARY_TABLES = ("holdfast_client.keys", "holdfast_client.leases", "procrastinate_jobs", "procrastinate_workers")
 _SEED = text("""
     INSERT INTO products (id, name, description, price_cents, stock)
     SELECT id, 'Product ' || id, 'Description of product ' || id, 500 + id, :stock
@@ -28,21 +29,14 @@ async def create(dsn: str, *, empty: bool = False) -> None:
         driver = (await connection.get_raw_connection()).driver_connection
         assert driver is not None
         await connection.run_sync(Base.metadata.create_all)
-        await driver.execute(holdfast_client.SCHEMA)
+        await driver.execute(holdfast_client.SCHEMA_SQL)
         if not await session.scalar(text("SELECT to_regclass('procrastinate_jobs')")):
             await driver.execute(SchemaManager.get_schema())
         if empty:
-            others = await session.scalars(text(_LIBRARY_TABLES))
-            await driver.execute(f"TRUNCATE {', '.join([*Base.metadata.tables, *others])}")
+            await driver.execute(f"TRUNCATE {', '.join([*Base.metadata.tables, *_LIBRARY_TABLES])} CASCADE")
         await session.execute(_SEED, {"products": PRODUCTS, "stock": INITIAL_STOCK})
         for setup in setups:
             await setup(session)
-
-
-_LIBRARY_TABLES = """
-    SELECT oid::regclass::text FROM pg_class
-    WHERE relkind = 'r' AND relname ~ '^(procrastinate_(jobs|events|periodic_defers)|holdfast_(keys|leases))$'
-"""
 
 
 async def reset(dsn: str) -> None:

@@ -5,10 +5,11 @@ from dataclasses import dataclass
 
 SWITCHES = {
     # Overload
-    "connection_recovery": "Connections list every proxy, and interrupted transactions run again.",
+    "multiple_proxies": "Connections try every proxy in the connection string, and not only the first.",
+    "retries": "Interrupted and rejected transactions and reads run again.",
     "separate_pools": "Each class of work has its own connection pool, with a short wait.",
     "load_shedding": "nginx rejects excess requests, and the proxy gives priority to checkouts.",
-    "retry_budget": "Retries follow the proxy's hint and share a budget, and a 503 has Retry-After.",
+    "retry_budget": "Retries follow the proxy's hint and share a budget.",
     # Transactions
     #
     # Caches
