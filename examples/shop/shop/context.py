@@ -14,7 +14,7 @@ from shop.settings import enabled, settings
 VALKEY_TIMEOUT_S = 0.5
 
 checkout_sessions = create_sessions("checkout", size=10, traffic_class="critical")
-browsing_sessions = create_sessions("browsing", size=8, traffic_class="normal")
+browsing_sessions = create_sessions("browsing", size=8, traffic_class="normal", route="auto")
 background_sessions = create_sessions("background", size=4, traffic_class="background")
 
 retry_policy = RetryPolicy(

@@ -42,31 +42,34 @@ def statistics() -> dict[str, int]:
     return dict(_statistics)
 
 
-def connection_parameters(traffic_class: str = "normal") -> dict[str, Any]:
-    """Return the libpq parameters for a connection in one of the proxy's traffic classes."""
+def connection_parameters(traffic_class: str = "normal", route: str = "primary") -> dict[str, Any]:
+    """Return the libpq parameters for a connection with the proxy's settings `holdfast.class` and `.route`."""
     parameters = {"application_name": settings.name, "connect_timeout": 3, **conninfo_to_dict(settings.database_url)}
-    if enabled("load_shedding"):
-        parameters["options"] = f"{parameters.get('options', '')} -c holdfast.class={traffic_class}"
+    traffic_class = traffic_class if enabled("load_shedding") else "normal"
+    options = f"-c holdfast.class={traffic_class} -c holdfast.route={route}"
+    parameters["options"] = f"{parameters.get('options', '')} {options}"
     if not enabled("multiple_proxies"):
         parameters |= {name: str(parameters[name]).split(",")[0] for name in ("host", "port") if name in parameters}
     return parameters
 
 
-def _create_engine(traffic_class: str, **pool: Any) -> AsyncEngine:
-    parameters = connection_parameters(traffic_class)
+def _create_engine(parameters: dict[str, Any], **pool: Any) -> AsyncEngine:
     return create_async_engine("postgresql+psycopg://", connect_args=parameters, poolclass=MonitoredPool, **pool)
 
 
 @functools.cache
 def _shared_engine() -> AsyncEngine:
-    return _create_engine("normal")
+    return _create_engine(connection_parameters())
 
 
-def create_sessions(name: str, *, size: int, traffic_class: str) -> async_sessionmaker[AsyncSession]:
+def create_sessions(
+    name: str, *, size: int, traffic_class: str, route: str = "primary"
+) -> async_sessionmaker[AsyncSession]:
     """Return a session factory with its own pool of `size` connections, which are opened on demand."""
     if enabled("separate_pools"):
+        parameters = connection_parameters(traffic_class, route)
         engine = _create_engine(
-            traffic_class, pool_logging_name=name, pool_size=size, max_overflow=0, pool_timeout=POOL_TIMEOUT_S
+            parameters, pool_logging_name=name, pool_size=size, max_overflow=0, pool_timeout=POOL_TIMEOUT_S
         )
     else:
         engine = _shared_engine()
