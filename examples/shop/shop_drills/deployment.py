@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import functools
 import json
 import os
 import resource
 import secrets
 import shutil
 import signal
+import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
@@ -29,7 +31,7 @@ from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.configs import build_proxy_settings
 from holdfast.sandbox.inventory import find_application_server
 from holdfast.sandbox.layout import LOOPBACK
-from holdfast.sandbox.ports import iter_free_ports
+from holdfast.sandbox.ports import is_port_free
 from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster
 from holdfast.sandbox.startup import temporary_cluster
 from holdfast.sandbox.supervisor import wait_for_exit
@@ -70,8 +72,9 @@ class Deployment:
         """Files of the processes, which `reset` removes."""
         self.components: tuple[str, ...] = ()
         self.disabled: frozenset[str] = frozenset()
-        spare = iter_free_ports(secrets.randbits(32), (port for _, port in cluster.file.ports.iter_labelled()))
-        self.ports = {"proxy1": cluster.file.ports.write, **{name: next(spare) for name in _LISTENERS}}
+        self._reservations = {name: _reserve_port() for name in _LISTENERS}
+        self.ports: dict[str, int] = {name: held.getsockname()[1] for name, held in self._reservations.items()}
+        self.ports["proxy1"] = cluster.file.ports.write
         self._spawner = spawner
         self._secret = secrets.token_hex(16)
         self._processes: dict[str, ProcessHandle] = {}
@@ -209,6 +212,11 @@ class Deployment:
         """Send SIGKILL to components, and wait for them to exit."""
         processes = [process for name in names for process in self._signal(name, signal.SIGKILL)]
         await asyncio.gather(*map(wait_for_exit, processes))
+        for name in self._reservations.keys() & names:  # the last thread to exit closes the sockets
+            await wait_for(functools.partial(self._is_closed, name), f"{name} to release its port")
+
+    async def _is_closed(self, name: str) -> bool:
+        return is_port_free(self.ports[name])
 
     async def restart(self, name: str) -> None:
         """Kill a component if it is running, and start it again. Valkey starts empty."""
@@ -308,6 +316,11 @@ class Deployment:
                     totals[name] += value
         return totals
 
+    async def close(self) -> None:
+        await self.kill(*self.running)
+        for held in self._reservations.values():
+            held.close()
+
     def save_logs(self, target: Path) -> None:
         """Replace the directory ``target`` with the logs of all processes."""
         root = self.cluster.layout.root
@@ -316,6 +329,14 @@ class Deployment:
         for path in (*root.glob("*/*.log"), *root.glob("*/log/*"), *self.directory.glob("*/*.log")):
             with contextlib.suppress(OSError):
                 shutil.copyfile(path, target / "-".join(path.relative_to(root).parts))
+
+
+def _reserve_port() -> socket.socket:
+    """Bind a port without listening. The kernel then assigns it to no other socket, but a server can still bind it."""
+    held = socket.socket()
+    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    held.bind((LOOPBACK, 0))
+    return held
 
 
 def _list_family(parent: ProcessHandle) -> list[ProcessHandle]:
@@ -347,4 +368,4 @@ async def deploy(report: Callable[[str], None]) -> AsyncIterator[Deployment]:
             await deployment.start(*PROXIES)
             yield deployment
         finally:
-            await deployment.kill(*deployment.running)
+            await deployment.close()

@@ -8,7 +8,7 @@ from shop_drills.trial import ShopDrill, Trial
 
 
 async def _run(trial: Trial) -> None:
-    orders = trial.load(lambda _: trial.checkout(), rate=5 * trial.factor, duration_s=4)
+    orders = trial.load(lambda _: trial.checkout(), rate=3 * trial.factor, duration_s=4)
     await asyncio.sleep(1)
     failed = await trial.shop.kill_primary()
     await trial.shop.primary(other_than=failed)
@@ -26,8 +26,8 @@ DRILLS = (
         title="Checkout continues through a failover",
         fault="SIGKILL of the primary, then of a proxy",
         proves="No checkout fails.",
-        switches=("connection_recovery",),
-        components=("app1",),
+        switches=("multiple_proxies", "retries"),
+        components=("app1", "app2", "nginx1", "valkey", "provider1", "provider2", "worker1"),
         run=_run,
     ),
 )
