@@ -87,7 +87,7 @@ async def main() -> None:
         if current is None:
             raise SystemExit(1)
         clock = scratch / "stop_clock.so"
-        await asyncio.to_thread(subprocess.run, ["cc", "-O2", "-shared", "-fPIC", "-o", clock, _STOP_CLOCK], check=True)
+        await asyncio.to_thread(subprocess.check_call, ["cc", "-O2", "-shared", "-fPIC", "-o", clock, _STOP_CLOCK])
         sources = {PREVIOUS: arguments.previous.resolve(), COMPILED: current}
         async with temporary_cluster(nodes=3, progress=lambda step: None) as cluster:
             state = await cluster.read_cluster_state()
@@ -97,9 +97,12 @@ async def main() -> None:
             pooler_env = PoolerEnvironment(cluster, port, scratch, None, 4, 4, 100)
             await asyncio.to_thread(PgbenchLoad(pooler_env, 0).prepare, 1)
             launchers = {(name, mode): PoolerLauncher(pooler_env, {}, sources) for mode in CASES for name in sources}
-            options = Pgbench(cluster, scratch), arguments.statements, arguments.profiles or scratch, clock
+            pgbench, profiles = Pgbench(cluster, scratch), arguments.profiles or scratch
             try:
-                runs = (asyncio.to_thread(measure, *key, launcher, *options) for key, launcher in launchers.items())
+                runs = (
+                    asyncio.to_thread(measure, name, mode, launcher, pgbench, arguments.statements, profiles, clock)
+                    for (name, mode), launcher in launchers.items()
+                )
                 results = await asyncio.gather(*runs)
             finally:
                 for launcher in launchers.values():

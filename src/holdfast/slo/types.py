@@ -66,7 +66,7 @@ class GameDayHistory(JsonRecord):
     scheduled_until_ms: int = 0
     """Scheduled times up to this one have been handled, or precede ``schedule``."""
     is_suspended: bool = False
-    """Whether a game day has failed, and since then none has passed and ``schedule`` has not changed."""
+    """True if a game day has failed, and since then none has passed and ``schedule`` has not changed."""
 
     @property
     def running(self) -> GameDay | None:

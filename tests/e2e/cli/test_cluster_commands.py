@@ -357,7 +357,8 @@ def test_audit_events_record_author_and_origin(running: Running) -> None:
     requester = {"author": describe_requester(), "address": "127.0.0.1", "origin": "192.0.2.7"}
     result = run_json("events", "--audit", "--last", 2, *running.config)
     assert [event["detail"] for event in result] == [
-        {**requester, "changes": {"max_concurrent_statements": limit}} for limit in (51, None)
+        {**requester, "changes": {"max_concurrent_statements": new}, "previous": {"max_concurrent_statements": old}}
+        for old, new in ((None, 51), (51, None))
     ]
     shown_output = holdfast("events", "--audit", "--kind", "policy.*", "--last", 1, *running.config).stdout
     assert f"received a policy change by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in shown_output

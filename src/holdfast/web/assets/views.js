@@ -2,7 +2,7 @@
 
 import { badge, bytes, clock, count, duration, el, icon, number, prose, timestamp } from "./dom.js";
 
-/** Replaces a reassuring verdict in a stale section. */
+/** Replaces a reassuring status in a stale section. */
 const UNKNOWN = "Unknown until the data is current.";
 const soft = (...children) => el("p.soft", ...children);
 const facts = (rows) => el("dl.facts", rows.filter(Boolean).map(([name, ...value]) => [el("dt", name), el("dd", value)]));
