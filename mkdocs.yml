@@ -79,6 +79,7 @@ nav:
       - client/compatibility.md
   - Failure modes:
       - client/failure-modes/index.md
+      - client/failure-modes/jobs.md
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md
