@@ -5,12 +5,15 @@ import time
 from typing import NamedTuple
 
 from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from shop.context import browsing_sessions, queue
+from holdfast_client import PRIMARY, AsyncDatabase
+from shop.context import queue
+from shop.pools import create_sessions
 from shop.settings import enabled
 
 ALERT_LAG_S = 2
@@ -35,13 +38,15 @@ class Backlog(NamedTuple):
     lag_s: float
 
 
+# The lag matters most when the other pools are exhausted, so it has a pool of its own.
+monitoring_db = AsyncDatabase(create_sessions("monitoring", size=2, traffic_class="critical"))
 _backlogs: dict[str, Backlog] = {}
 _next_reading = 0.0
 
 
-async def read_backlogs() -> dict[str, Backlog]:
-    async with browsing_sessions() as session:
-        return {name: Backlog(*values) for name, *values in await session.execute(_QUEUES)}
+@monitoring_db.query(deadline=5)
+async def read_backlogs(session: AsyncSession) -> dict[str, Backlog]:
+    return {name: Backlog(*values) for name, *values in await session.execute(_QUEUES)}
 
 
 async def reject_if_behind(queue_name: str) -> None:
@@ -51,14 +56,14 @@ async def reject_if_behind(queue_name: str) -> None:
         return
     if time.monotonic() >= _next_reading:
         _next_reading = time.monotonic() + 1
-        _backlogs = await read_backlogs()
+        _backlogs = await read_backlogs(after=PRIMARY)
     if queue_name in _backlogs and _backlogs[queue_name].lag_s > REJECT_LAG_S:
         raise HTTPException(503, "queue_behind", {"Retry-After": str(REJECT_LAG_S)})
 
 
 async def show_queues(request: Request) -> Response:
     """Report the queues to the monitoring system, and the number of worker processes to the autoscaler."""
-    backlogs = await read_backlogs()
+    backlogs = await read_backlogs(after=PRIMARY)
     lag_s = max((backlog.lag_s for backlog in backlogs.values()), default=0)
     return JSONResponse(
         {

@@ -24,7 +24,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 FAULTS = ("none", "refuse", "down", "slow", "charge-then-timeout")
-INVOICE_TIME_S = 0.75
+INVOICE_TIME_S = 1.5
 
 
 class Provider:

@@ -16,8 +16,8 @@ from shop_drills.deployment import APPS, PROVIDERS, wait_for
 from shop_drills.load import Replies, Reply
 from shop_drills.trial import ShopDrill, Trial
 
-_NO_PROGRESS_S: Final = 20
-"""Several times as long as a worker needs to take over the jobs of another."""
+_NO_PROGRESS_S: Final = 15
+"""More than twice as long as a worker needs to take over the jobs of another."""
 _JOBS: Final = """
     SELECT count(*) FILTER (WHERE status = 'succeeded'), count(*) FILTER (WHERE status IN ('todo', 'doing')),
         count(*) FILTER (WHERE status = 'doing')
@@ -147,8 +147,8 @@ async def _run_backlog(trial: Trial) -> None:
 
     async def send(multiple: int, duration_s: float) -> tuple[Replies, Replies]:
         rate = trial.factor * multiple
-        orders = trial.load(lambda _: trial.checkout(timeout_s=25), 0.2 * rate, duration_s)
-        return await trial.load(request_invoice, 0.8 * rate, duration_s), await orders
+        orders = trial.load(lambda _: trial.checkout(timeout_s=25), 0.1 * rate, duration_s)
+        return await trial.load(request_invoice, 0.4 * rate, duration_s), await orders
 
     shop = trial.shop
     await _wait_for_workers(trial, 1)
@@ -203,11 +203,14 @@ async def _run_pipeline(trial: Trial) -> None:
     PIL.Image.linear_gradient("L").resize((1200, 800)).save(file := io.BytesIO(), "JPEG")
     photo, corrupt = file.getvalue(), set(trial.random.sample(range(total), bad))
 
+    uploading = asyncio.Semaphore(4)
+
     async def upload(number: int) -> Reply:
-        return await trial.request("POST", "/images", data=photo[: len(photo) // 2] if number in corrupt else photo)
+        async with uploading:
+            return await trial.request("POST", "/images", data=photo[: len(photo) // 2] if number in corrupt else photo)
 
     # The whole batch is queued before a worker starts, so that the worker's choice of jobs can be checked exactly.
-    uploads = await trial.load(upload, 4 * trial.factor, 5)
+    uploads = Replies(await asyncio.gather(*map(upload, range(total))))
     trial.confirm(len(uploads.ok) == total, "the shop accepted every image")
     ids = [reply.json()["image_id"] for reply in uploads]
     await trial.shop.start("worker1")
