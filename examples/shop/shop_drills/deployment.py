@@ -286,6 +286,8 @@ class Deployment:
         """Change the cluster's policy until the end of the trial."""
         before = (await self.cluster.read_policy()).model_dump(mode="json")
         self._cleanup.push_async_callback(self._send_policy, {name: before[name] for name in changes})
+        if merged := changes.keys() & {"classes", "nodes"}:  # these must be reset first
+            self._cleanup.push_async_callback(self._send_policy, dict.fromkeys(merged))
         await self._send_policy(changes)
 
     async def _send_policy(self, changes: dict[str, Any]) -> None:
@@ -326,7 +328,12 @@ class Deployment:
         root = self.cluster.layout.root
         shutil.rmtree(target, ignore_errors=True)
         target.mkdir(parents=True)
-        for path in (*root.glob("*/*.log"), *root.glob("*/log/*"), *self.directory.glob("*/*.log")):
+        for path in (
+            *root.glob("*/*.log"),
+            *root.glob("*/log/*"),
+            *root.glob("*/*/log/*"),
+            *self.directory.glob("*/*.log"),
+        ):
             with contextlib.suppress(OSError):
                 shutil.copyfile(path, target / "-".join(path.relative_to(root).parts))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -33,6 +34,12 @@ class Reply:
     @property
     def latency_ms(self) -> float:
         return (self.ended_s - self.started_s) * 1000
+
+    @property
+    def outcome(self) -> str:
+        """The status and the shop's error code, or the name of the exception."""
+        code = None if self.ok else re.search(rb'"code": ?"(\w+)"', self.body)
+        return self.error or f"{self.status} {code[1].decode() if code else ''}".strip()
 
     def json(self) -> Any:
         return json.loads(self.body)

@@ -57,6 +57,8 @@ class TrialResult:
     measurements: list[Measurement] = field(default_factory=list)
     acknowledged: int = 0
     lost: int = 0
+    responses: dict[str, int] = field(default_factory=dict)
+    """The number of responses by status and, for a failure, its cause."""
     duration_s: float = 0
     generator_delay_p99_ms: float | None = None
     error: str | None = None

@@ -128,6 +128,8 @@ async def _observe(
     result.duration_s = round(time.monotonic() - started_s, 1)
     for measurement in result.measurements:
         options.report(f"  {'      ' if measurement.met else 'missed'} {measurement}")
+    if result.responses:
+        options.report(f"  responses: {', '.join(f'{n} x {text}' for text, n in sorted(result.responses.items()))}")
     if result.error:
         options.report(f"  the trial is not valid: {result.error}")
     if options.trial or result.error or (result.protected and result.missed("requirement", "invariant")):

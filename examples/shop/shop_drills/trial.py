@@ -114,7 +114,9 @@ class Trial:
             entries = ["nginx1"] if "nginx1" in components else [app for app in APPS if app in components]
             self._requests += 1
             via = entries[self._requests % len(entries)]
-        return await send(self.shop.http, method, self.shop.url(via) + path, timeout_s, **options)
+        reply = await send(self.shop.http, method, self.shop.url(via) + path, timeout_s, **options)
+        self.result.responses[reply.outcome] = self.result.responses.get(reply.outcome, 0) + 1
+        return reply
 
     async def get(self, path: str, **options: Any) -> Reply:
         return await self.request("GET", path, **options)
@@ -193,7 +195,7 @@ class Trial:
         orders = []
         for name in providers:
             self.shop.thaw(name)
-            reply = await self.get("/ledger", via=name)
+            reply = await send(self.shop.http, "GET", f"{self.shop.url(name)}/ledger", 30)
             self.confirm(reply.ok, f"{name} returns its ledger")
             orders += [entry["order_id"] for entry in reply.json() if entry["status"] == "charged"]
         return orders
