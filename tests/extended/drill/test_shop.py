@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from pathlib import Path
 
 import pytest
 
 from holdfast.drill.standalone import StandaloneOptions
+from holdfast.sandbox.processes import ProcessHandle, find_descendants
+from holdfast.sandbox.supervisor import wait_for_exit
 from shop_drills.catalogue import load_drills, select_series
+from shop_drills.deployment import PROVIDERS, deploy
+from shop_drills.trial import Trial
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1500)]
 
@@ -17,3 +23,47 @@ async def test_protection_meets_the_criterion_that_the_control_misses(name: str,
     result = await select_series(name).execute(StandaloneOptions(print, 1, tmp_path))
     assert result.problems == []
     assert len(result.drills[0].trials) == 4
+
+
+async def test_invariants_detect_a_lost_order_a_double_charge_and_an_oversold_unit() -> None:
+    async with deploy(print) as shop:
+        await shop.reset(("app1", *PROVIDERS))
+        async with Trial(shop) as trial:
+            kept, lost = [(await trial.checkout({product: 1})).json()["order_id"] for product in (1, 2)]
+            await shop.query("DELETE FROM order_items WHERE order_id = %s", (lost,))
+            await shop.query("DELETE FROM orders WHERE id = %s", (lost,))
+            await shop.query("UPDATE products SET stock = stock + 1 WHERE id = 1")
+            for provider in PROVIDERS:
+                charge, key = {"order_id": kept, "amount_cents": 1}, {"Idempotency-Key": kept}
+                assert (await trial.request("POST", "/charges", via=provider, json=charge, headers=key)).ok
+    assert [measurement.value for measurement in trial.result.missed("invariant")] == [1, 1, 1]
+
+
+_KILLED_RUNNER = """
+import asyncio, os
+from shop_drills.deployment import deploy
+
+async def main():
+    async with deploy(lambda _: None) as shop:
+        await shop.reset(("app1", "nginx1", "valkey"))
+        await shop.freeze("nginx1")
+        await shop.primary(other_than=await shop.freeze_primary())
+        print(shop.cluster.layout.root, flush=True)
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+
+async def test_killed_runner_leaves_no_process_or_file_even_if_some_are_frozen() -> None:
+    runner = await asyncio.create_subprocess_exec(sys.executable, "-c", _KILLED_RUNNER, stdout=asyncio.subprocess.PIPE)
+    assert runner.stdout is not None
+    try:
+        root = Path((await runner.stdout.readline()).decode().strip())
+        processes = list(filter(None, map(ProcessHandle.from_pid, find_descendants(runner.pid))))
+    finally:
+        runner.kill()
+        await runner.wait()
+    assert root.is_absolute()
+    assert all(await asyncio.gather(*(wait_for_exit(process, 120) for process in processes)))
+    assert not await asyncio.to_thread(root.exists)
