@@ -12,6 +12,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+import aiohttp
+import psycopg
+from sqlalchemy.exc import SQLAlchemyError
+
 from holdfast import __version__
 from holdfast.drill.standalone import StandaloneOptions
 from holdfast.model.errors import HoldfastError
@@ -21,6 +25,18 @@ from shop_drills.results import COLUMNS, TRIALS, DrillResult, TrialResult
 from shop_drills.trial import ShopDrill, Trial
 
 _TRIAL_TIMEOUT_S: Final = 300
+_TRIAL_ERRORS: Final = (
+    HoldfastError,
+    OSError,
+    aiohttp.ClientError,
+    psycopg.Error,
+    SQLAlchemyError,
+    ExceptionGroup,
+    ArithmeticError,
+    LookupError,
+    ValueError,
+)
+"""Errors that fail a drill but not its series. The last three follow from a missing or unexpected response."""
 
 
 @dataclass(slots=True)
@@ -121,7 +137,7 @@ async def _observe(
     try:
         async with asyncio.timeout(_TRIAL_TIMEOUT_S) as timeout:
             result = await work
-    except Exception as error:  # noqa: BLE001 - fails the drill, but not the rest of the series
+    except _TRIAL_ERRORS as error:
         details = traceback.format_exc()
         text = str(error) if isinstance(error, HoldfastError) else repr(error)
         result = TrialResult(name, error=f"did not end within {_TRIAL_TIMEOUT_S} s" if timeout.expired() else text)
