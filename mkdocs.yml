@@ -77,6 +77,7 @@ nav:
       - client/replay.md
       - client/read-routing.md
       - client/compatibility.md
+      - client/library.md
   - Failure modes:
       - client/failure-modes/index.md
       - client/failure-modes/jobs.md

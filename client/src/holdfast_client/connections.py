@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Any, ClassVar, NoReturn
+from typing import Any, NoReturn
 
 import psycopg
 from psycopg.pq import TransactionStatus
@@ -22,6 +22,7 @@ from holdfast_client.errors import SchemaMissing, UsageError
 from holdfast_client.rules import PRIMARY, Cause
 
 CANCEL_TIMEOUT_S = 1.0
+_DJANGO_SETTINGS = "holdfast_read_settings"
 
 
 async def resolve(value: Any) -> Any:
@@ -40,6 +41,8 @@ class Connection:
         self.raw: Any = None
         self.is_interrupted = False
         self.is_reusable = False
+        self.is_running_hooks = False
+        """True once the commit has succeeded, so that a later error comes from one of Django's `on_commit` hooks."""
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
         self._was_autocommit: bool | None = None
@@ -48,7 +51,7 @@ class Connection:
 
     async def open(self, timeout_s: float) -> None:
         """Check out a connection, skipping those that the server closed while they were idle."""
-        while True:
+        while not self.is_interrupted:
             await self._check_out(timeout_s)
             try:
                 self.raw.pgconn.consume_input()  # the server's last message
@@ -57,10 +60,10 @@ class Connection:
             except psycopg.OperationalError:
                 await self.release()
         with self._lock:
+            if self.is_interrupted:
+                raise TimeoutError
             # A duplicate, because the driver may close its descriptor and the number may be reused.
             self._socket = socket.socket(fileno=socket.dup(self.raw.fileno()))
-        if self.is_interrupted:
-            raise TimeoutError
 
     def interrupt(self) -> None:
         """Make the current or next statement fail, even if the server hangs. Any thread may call this."""
@@ -208,8 +211,6 @@ class _PsycopgConnection(_BlockConnection):
 
 
 class _DjangoConnection(_BlockConnection):
-    _SETTINGS: ClassVar = "holdfast_read_settings"
-
     def __init__(self, source: Any) -> None:
         from django import db
 
@@ -227,12 +228,13 @@ class _DjangoConnection(_BlockConnection):
             )
         self.raw = self._wrapper.connection
         # All blocks of one thread share a connection, so an inner block must restore the outer block's settings.
-        self._outer_settings = getattr(self._wrapper, self._SETTINGS, {})
+        self._outer_settings = getattr(self._wrapper, _DJANGO_SETTINGS, {})
 
     async def begin(self) -> Any:
         from django.db import transaction
 
         await self._enter(transaction.atomic(using=self._source))
+        self._wrapper.on_commit(partial(setattr, self, "is_running_hooks", True))
         return self._wrapper
 
     async def flush(self) -> None:
@@ -243,7 +245,7 @@ class _DjangoConnection(_BlockConnection):
         self._wrapper.close()
 
     def _get_handle(self) -> Any:
-        setattr(self._wrapper, self._SETTINGS, self._outer_settings | self._settings)
+        setattr(self._wrapper, _DJANGO_SETTINGS, self._outer_settings | self._settings)
         return self._wrapper
 
     def _raise_as_driver(self, error: psycopg.Error, sql: str) -> NoReturn:
@@ -252,11 +254,17 @@ class _DjangoConnection(_BlockConnection):
         raise AssertionError
 
     async def _check_in(self, raw: Any, is_reusable: bool) -> None:
-        setattr(self._wrapper, self._SETTINGS, self._outer_settings)
+        setattr(self._wrapper, _DJANGO_SETTINGS, self._outer_settings)
         if not is_reusable:
             with suppress(*self.errors):
                 await self._roll_back()
             self._wrapper.close()
+
+
+def _restore_django_settings(connection: Any, **_: Any) -> None:
+    """Keep the position of an open read block if Django reconnects during it."""
+    for name, value in getattr(connection, _DJANGO_SETTINGS, {}).items():
+        connection.connection.execute(f"SET holdfast.{name} = '{value}'", prepare=False)
 
 
 class _SqlAlchemyConnection(Connection):
@@ -333,6 +341,9 @@ def adapt(source: Any, *, is_async: bool) -> Callable[[], Connection]:
         kind, is_source_async = _DjangoConnection, False
         if not source or any(mark in source for mark in "=:"):
             raise TypeError("a string must be an alias in Django's DATABASES. For a DSN, pass ConnectionPool(dsn).")
+        from django.db.backends.signals import connection_created
+
+        connection_created.connect(_restore_django_settings)
     elif hasattr(source, "getconn") and hasattr(source, "timeout"):
         kind, is_source_async = _PsycopgConnection, inspect.iscoroutinefunction(source.getconn)
     elif hasattr(source, "class_") and hasattr(source, "kw"):

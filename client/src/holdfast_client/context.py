@@ -28,7 +28,7 @@ class RequestContext:
         if fingerprint in self._unfinished:
             return self._unfinished.pop(fingerprint)
         self._keys_taken += 1
-        # A valid key has no tab, so no client can send a numbered key.
+        # The middleware rejects a tab, so no HTTP client can send a numbered key.
         return self.key if self._keys_taken == 1 else f"{self.key}\t{self._keys_taken}"
 
     def return_key(self, fingerprint: bytes, key: str) -> None:

@@ -185,8 +185,7 @@ class _Operations:
         return total
 
     async def _outcome(self, key: str, scope: Scope, epoch: int | None) -> Outcome:
-        parameters = {"key": key, "scope": resolve_scope(scope)}
-        rules.validate_key(key.partition("\t")[0] if isinstance(key, str) else key)
+        parameters = {"key": rules.validate_key(key), "scope": resolve_scope(scope)}
         result, token = await self._runner.run_statement(queries.CONFIRM_KEY, parameters, DEFAULT_DEADLINE_S)
         if result is not None:
             return Outcome("committed", "the key is in the database", json.loads(result))
@@ -244,7 +243,7 @@ class Database(_Operations):
         try:
             yield handle
         finally:
-            complete(self._runner.close(connection))
+            complete(self._runner.close(connection, deadline))
 
     @contextmanager
     def lease(self, name: str, *, ttl: float = 10.0, wait: float | None = None) -> Iterator[Lease]:
@@ -324,8 +323,11 @@ class AsyncDatabase(_Operations):
         connection, handle = await self._read(after, deadline, None)
         try:
             yield handle
+        except asyncio.CancelledError:
+            connection.is_interrupted = True  # close it rather than keep the canceled task waiting for a reset
+            raise
         finally:
-            await self._runner.close(connection)
+            await self._runner.close(connection, deadline)
 
     @asynccontextmanager
     async def lease(self, name: str, *, ttl: float = 10.0, wait: float | None = None) -> AsyncIterator[Lease]:

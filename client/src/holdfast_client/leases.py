@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from holdfast_client import queries, rules
 from holdfast_client.errors import ClientError, LeaseHeld, LeaseLost
-from holdfast_client.runner import CLEANUP_TIMEOUT_S, DEFAULT_DEADLINE_S, Runner, log, validate_duration
+from holdfast_client.runner import DEFAULT_DEADLINE_S, Runner, log, validate_duration
 
 POLL_INTERVAL_S: Final = 0.2
 _COUNTER_BITS: Final = 40
@@ -63,15 +63,18 @@ class Lease:
 
     async def acquire(self, wait_s: float | None) -> None:
         give_up_s = math.inf if wait_s is None else time.monotonic() + wait_s
+        was_slow = False
         while True:
             # The database starts the term later than this, so the holder never overestimates it.
             sent_s = time.monotonic()
             row = await self._runner.run_statement(queries.ACQUIRE, self.parameters, DEFAULT_DEADLINE_S)
             if row is not None:
                 self.token, self._end_s = FencingToken(*row), sent_s + self.ttl
-                if time.monotonic() < sent_s + self.ttl / 2 or time.monotonic() >= give_up_s:
+                if was_slow or time.monotonic() < sent_s + self.ttl / 2:
                     return
-            elif time.monotonic() >= give_up_s:
+                was_slow = True  # a failover may have delayed the response, so start a full term
+                continue
+            if time.monotonic() >= give_up_s:
                 raise LeaseHeld(f"lease {self.name!r} has another holder. Try again later, or increase wait.")
             await self._runner.sleep(max(0, min(POLL_INTERVAL_S * (0.5 + random.random()), give_up_s - sent_s)))
 
@@ -96,4 +99,4 @@ class Lease:
         """End the lease. If the database does not answer, the lease expires by itself."""
         self.mark_lost()
         with suppress(ClientError, *self._runner.connect().errors):
-            await self._runner.run_statement(queries.RELEASE, self.parameters, CLEANUP_TIMEOUT_S)
+            await self._runner.run_statement(queries.RELEASE, self.parameters, min(self.ttl, DEFAULT_DEADLINE_S))

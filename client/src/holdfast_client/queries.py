@@ -34,7 +34,7 @@ _EPOCH: Final = "('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8)):
 POSITION: Final = f"SELECT {_EPOCH} || ':' || pg_current_wal_insert_lsn()"
 """The equivalent of ``SHOW holdfast.lsn``, which also works without the proxy."""
 
-_TOKEN: Final = "encode(sha256(convert_to(concat_ws(chr(10), current_database(), {}, {}), 'UTF8')), 'hex')"
+_KEY_HASH: Final = "encode(sha256(convert_to(concat_ws(chr(10), current_database(), {}, {}), 'UTF8')), 'hex')"
 
 # KEY SHARE blocks a takeover but not a renewal. The timeout ends the transaction of a frozen holder.
 _FENCE: Final = """EXISTS (
@@ -51,7 +51,7 @@ ON CONFLICT (scope, key) DO UPDATE SET
     fingerprint = CASE WHEN k.expires_at > now() THEN k.fingerprint ELSE excluded.fingerprint END,
     expires_at = CASE WHEN k.expires_at > now() THEN k.expires_at ELSE excluded.expires_at END
 RETURNING repeats > 0, fingerprint, result::text,
-    CASE WHEN repeats = 0 THEN pg_logical_emit_message(true, 'holdfast', {_TOKEN.format("scope", "key")}) END"""
+    CASE WHEN repeats = 0 THEN pg_logical_emit_message(true, 'holdfast', {_KEY_HASH.format("scope", "key")}) END"""
 CLAIM_FENCED: Final = f"{CLAIM}, {_FENCE}"
 
 # An UPDATE would take predicate locks, which make serializable transactions with unrelated keys conflict.
@@ -74,7 +74,7 @@ STORE_AND_PURGE: Final = f"{_PURGE} {STORE}"
 CONFIRM_KEY: Final = f"""WITH confirmed AS (
     UPDATE holdfast_client.keys SET repeats = repeats WHERE scope = %(scope)s AND key = %(key)s RETURNING result
 )
-SELECT (SELECT coalesce(result::text, 'null') FROM confirmed), {_TOKEN.format("%(scope)s::text", "%(key)s::text")}"""
+SELECT (SELECT coalesce(result::text, 'null') FROM confirmed), {_KEY_HASH.format("%(scope)s::text", "%(key)s::text")}"""
 
 _LEASE_END: Final = "clock_timestamp() + make_interval(secs => %(ttl)s)"
 # The holder's own row qualifies, so that the statement can be repeated after its response was lost.

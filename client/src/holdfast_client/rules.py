@@ -21,6 +21,7 @@ BUDGET_PERIOD_S: Final = 10.0
 BUDGET_RETRIES_MIN: Final = 3
 
 _HINT: Final = re.compile(r"\bretry_after_ms=(\d+)")
+_KEY_NUMBER: Final = re.compile(r"\t[0-9]{1,9}\Z")  # see RequestContext.take_key
 _POSITION: Final = re.compile(r"([0-9]{1,10}):([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
 # libpq reports no SQLSTATE for a failed login. A message in another language is treated as a lost server.
 _LOGIN_OVERLOAD: Final = re.compile(r"too many (clients|connections)|connection slots|max_client_conn|retry_after_ms")
@@ -141,12 +142,12 @@ def decide(cause: Cause, hint_s: float | None, progress: Progress, policy: Retry
             action = Action.RETRY if has_time else Action.RAISE_DEADLINE
         case Cause.STALE_SESSION if has_attempts and has_time and not progress.was_session_stale:
             action = Action.RETRY
+        case Cause.OVERLOAD | Cause.POOL_EXHAUSTED if progress.is_in_doubt and has_attempts and has_time:
+            action = Action.RETRY
         case Cause.OVERLOAD if not has_attempts or not has_time or (hint_s is None and policy.use_hints):
             action = Action.RAISE_OVERLOADED
         case Cause.OVERLOAD if progress.has_budget:
             action = Action.RETRY_ON_BUDGET
-        case Cause.OVERLOAD if progress.is_in_doubt:
-            action = Action.RETRY
         case Cause.OVERLOAD | Cause.POOL_EXHAUSTED:
             action = Action.RAISE_OVERLOADED
         case Cause.DEADLINE:
@@ -178,7 +179,8 @@ class RetryBudget:
 
 def validate_key(key: str, name: str = "idempotency key") -> str:
     """Return `key`, or raise `InvalidKey` unless it is a string of 1 to 255 printable characters."""
-    if not isinstance(key, str) or not 0 < len(key) <= KEY_LENGTH_MAX or not key.isprintable():
+    text = _KEY_NUMBER.sub("", key) if isinstance(key, str) else ""
+    if not 0 < len(text) <= KEY_LENGTH_MAX or not text.isprintable():
         raise InvalidKey(f"invalid {name}. Use a string of 1 to {KEY_LENGTH_MAX} printable characters.")
     return key
 

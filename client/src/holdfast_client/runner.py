@@ -135,18 +135,18 @@ class Runner:
 
         return await self.run(Call(deadline_s, is_internal=True), work)
 
-    async def close(self, connection: Connection) -> None:
+    async def close(self, connection: Connection, timeout_s: float) -> None:
         """Reset and release a connection that `run` kept."""
         try:
             with suppress(TimeoutError):
-                async with self.limit(connection, CLEANUP_TIMEOUT_S):
+                async with self.limit(connection, timeout_s):
                     await connection.reset()
         finally:
             await self.release(connection)
 
     async def _attempt(self, call: Call, work: Callable[[Connection], Awaitable[Any]], keep: bool) -> None:
         connection, call.phase, call.failure = self.connect(), Phase.CONNECT, (Cause.DEADLINE, None)
-        is_kept = False
+        is_kept, first_error = False, None
         try:
             async with self.limit(connection, call.remaining_s):
                 try:
@@ -154,13 +154,17 @@ class Runner:
                     call.phase = Phase.WORK
                     call.result = await work(connection)
                 except Exception as error:
-                    call.failure = self._explain(call, connection, error)
+                    call.failure, first_error = self._explain(call, connection, error), error
                     await connection.reset()
                     connection.is_reusable &= call.failure[0] is not Cause.STALE_SESSION
                     raise
                 if not keep:
                     await connection.reset()
             is_kept = keep
+        except TimeoutError as error:
+            if first_error is not None and first_error is not error:  # the deadline passed during the rollback
+                raise first_error from first_error.__cause__
+            raise
         finally:
             if not is_kept:
                 await self.release(connection)
@@ -169,6 +173,9 @@ class Runner:
         original = connection.explain(error)
         if connection.is_interrupted and isinstance(error, (TimeoutError, *connection.errors)):
             return Cause.DEADLINE, None
+        if connection.is_running_hooks:
+            call.is_in_doubt = False
+            return Cause.OTHER, None
         if isinstance(original, Cause):
             return original, None
         failure = describe(connection, original, call.phase)

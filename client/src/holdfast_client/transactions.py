@@ -21,7 +21,7 @@ from holdfast_client.encoding import encode_result, hash_call
 from holdfast_client.errors import ClientError, InvalidKey, KeyReused, UsageError
 from holdfast_client.leases import Lease
 from holdfast_client.rules import Cause, Phase
-from holdfast_client.runner import CLEANUP_TIMEOUT_S, Call, Runner, describe
+from holdfast_client.runner import DEFAULT_DEADLINE_S, Call, Runner, describe
 
 PURGE_PROBABILITY: Final = 1 / 64
 """With `queries.PURGE_ROWS`, expired keys are deleted up to four times as fast as keys are added."""
@@ -54,7 +54,7 @@ def resolve_scope(scope: Scope) -> str:
 async def fetch_position(runner: Runner) -> str:
     """Return a position that covers all earlier commits, or `rules.PRIMARY` if the primary does not answer."""
     with suppress(ClientError, *runner.connect().errors):
-        return str((await runner.run_statement(queries.POSITION, None, CLEANUP_TIMEOUT_S))[0])
+        return str((await runner.run_statement(queries.POSITION, None, DEFAULT_DEADLINE_S))[0])
     return rules.PRIMARY
 
 
@@ -129,7 +129,7 @@ class _Attempt:
         except connection.errors as error:
             original = connection.explain(error)
             failure = describe(connection, original, Phase.COMMIT) if isinstance(original, psycopg.Error) else None
-            if failure is None or rules.classify(failure) is not Cause.COMMITTED:
+            if connection.is_running_hooks or failure is None or rules.classify(failure) is not Cause.COMMITTED:
                 raise
         if connection.is_interrupted:  # PostgreSQL reports success if the wait for standbys is canceled
             raise TimeoutError
