@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 TRIALS = {"on-1": (True, 1), "on-10": (True, 10), "off-1": (False, 1), "off-10": (False, 10)}
 """The state of the protection and the factor of the request rate, by the name of the trial."""
@@ -131,9 +131,12 @@ class DrillResult:
     def tabulate(self) -> list[Row]:
         """Return a row for each measurement. A criterion that differs between trials is shown with each value."""
         by_name: dict[str, dict[str, Measurement]] = {}
-        for trial in self.trials:
-            for measurement in trial.measurements:
-                by_name.setdefault(measurement.name, {})[trial.name] = measurement
+        has_orders = any(trial.acknowledged or trial.missed("invariant") for trial in self.trials)
+        for kind in get_args(Kind):
+            for trial in self.trials:
+                for measurement in trial.measurements:
+                    if measurement.kind == kind and (has_orders or kind != "invariant"):
+                        by_name.setdefault(measurement.name, {})[trial.name] = measurement
         rows = []
         for name, values in by_name.items():
             criteria = {m.criterion for m in values.values()}
