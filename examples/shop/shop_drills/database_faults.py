@@ -1,0 +1,48 @@
+"""Faults and auxiliary servers that the drills of commits and leases share."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import signal
+from collections.abc import AsyncIterator, Iterable
+
+from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.probes import expect_stopped, probe_connection
+from holdfast.sandbox.layout import LOOPBACK
+from holdfast.sandbox.ports import iter_free_ports
+from holdfast.sandbox.processes import ProcessHandle
+from shop_drills.deployment import Deployment, wait_for
+
+
+async def start_server(shop: Deployment, name: str, module: str) -> None:
+    """Start a module that serves HTTP on the port in its first argument, as the component ``name``."""
+    if name not in shop.ports:
+        taken = [*shop.ports.values(), *(port for _, port in shop.cluster.file.ports.iter_labelled())]
+        shop.ports[name] = next(iter_free_ports(secrets.randbits(32), taken))
+    await shop.start(name, command=["-m", module, str(shop.ports[name])])
+
+    async def is_settled() -> bool:
+        return not shop.is_running(name) or await probe_connection(LOOPBACK, shop.ports[name]) == "connected"
+
+    await wait_for(is_settled, f"{name} to start")
+    if not shop.is_running(name):
+        raise FaultInjectionError(f"{name} exited during startup:\n{shop.log_file(name).read_text()[-2000:]}")
+
+
+@contextlib.asynccontextmanager
+async def suspended(pids: Iterable[int]) -> AsyncIterator[None]:
+    """Stop processes with SIGSTOP for the duration of the block."""
+    processes = tuple(filter(None, map(ProcessHandle.from_pid, pids)))
+    try:
+        for process in processes:
+            process.send_signal(signal.SIGSTOP)
+        await expect_stopped(processes)
+        yield
+    finally:
+        for process in processes:
+            process.send_signal(signal.SIGCONT)
+
+
+async def list_walsenders(shop: Deployment, primary: str) -> list[int]:
+    return [pid for (pid,) in await shop.query("SELECT pid FROM pg_stat_replication", node=primary)]
