@@ -81,6 +81,7 @@ nav:
   - Failure modes:
       - client/failure-modes/index.md
       - client/failure-modes/jobs.md
+      - client/failure-modes/database.md
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md

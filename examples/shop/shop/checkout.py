@@ -17,6 +17,7 @@ from shop.catalogue import MAX_ID
 from shop.context import browsing_db, checkout_db
 from shop.models import Order, OrderItem, Product
 from shop.recommendations import related_products
+from shop.settings import enabled
 
 DEADLINE_S = 20
 """Longer than a failover, so that the customer sees a slow response instead of an error."""
@@ -35,7 +36,7 @@ class Cart(BaseModel):
     items: list[Item] = Field(min_length=1, max_length=100)
 
 
-@checkout_db.transaction(deadline=DEADLINE_S)
+@checkout_db.transaction(deadline=DEADLINE_S, idempotent=not enabled("idempotency_keys"))
 async def place_order(session: AsyncSession, customer: str, key: str, items: list[tuple[int, int]]) -> dict[str, Any]:
     """Place an order for pairs of product id and quantity, or raise HTTP 409 if a product is not in stock."""
     order = Order(id=uuid.uuid4(), customer=customer, request_key=key, total_cents=0)
@@ -73,10 +74,13 @@ async def check_out(request: Request) -> Response:
     quantities: Counter[int] = Counter()
     for item in cart.items:
         quantities[item.product_id] += item.quantity
-    items = sorted(quantities.items())  # Transactions that lock products in one order cannot deadlock.
+    # Transactions that lock products in one order cannot deadlock.
+    items = sorted(quantities.items()) if enabled("ordered_locks") else list(quantities.items())
 
     async with related_products(items[0][0]) as related:
-        done = await place_order.run(customer, key, items, key=key, scope=customer)
+        done = await place_order.run(
+            customer, key, items, key=key if enabled("idempotency_keys") else None, scope=customer
+        )
     # Recommendations go in a header, because a repeated request must get the same body.
     links = ", ".join(f"</products/{product_id}>; rel=related" for product_id in related)
     return JSONResponse(done.value, 202, {"Link": links} if links else None)

@@ -16,6 +16,9 @@ MODULES = (
     "catalogue",
     "checkout",
     # Transactions
+    "inventory",
+    "history",
+    "settlement",
     #
     # Caches
     #

@@ -11,6 +11,11 @@ SWITCHES = {
     "load_shedding": "nginx rejects excess requests, and the proxy gives priority to checkouts.",
     "retry_budget": "Retries follow the proxy's hint and share a budget.",
     # Transactions
+    "idempotency_keys": "A checkout commits at most once per Idempotency-Key.",
+    "ordered_locks": "Transactions lock products in the order of their ids.",
+    "version_check": "A stock correction is rejected if the product has changed since it was read.",
+    "read_your_writes": "The order history waits for the position in the customer's cookie.",
+    "fencing": "The database and the storage reject writes of a former holder of a lease.",
     #
     # Caches
     #

@@ -38,7 +38,7 @@ class Settlement(Base):
 
 
 def lease_day(day: date) -> AbstractAsyncContextManager[Lease]:
-    return background_db.lease(f"settlement/{day}", ttl=LEASE_TTL_S)
+    return background_db.lease(f"settlement/{day}", ttl=LEASE_TTL_S, wait=0)
 
 
 @background_db.query()

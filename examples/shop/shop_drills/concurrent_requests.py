@@ -170,7 +170,7 @@ DRILLS = (
         title="Checkouts, deliveries and stock corrections compete for the same rows",
         fault="2,000 checkouts and deliveries list the same products in opposite order, while the stock is corrected",
         proves="No request fails, and no update is lost.",
-        switches=("ordered_locks", "version_check", "connection_recovery"),
+        switches=("ordered_locks", "version_check", "retries"),
         components=APPS,
         run=_lock_in_opposite_order,
     ),

@@ -150,7 +150,9 @@ async def _run(trial: Trial) -> None:
     await shop.query(_SCHEMA)
     await _start_writer(trial)
     orders: list[_Order] = []
-    async with await psycopg.AsyncConnection.connect(await shop.cluster.direct_dsn(primary), autocommit=True) as session:
+    async with await psycopg.AsyncConnection.connect(
+        await shop.cluster.direct_dsn(primary), autocommit=True
+    ) as session:
         for fault in _FAULTS:
             orders += await _Interruption(trial, primary, session).run(fault)
     rows: dict[str, dict[int, datetime]] = collections.defaultdict(dict)

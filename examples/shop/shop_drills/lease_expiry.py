@@ -78,7 +78,9 @@ async def _count_stale_writes(trial: Trial, days: list[date]) -> int:
     for day in days:
         reply = await trial.request("POST", f"/write/{day}", via=_HOLDER)
         trial.confirm(reply.ok, "the holder attempted its writes")
-    writers = [name for (name,) in await trial.shop.query("SELECT settled_by FROM settlements WHERE day = ANY(%s)", [days])]
+    writers = [
+        name for (name,) in await trial.shop.query("SELECT settled_by FROM settlements WHERE day = ANY(%s)", [days])
+    ]
     with contextlib.closing(sqlite3.connect(trial.shop.directory / FILE_NAME)) as storage:
         reports = dict(storage.execute("SELECT name, content FROM reports"))
     writers += [json.loads(reports[str(day)])["settled_by"] for day in days]
