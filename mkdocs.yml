@@ -80,8 +80,8 @@ nav:
       - client/library.md
   - Failure modes:
       - client/failure-modes/index.md
-      - client/failure-modes/jobs.md
       - client/failure-modes/database.md
+      - client/failure-modes/jobs.md
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md

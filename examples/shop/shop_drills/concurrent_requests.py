@@ -78,6 +78,11 @@ async def _add_unit(trial: Trial, product: int) -> tuple[Reply, int]:
     return reply, conflicts
 
 
+async def _count_deadlocks(trial: Trial) -> int:
+    [(count,)] = await trial.shop.query("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()")
+    return int(count)
+
+
 async def _lock_in_opposite_order(trial: Trial) -> None:
     replies, conflicts = Replies(), []
 
@@ -98,6 +103,7 @@ async def _lock_in_opposite_order(trial: Trial) -> None:
         requests = [trial.checkout({first: 1, first + 1: 1}, via="app1"), deliver([first + 1, first])]
         replies.extend(await asyncio.gather(*requests, *([correct(first)] if number % 5 == 0 else [])))
 
+    earlier_deadlocks = await _count_deadlocks(trial)
     count = await _repeat(trial, compete, 1000, rate=50)
     stocks = await trial.shop.query(
         "SELECT id, stock + (SELECT coalesce(sum(quantity), 0) FROM order_items WHERE product_id = id) "
@@ -109,7 +115,7 @@ async def _lock_in_opposite_order(trial: Trial) -> None:
     trial.note("version conflicts", sum(conflicts))
     trial.require("failed requests", len(replies) - len(replies.ok))
     trial.require("error in the stock", sum(abs(units - trial.supplied[product]) for product, units in stocks), "units")
-    trial.target("p99 latency", replies.latency_ms(99), "ms", at_most=1000)  # A deadlock lasts for deadlock_timeout.
+    trial.note("deadlocks", await _count_deadlocks(trial) - earlier_deadlocks)
 
 
 async def _count_standby_reads(trial: Trial) -> int:

@@ -62,12 +62,18 @@ async def _lose_acquisitions(trial: Trial, days: list[date]) -> tuple[Tokens, To
     async def is_asynchronous() -> bool:
         return await shop.query("SHOW synchronous_standby_names") == [("",)]
 
+    async def has_failed_over() -> bool:
+        return await shop.cluster.find_serving_primary() not in (None, primary)
+
     await wait_for(is_asynchronous, "asynchronous replication")
     async with suspended(await list_walsenders(shop, primary)):
         await shop.query("UPDATE products SET description = 'lost' WHERE id = 1")
         stale = await _acquire(trial, days)
-        await shop.cluster.kill_postgres(primary)
-    await shop.primary(other_than=primary)
+        # A running agent would offer its WAL in the election, and nothing would be lost.
+        agent = shop.cluster.read_supervisor_state().processes[primary].process
+        async with suspended([agent.pid] if agent else []):
+            await shop.cluster.kill_postgres(primary)
+            await wait_for(has_failed_over, "a standby to be promoted", 30)
     survived = await shop.query("SELECT FROM products WHERE description = 'lost'")
     trial.confirm(not survived, "the failover lost the holder's commits")
     return stale, await _take_over(trial, days)
