@@ -76,6 +76,8 @@ nav:
       - client/outcomes.md
       - client/replay.md
       - client/read-routing.md
+      - client/middleware.md
+      - client/retry-rules.md
       - client/compatibility.md
       - client/library.md
   - Failure modes:

@@ -86,6 +86,10 @@ class _Backend(Redis):
         client: Any = self._client
         return bool(await client.eval(_PUBLISH, 2, lock, name, token, entry.encode(), math.ceil(ttl * 1000)))
 
+    async def close(self) -> None:
+        if self.is_init:  # cashews calls a deprecated method of the client
+            await self._client.aclose()
+
 
 class _SharedCache:
     """The server, behind a timeout and a circuit breaker that admits one probe at a time."""

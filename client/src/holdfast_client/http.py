@@ -35,15 +35,11 @@ class Problem:
     code: str
     detail: str
     extra_headers: tuple[tuple[str, str], ...] = ()
-    idempotency_key: str | None = None
 
     @property
     def body(self) -> bytes:
         title = HTTPStatus(self.status).phrase
-        fields = {"title": title, "status": self.status, "code": self.code, "detail": self.detail}
-        if self.idempotency_key is not None:
-            fields["idempotency_key"] = self.idempotency_key
-        return json.dumps(fields).encode()
+        return json.dumps({"title": title, "status": self.status, "code": self.code, "detail": self.detail}).encode()
 
     @property
     def headers(self) -> Headers:
@@ -65,8 +61,8 @@ def problem_for(error: BaseException | None) -> Problem | None:
         case KeyReused():
             return Problem(422, "idempotency_key_reused", "The key was used for a different request. Use a new key.")
         case OutcomeUnknown():
-            detail = "The request may have taken effect. Repeat it with the same Idempotency-Key."
-            return Problem(503, "outcome_unknown", detail, _retry_after(error.retry_after), error.key)
+            detail = "The request may have taken effect. Repeat it only with the same Idempotency-Key."
+            return Problem(503, "outcome_unknown", detail, _retry_after(error.retry_after))
         case Unavailable():
             code = "overloaded" if isinstance(error, Overloaded) else "unavailable"
             detail = "The service cannot answer now. Repeat the request after the delay in Retry-After."
@@ -84,8 +80,8 @@ def problem_for(error: BaseException | None) -> Problem | None:
     return None
 
 
-def _retry_after(delay_s: float | None) -> tuple[tuple[str, str]]:
-    return (("retry-after", str(max(1, math.ceil(delay_s or 0)))),)
+def _retry_after(delay_s: float) -> tuple[tuple[str, str]]:
+    return (("retry-after", str(max(1, math.ceil(delay_s)))),)
 
 
 class RequestRules:
