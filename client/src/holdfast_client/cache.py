@@ -24,6 +24,7 @@ from cashews.exceptions import CacheBackendInteractionError
 
 from holdfast_client.context import RequestContext, current_request
 from holdfast_client.errors import Overloaded
+from holdfast_client.rules import PRIMARY
 
 T = TypeVar("T")
 Loader = Callable[[], Awaitable[Any]]
@@ -61,24 +62,26 @@ class CacheStats:
 
 
 class _Entry(NamedTuple):
-    """A value as JSON text, with Unix times. An invalidation marker has no text, and the position of the change."""
+    """A value as JSON text, with Unix times."""
 
     text: str = ""
     refresh_at: float = 0.0
     expires_at: float = 0.0
-    position: str = ""
 
     def encode(self) -> bytes:
-        return f"{self.refresh_at} {self.expires_at} {self.position} {self.text}".encode()
+        return f"{self.refresh_at} {self.expires_at} {self.text}".encode()
 
     @staticmethod
     def decode(raw: bytes | None) -> _Entry | None:
         try:
-            refresh_at, expires_at, position, text = (raw or b"").decode().split(" ", 3)
-            json.loads(text or "0")
-            return _Entry(text, float(refresh_at), float(expires_at), position)
+            refresh_at, expires_at, text = (raw or b"").decode().split(" ", 2)
+            json.loads(text)
+            return _Entry(text, float(refresh_at), float(expires_at))
         except ValueError:
             return None
+
+
+_INVALIDATED = _Entry("null", -1.0, -1.0)
 
 
 class _Backend(Redis):
@@ -165,7 +168,8 @@ class Cache:
         self._loads = asyncio.Semaphore(max_loads)
         self._local: OrderedDict[str, tuple[_Entry, float]] = OrderedDict()
         self._pending: dict[str, asyncio.Future[_Entry]] = {}
-        self._unsent: dict[str, _Entry] = {}
+        self._refreshing: dict[str, asyncio.Future[_Entry]] = {}
+        self._unsent: dict[str, object] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def get(self, key: str, loader: Callable[[], Awaitable[T]]) -> T:
@@ -192,21 +196,20 @@ class Cache:
         self.stats.stale += time.time() >= entry.refresh_at
         return cast(T, json.loads(entry.text))
 
-    async def invalidate(self, key: str, *, after: str | None = None) -> bool:
+    async def invalidate(self, key: str) -> bool:
         """Discard a key in all processes within `local_ttl`. Call this after the change has been committed.
 
-        The next loader reads at position `after`, by default that of the current request. Return False if the shared
-        cache is unavailable; the invalidation is then repeated in the background, for at most `max_pending` keys.
+        The next loader reads from the primary. Return False if the shared cache is unavailable; the invalidation is
+        then repeated in the background, for at most `max_pending` keys.
         """
-        request = current_request.get()
-        marker = _Entry(position=after or (request and request.position) or "")
-        sent = bool(await self._publish(key, marker, self._retention))
+        sent = bool(await self._publish(key, _INVALIDATED, self._retention))
         self._pending.pop(key, None)
-        self._remember(key, marker)
+        self._refreshing.pop(key, None)
+        self._remember(key, _INVALIDATED)
         if not sent and (key in self._unsent or len(self._unsent) < self._max_pending):
             if not self._unsent:
-                self._start(self._resend_markers())
-            self._unsent[key] = marker
+                self._start(self._resend_invalidations())
+            self._unsent[key] = object()
         return sent
 
     async def close(self) -> None:
@@ -224,7 +227,7 @@ class Cache:
 
     async def _fetch(self, key: str, loader: Loader, entry: _Entry, result: asyncio.Future[_Entry]) -> None:
         def deliver(entry: _Entry) -> None:
-            if self._pending.get(key) is result:  # otherwise the key has been invalidated meanwhile
+            if result in (self._pending.get(key), self._refreshing.get(key)):  # otherwise it has been invalidated
                 self._remember(key, entry)
             if not result.done():
                 result.set_result(entry)
@@ -234,7 +237,13 @@ class Cache:
             entry = await self._read(key) or entry
             if time.time() < entry.expires_at:
                 deliver(entry)
-            if time.time() >= entry.refresh_at:
+                if self._pending.get(key) is not result or key in self._refreshing:
+                    return
+                if len(self._refreshing) >= self._max_pending:
+                    return
+                # Later callers do not join the refresh, because they must notice an invalidation.
+                self._refreshing[key] = self._pending.pop(key)
+            if not result.done() or time.time() >= entry.refresh_at:
                 deliver(await self._refresh(key, loader, entry))
         except Exception as error:  # noqa: BLE001 - passed to the callers
             self.stats.load_errors += 1
@@ -245,8 +254,9 @@ class Cache:
                 result.exception()  # all callers may have left
         finally:
             result.cancel()
-            if self._pending.get(key) is result:
-                del self._pending[key]
+            for owners in (self._pending, self._refreshing):
+                if owners.get(key) is result:
+                    del owners[key]
 
     async def _refresh(self, key: str, loader: Loader, entry: _Entry) -> _Entry:
         """Load a key under its lock, or wait for the process that holds the lock."""
@@ -260,13 +270,13 @@ class Cache:
             if time.monotonic() > deadline:
                 raise Overloaded("other processes did not load a cached value in time")
         if not locked:
-            return await self._load(loader, entry.position)
+            return await self._load(loader, entry)
         published = None
         try:
             shared = await self._read(key)  # the previous holder may have just finished
             if shared and time.time() < shared.refresh_at:
                 return shared
-            loaded = await self._load(loader, (shared or entry).position)
+            loaded = await self._load(loader, shared or entry)
             # An entry must outlast the older copies that it replaces. Keys that never existed need not stay.
             unknown = loaded.text == "null" and not shared
             published = await self._publish(key, loaded, self._negative_ttl if unknown else self._retention, token)
@@ -276,8 +286,9 @@ class Cache:
         # If the lock was revoked, the value may precede the change. Only the waiting callers receive it.
         return loaded._replace(refresh_at=0.0, expires_at=0.0) if published is False else loaded
 
-    async def _load(self, loader: Loader, position: str) -> _Entry:
-        current_request.set(RequestContext(key=None, position=position or None))
+    async def _load(self, loader: Loader, previous: _Entry) -> _Entry:
+        # A lagging standby could return the value that was just invalidated.
+        current_request.set(RequestContext(position=PRIMARY if previous == _INVALIDATED else None))
         try:
             async with asyncio.timeout(self._load_timeout) as timeout, self._loads:
                 self.stats.loads += 1
@@ -288,9 +299,9 @@ class Cache:
             raise
         text, now = json.dumps(value, separators=(",", ":")), time.time()
         if value is None:
-            return _Entry(text, now + self._negative_ttl, now + self._negative_ttl, position)
+            return _Entry(text, now + self._negative_ttl, now + self._negative_ttl)
         # Keys that were loaded together must not be refreshed together.
-        return _Entry(text, now + self._ttl * random.uniform(0.6, 0.95), now + self._ttl + self._stale_ttl, position)
+        return _Entry(text, now + self._ttl * random.uniform(0.5, 1.0), now + self._ttl + self._stale_ttl)
 
     async def _read(self, key: str) -> _Entry | None:
         if key in self._unsent:  # the shared value is obsolete
@@ -306,12 +317,12 @@ class Cache:
         lock, name = f"{self._namespace}:lock:{key}", f"{self._namespace}:value:{key}"
         return await self._shared.call(lambda server: server.publish(lock, token, name, entry, ttl))
 
-    async def _resend_markers(self) -> None:
+    async def _resend_invalidations(self) -> None:
         while self._unsent:
-            key, marker = next(iter(self._unsent.items()))
-            if not await self._publish(key, marker, self._retention):
+            key, call = next(iter(self._unsent.items()))
+            if not await self._publish(key, _INVALIDATED, self._retention):
                 await asyncio.sleep(BREAKER_OPEN_S)
-            elif self._unsent.get(key) is marker:
+            elif self._unsent.get(key) is call:
                 del self._unsent[key]
 
     def _remember(self, key: str, entry: _Entry) -> None:

@@ -12,8 +12,9 @@ import datetime
 import logging
 import math
 import random
+import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, LiteralString
 
 import psycopg
@@ -47,8 +48,10 @@ _HEARTBEAT = """
 _UNFINISHED = """
     SELECT job.* FROM procrastinate_jobs AS job LEFT JOIN procrastinate_workers AS worker ON worker.id = job.worker_id
     WHERE job.status = 'doing' AND (%(queues)s::varchar[] IS NULL OR job.queue_name = ANY (%(queues)s))
-      AND (worker.id IS NULL OR worker.id = %(worker)s
-           OR worker.last_heartbeat < now() - make_interval(secs => %(timeout)s))"""
+      AND job.id <> ALL (%(running)s::bigint[])
+      AND (worker.id = %(worker)s
+           OR %(others)s AND (worker.id IS NULL OR worker.last_heartbeat < now() - make_interval(secs => %(timeout)s)))
+    FOR UPDATE OF job SKIP LOCKED"""
 
 
 async def enqueue(tx: Any, task: Task[Any, Any, Any] | JobDeferrer, /, **arguments: Any) -> int:
@@ -106,7 +109,7 @@ async def run_worker(
             try:
                 if not await app.check_connection_async():
                     raise RuntimeError("the job tables do not exist; create them with `procrastinate schema --apply`")
-                await _SupervisedWorker(app, options).run_until(stopping, stalled_after)
+                await _SupervisedWorker(app, stalled_after, options).run_until(stopping)
                 if not options.get("wait", True):
                     return
             except ConnectorException as error:
@@ -117,6 +120,15 @@ async def run_worker(
 
 async def _pause() -> None:
     await asyncio.sleep(RETRY_DELAY_S * random.uniform(0.5, 1.5))
+
+
+async def _repeat(work: Callable[[], Awaitable[object]], interval: float) -> None:
+    while True:
+        try:
+            await work()
+        except ConnectorException as error:
+            log.warning("a background task of the worker failed and will be repeated: %r", error.__cause__)
+        await asyncio.sleep(interval)
 
 
 class _JobManager(JobManager):
@@ -178,13 +190,16 @@ class _JobManager(JobManager):
     async def listen_for_jobs(
         self, *, on_notification: NotificationCallback, queues: Iterable[str] | None = None
     ) -> None:
-        while True:
-            with contextlib.suppress(ConnectorException):  # polling continues meanwhile
-                await super().listen_for_jobs(on_notification=on_notification, queues=queues)
-            await _pause()
+        listen = super().listen_for_jobs
+        await _repeat(lambda: listen(on_notification=on_notification, queues=queues), RETRY_DELAY_S)
+
+    async def register_worker(self) -> int:
+        worker_id = secrets.randbits(63)  # a sequence can repeat its values after a failover that loses commits
+        await self.connector.execute_query_async(_HEARTBEAT, worker=worker_id)
+        return worker_id
 
     async def update_heartbeat(self, worker_id: int) -> None:
-        """Do nothing: procrastinate's heartbeats end before its jobs do, so the sweep sends them instead."""
+        """Do nothing: procrastinate's heartbeats end before its jobs do, so `run_until` sends them instead."""
 
     async def unregister_worker(self, worker_id: int) -> None:
         with contextlib.suppress(ConnectorException):
@@ -192,53 +207,62 @@ class _JobManager(JobManager):
 
 
 class _SupervisedWorker(Worker):
-    def __init__(self, app: App, options: dict[str, Any]) -> None:
+    def __init__(self, app: App, stalled_after: float, options: dict[str, Any]) -> None:
         super().__init__(copy.copy(app), **options)
         self.app.job_manager = self._jobs = _JobManager(app)
+        self._stalled_after = stalled_after
+        self._connected_since = self._last_heartbeat = time.monotonic()
 
     def stop(self) -> None:
         deadline = time.monotonic() + (self.shutdown_graceful_timeout or 0)
         self._jobs.stop_deadline = min(self._jobs.stop_deadline, deadline)
         super().stop()  # type: ignore[no-untyped-call]
 
-    async def run_until(self, stop: asyncio.Event, stalled_after: float) -> None:
-        work = asyncio.create_task(self.run())  # type: ignore[no-untyped-call]
-        tasks = [work, asyncio.create_task(self._maintain(stalled_after)), asyncio.create_task(stop.wait())]
+    async def run_until(self, stop: asyncio.Event) -> None:
+        interval = self._stalled_after / HEARTBEATS_PER_TIMEOUT
+        work = self.run()  # type: ignore[no-untyped-call]
+        parts = (work, _repeat(self._send_heartbeat, interval), _repeat(self._sweep, interval), stop.wait())
+        tasks = [asyncio.create_task(part) for part in parts]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:  # in this order, so that heartbeats continue until the last job has ended
-                task.cancel()
-                await asyncio.wait([task])
+                while not task.done():  # a database error can take the place of the cancellation
+                    task.cancel()
+                    await asyncio.wait([task], timeout=None if task is tasks[0] else RETRY_DELAY_S)
         for task in done:
             task.result()
 
-    async def _maintain(self, stalled_after: float) -> None:
-        """Send heartbeats, and queue the jobs again that no worker is running."""
-        connected_since = last_heartbeat = time.monotonic()
-        while True:
-            await asyncio.sleep(stalled_after / HEARTBEATS_PER_TIMEOUT)
-            if self.worker_id is None:
-                continue
-            try:
-                await self.app.connector.execute_query_async(_HEARTBEAT, worker=self.worker_id)
-                now = time.monotonic()
-                if now - last_heartbeat > stalled_after / 2:  # other workers probably could not send theirs either
-                    connected_since = now
-                last_heartbeat = now
-                await self._sweep(stalled_after, others=now - connected_since >= stalled_after)
-            except ConnectorException as error:
-                log.warning("could not send a heartbeat or look for stalled jobs: %r", error.__cause__)
+    async def _periodic_deferrer(self) -> None:
+        if self.app.periodic_registry.periodic_tasks:
+            await _repeat(super()._periodic_deferrer, RETRY_DELAY_S)
 
-    async def _sweep(self, stalled_after: float, others: bool) -> None:
+    async def _send_heartbeat(self) -> None:
+        if self.worker_id is not None:
+            await self.app.connector.execute_query_async(_HEARTBEAT, worker=self.worker_id)
+            if not self._is_connected():
+                self._connected_since = time.monotonic()
+            self._last_heartbeat = time.monotonic()
+
+    def _is_connected(self) -> bool:
+        return time.monotonic() - self._last_heartbeat < self._stalled_after / 2
+
+    async def _sweep(self) -> None:
+        """Queue the jobs again that no worker is running."""
         async with self._jobs.fetching:
-            running = set(self._jobs.running)
+            # While this worker could not send heartbeats, the others probably could not either.
+            others = self._is_connected() and self._last_heartbeat - self._connected_since >= self._stalled_after
             rows = await self.app.connector.execute_query_all_async(
-                _UNFINISHED, queues=self.queues and list(self.queues), worker=self.worker_id, timeout=stalled_after
+                _UNFINISHED,
+                queues=list(self.queues) if self.queues else None,
+                running=[job_id for job_id, _ in self._jobs.running],
+                worker=self.worker_id,
+                others=others,
+                timeout=self._stalled_after,
             )
+        if not self._is_connected():  # the proxy may have held the query during a failover
+            return
         for job in map(Job.from_row, rows):
-            if (job.id, job.attempts) in running or not (others or job.worker_id == self.worker_id):
-                continue
             strategy = getattr(self.app.tasks.get(job.task_name), "retry_strategy", None)
             limit = (getattr(strategy, "max_attempts", None) or math.inf) if strategy else 0
             if job.attempts >= limit + EXTRA_ATTEMPTS:

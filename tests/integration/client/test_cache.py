@@ -126,13 +126,13 @@ async def test_hot_key_stays_in_memory_and_callers_get_their_own_copy(valkey: Va
     assert (cache.stats.shared_reads, cache.stats.local_hits) == (reads, 10)
 
 
-async def test_old_value_is_served_during_early_refresh(valkey: Valkey, advance: Callable[[float], None]) -> None:
+async def test_old_value_is_served_during_refresh(valkey: Valkey, advance: Callable[[float], None]) -> None:
     caches, source = [valkey.cache(), valkey.cache()], Source("new", blocked=True)
     await caches[0].get("k", Source())
-    advance(575)
+    advance(600)
     assert [await cache.get("k", source) for cache in caches] == ["old", "old"]
     source.released.set()
-    await until(lambda: not any(cache._pending for cache in caches))
+    await until(lambda: not any(cache._refreshing for cache in caches))
     assert [await cache.get("k", source) for cache in caches] == ["new", "new"]
     assert source.calls == 1
 
@@ -142,6 +142,20 @@ async def test_keys_loaded_together_are_refreshed_at_different_times(valkey: Val
     await asyncio.gather(*(cache.get(str(key), Source()) for key in range(50)))
     times = [entry.refresh_at for entry, _ in cache._local.values()]
     assert max(times) - min(times) > 100
+    assert min(times) < time.time() + 550  # before the TTL
+
+
+async def test_invalidation_is_noticed_during_slow_refresh(valkey: Valkey, advance: Callable[[float], None]) -> None:
+    reader, slow = valkey.cache(), Source(blocked=True)
+    await reader.get("k", Source())
+    advance(600)
+    assert await reader.get("k", slow) == "old"
+    await until(lambda: slow.calls)
+    await valkey.cache().invalidate("k")
+    assert await reader.get("k", Source("new")) == "new"
+    slow.released.set()
+    await until(lambda: not reader._refreshing)
+    assert await reader.get("k", slow) == "new"
 
 
 async def test_failing_loader_is_hidden_until_stale_ttl(valkey: Valkey, advance: Callable[[float], None]) -> None:
@@ -169,11 +183,11 @@ async def test_running_load_does_not_undo_invalidation(valkey: Valkey, same_proc
     reader, slow, fresh = valkey.cache(local_ttl=600), Source(blocked=True), Source("new")
     running = asyncio.create_task(reader.get("k", slow))
     await until(lambda: slow.calls)
-    assert await (reader if same_process else valkey.cache()).invalidate("k", after="2:0/10")
+    assert await (reader if same_process else valkey.cache()).invalidate("k")
     slow.released.set()
     await running
     assert await reader.get("k", fresh) == "new"
-    assert fresh.positions == ["2:0/10"]
+    assert fresh.positions == ["primary"]
 
 
 async def test_invalidation_reaches_memory_of_other_process(valkey: Valkey) -> None:
@@ -240,7 +254,7 @@ class Exploit:
         return pytest.fail, ("unpickled",)
 
 
-@pytest.mark.parametrize("raw", [pickle.dumps(Exploit()), b"1e99 1e99  {", b""], ids=["pickle", "json", "empty"])
+@pytest.mark.parametrize("raw", [pickle.dumps(Exploit()), b"1e99 1e99 {", b""], ids=["pickle", "json", "empty"])
 async def test_foreign_data_on_server_is_a_miss(valkey: Valkey, raw: bytes) -> None:
     await valkey.client.set("t:value:k", raw)
     assert await valkey.cache().get("k", Source()) == "old"

@@ -151,6 +151,18 @@ async def test_stalled_jobs_are_retried_superseded_or_failed(queue: Queue) -> No
         await queue.until_states("succeeded", "succeeded", "doing", "failed", "succeeded", "aborted", "todo")
 
 
+@pytest.mark.extended
+async def test_job_locked_by_frozen_worker_does_not_block_sweep(queue: Queue) -> None:
+    queue.released.set()
+    for number in range(2):
+        await queue.task.defer_async(number=number)
+    queue.sql("update procrastinate_jobs set status = 'doing'")
+    with queue.server.session("jobs") as frozen, frozen.transaction():
+        frozen.execute("select from procrastinate_jobs order by id limit 1 for update")
+        async with queue.working(stalled_after=0.5):
+            await queue.until_states("doing", "succeeded")
+
+
 async def test_job_whose_fetch_was_not_answered_is_retried_but_running_job_is_not(queue: Queue) -> None:
     await queue.task.defer_async(number=1)
     async with queue.working(stalled_after=0.2, concurrency=2):
@@ -186,6 +198,22 @@ async def test_shutdown_waits_for_job_with_heartbeats_or_queues_it_again(queue: 
                 await asyncio.sleep(0.01)
         queue.released.set()
     assert queue.sql("select status from procrastinate_jobs") == [("succeeded",)]
+
+
+@pytest.mark.extended
+async def test_error_of_periodic_task_does_not_stop_worker(queue: Queue, caplog: pytest.LogCaptureFixture) -> None:
+    async def tick(timestamp: int) -> None:
+        queue.started.put_nowait(timestamp)
+
+    queue.app.periodic(cron="* * * * * *")(queue.app.task(name="tick")(tick))
+    queue.sql("alter table procrastinate_periodic_defers rename to hidden")
+    async with queue.working():
+        while "will be repeated" not in caplog.text:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        workers = queue.sql("select id from procrastinate_workers")
+        queue.sql("alter table hidden rename to procrastinate_periodic_defers")
+        await queue.started.get()
+        assert queue.sql("select id from procrastinate_workers") == workers
 
 
 async def test_missing_schema_is_an_error(queue: Queue) -> None:
