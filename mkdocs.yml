@@ -76,10 +76,10 @@ nav:
       - client/outcomes.md
       - client/replay.md
       - client/read-routing.md
-      - client/middleware.md
-      - client/retry-rules.md
       - client/compatibility.md
       - client/library.md
+      - client/middleware.md
+      - client/retry-rules.md
   - Failure modes:
       - client/failure-modes/index.md
       - client/failure-modes/database.md

@@ -18,10 +18,8 @@ import pytest
 
 from holdfast_client.wsgi import WSGIMiddleware
 from tests.support.project_files import ROOT
-from tests.support.proxy.fixtures import bin_dir, shared_primary, template
 from tests.support.proxy.servers import Server
 
-__all__ = ["bin_dir", "shared_primary", "template"]
 pytestmark = pytest.mark.live
 
 
@@ -55,7 +53,7 @@ def ports(shared_primary: Server) -> Iterator[dict[str, int]]:
     shared_primary.query("create database web")
     shared_primary.query("create table notes (id serial, text text)", "web")
     url = f"postgresql://trusted@127.0.0.1:{shared_primary.port}/web"
-    command = [sys.executable, "-m", "tests.support.client_http_servers", url]
+    command = [sys.executable, "-m", "tests.support.client.http_servers", url]
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "client" / "src")}
     with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE) as process:
         try:

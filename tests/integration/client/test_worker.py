@@ -16,10 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from holdfast_client import worker
 from holdfast_client.worker import enqueue, run_worker
-from tests.support.proxy.fixtures import bin_dir, shared_primary, template
 from tests.support.proxy.servers import Server
 
-__all__ = ["bin_dir", "shared_primary", "template"]
 pytestmark = pytest.mark.live
 
 
