@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-import shutil
 import subprocess
 import time
 from collections.abc import AsyncIterator, Callable
@@ -16,6 +15,7 @@ import pytest
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
+from holdfast.sandbox.inventory import find_application_server
 from holdfast_client import cache as module
 from holdfast_client.cache import Cache
 from holdfast_client.context import current_request
@@ -23,7 +23,7 @@ from holdfast_client.errors import Overloaded
 from tests.support.ports import free_port
 from tests.support.proxy.servers import frozen
 
-PROGRAM = shutil.which("valkey-server") or shutil.which("redis-server")
+PROGRAM = find_application_server("valkey")
 pytestmark = [pytest.mark.live, pytest.mark.skipif(not PROGRAM, reason="install valkey-server or redis-server")]
 
 
