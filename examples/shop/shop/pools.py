@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 
 from shop.settings import enabled, settings
 
-POOL_TIMEOUT_S = 2
+POOL_TIMEOUT_S = 2.5
 ALERT_FRACTION = 0.7
 ALERT_INTERVAL_S = 10
 
