@@ -84,6 +84,7 @@ nav:
       - client/failure-modes/index.md
       - client/failure-modes/database.md
       - client/failure-modes/jobs.md
+      - client/failure-modes/overload.md
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md
