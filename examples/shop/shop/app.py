@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-import structlog
+import stamina
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
@@ -18,8 +18,6 @@ from shop.modules import collect
 from shop.settings import settings
 
 RESTART_DELAY_S = 1
-
-log = structlog.get_logger()
 
 
 async def show_health(request: Request) -> Response:
@@ -41,12 +39,8 @@ async def show_error(request: Request, error: Exception) -> Response:
 
 async def supervise(task: Callable[[], Awaitable[None]]) -> None:
     """Run a background task until it returns, and start it again whenever it fails."""
-    while True:
-        try:
-            return await task()
-        except Exception:
-            log.exception("background_task.failed", task=task.__name__)
-            await asyncio.sleep(RESTART_DELAY_S)
+    # stamina logs each failure with the name of the task.
+    await stamina.retry(on=Exception, attempts=None, timeout=None, wait_initial=0.5, wait_max=RESTART_DELAY_S)(task)()
 
 
 @contextlib.asynccontextmanager

@@ -143,7 +143,7 @@ class _Incident:
         await asyncio.sleep(_PHASE_S)
         counters = await shop.counters()
         repeated = counters["checkout_attempts"] - counters["checkout_calls"]
-        self._explain(f"The shop ran {repeated:.0f} interrupted transactions again, each under its idempotency key.")
+        self._explain(f"The shop ran {repeated:.0f} transactions again, each under its idempotency key.")
         self._summarize()
 
     async def sell_out(self) -> None:
