@@ -6,8 +6,10 @@ import asyncio
 import collections
 import contextlib
 import functools
+import grp
 import json
 import os
+import pwd
 import resource
 import secrets
 import shutil
@@ -182,7 +184,10 @@ class Deployment:
         directory.chmod(0o711)
         app_ports = [self.ports[app] for app in APPS if app in self.components]
         (directory / "nginx.conf").write_text(render(self.ports[name], app_ports, directory, self.disabled))
-        return [_find_server("nginx"), "-p", str(directory), "-c", "nginx.conf", "-e", "stderr", "-g", "daemon off;"]
+        directives = "daemon off;"
+        if user := self.cluster.file.os_user:  # under root; the default group of some builds does not exist everywhere
+            directives += f" user {user} {grp.getgrgid(pwd.getpwnam(user).pw_gid).gr_name};"
+        return [_find_server("nginx"), "-p", str(directory), "-c", "nginx.conf", "-e", "stderr", "-g", directives]
 
     def _configure_proxy(self, name: str) -> Path:
         layout, file = self.cluster.layout, self.cluster.file
