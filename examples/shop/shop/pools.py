@@ -18,6 +18,7 @@ ALERT_INTERVAL_S = 10
 
 log = structlog.get_logger()
 _statistics: Counter[str] = Counter()
+_waiting_since: list[float] = []
 
 
 class MonitoredPool(AsyncAdaptedQueuePool):
@@ -31,15 +32,19 @@ class MonitoredPool(AsyncAdaptedQueuePool):
             self._next_alert = started + ALERT_INTERVAL_S
             _statistics["pool_alerts"] += 1
             log.warning("pool.nearly_exhausted", pool=self.logging_name, used=self.checkedout(), size=self.size())
+        _waiting_since.append(started)
         try:
             return super().connect()
         finally:
+            _waiting_since.remove(started)
             waited_ms = round((time.monotonic() - started) * 1000)
             _statistics["pool_wait_max_ms"] = max(_statistics["pool_wait_max_ms"], waited_ms)
 
 
 def statistics() -> dict[str, int]:
-    return dict(_statistics)
+    """Return the number of warnings and the longest wait, which may be one that has not ended."""
+    waiting_ms = round((time.monotonic() - _waiting_since[0]) * 1000) if _waiting_since else 0
+    return {**_statistics, "pool_wait_max_ms": max(_statistics["pool_wait_max_ms"], waiting_ms)}
 
 
 def connection_parameters(traffic_class: str = "normal", route: str = "primary") -> dict[str, Any]:
