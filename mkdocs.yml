@@ -85,6 +85,7 @@ nav:
       - client/failure-modes/database.md
       - client/failure-modes/jobs.md
       - client/failure-modes/overload.md
+      - client/failure-modes/realtime.md
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md

@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import stamina
+from redis import RedisError
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
@@ -37,6 +38,10 @@ async def show_error(request: Request, error: Exception) -> Response:
     return JSONResponse({"status": error.status_code, "code": error.detail}, error.status_code, error.headers)
 
 
+async def show_valkey_error(request: Request, error: Exception) -> Response:
+    return await show_error(request, HTTPException(503, "valkey_unavailable", {"Retry-After": "1"}))
+
+
 async def supervise(task: Callable[[], Awaitable[None]]) -> None:
     """Run a background task until it returns, and start it again whenever it fails."""
     # stamina logs each failure with the name of the task.
@@ -58,5 +63,5 @@ def create_app() -> Starlette:
     routes = [Route("/health", show_health), Route("/internal/counters", show_counters)]
     routes += [route for module_routes in collect("routes") for route in module_routes]
     middleware = [Middleware(ASGIMiddleware, secret=settings.secret)]
-    handlers = {HTTPException: show_error}
+    handlers = {HTTPException: show_error, RedisError: show_valkey_error}
     return Starlette(routes=routes, middleware=middleware, exception_handlers=handlers, lifespan=lifespan)

@@ -5,10 +5,10 @@ from collections import Counter
 
 import aiohttp
 import procrastinate
-from redis.asyncio import Redis
+from redis.asyncio import BlockingConnectionPool, Redis
 
 from holdfast_client import AsyncDatabase, RetryPolicy
-from shop.pools import connection_parameters, create_sessions
+from shop.pools import POOL_TIMEOUT_S, connection_parameters, create_sessions
 from shop.settings import enabled, settings
 
 VALKEY_TIMEOUT_S = 0.5
@@ -27,7 +27,16 @@ checkout_db = AsyncDatabase(checkout_sessions, retry=retry_policy)
 browsing_db = AsyncDatabase(browsing_sessions, retry=retry_policy)
 background_db = AsyncDatabase(background_sessions, retry=retry_policy)
 
-valkey = Redis.from_url(settings.cache_url, socket_timeout=VALKEY_TIMEOUT_S, socket_connect_timeout=VALKEY_TIMEOUT_S)
+# The default pool opens a connection for each concurrent command, and fails at its limit instead of waiting.
+valkey = Redis.from_pool(
+    BlockingConnectionPool.from_url(
+        settings.cache_url,
+        max_connections=16,
+        timeout=POOL_TIMEOUT_S,
+        socket_timeout=VALKEY_TIMEOUT_S,
+        socket_connect_timeout=VALKEY_TIMEOUT_S,
+    )
+)
 
 queue = procrastinate.App(
     connector=procrastinate.PsycopgConnector(kwargs=connection_parameters(), min_size=1, max_size=4)

@@ -29,6 +29,13 @@ MODULES = (
     "images",
     #
     # Real-time features
+    "page_views",
+    "order_events",
+    "order_stream",
+    "waiting_room",
+    "presence",
+    "dispatch",
+    "positions",
     #
 )
 

@@ -26,6 +26,13 @@ SWITCHES = {
     "staged_pipeline": "Thumbnails have priority, and an image is set aside after three attempts.",
     #
     # Real-time features
+    "write_behind": "Page views are counted in Valkey and added to the database in batches.",
+    "event_sequence": "The events of an order are deduplicated by key and numbered by the database.",
+    "stream_resume": "A WebSocket continues after the last event that its client has processed.",
+    "durable_tickets": "The waiting room keeps its tickets and its progress in PostgreSQL.",
+    "presence_filter": "Couriers without a recent heartbeat are ignored when the list is read.",
+    "offer_timeout": "An offer that is not confirmed in time goes to another courier.",
+    "coalesced_positions": "Only the latest position of each courier is written, once per second.",
     #
 }
 """Name and effect of each protection. All are on unless `SHOP_DISABLED` lists them."""
