@@ -82,6 +82,7 @@ nav:
       - client/retry-rules.md
   - Failure modes:
       - client/failure-modes/index.md
+      - client/failure-modes/caches.md
       - client/failure-modes/database.md
       - client/failure-modes/jobs.md
       - client/failure-modes/overload.md

@@ -2,15 +2,18 @@
 
 import argparse
 import asyncio
+from typing import Any
 
 import uvicorn
 
 from shop import schema
 from shop.app import create_app
-from shop.settings import settings
+from shop.settings import enabled, settings
 
 KEEP_ALIVE_S = 75
 """Longer than nginx keeps an idle connection, so that nginx never sends a request on one that is being closed."""
+LIMITS: dict[str, Any] = {"limit_concurrency": 4096, "ws_max_size": 64 << 10}
+"""uvicorn counts idle connections and WebSockets as well, so its limit protects memory and is not load shedding."""
 
 
 def main() -> None:
@@ -35,6 +38,7 @@ def main() -> None:
         access_log=False,
         timeout_keep_alive=KEEP_ALIVE_S,
         timeout_graceful_shutdown=5,
+        **(LIMITS if enabled("memory_limits") else {}),
     )
 
 

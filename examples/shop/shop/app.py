@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import stamina
@@ -16,8 +17,9 @@ from starlette.routing import Route
 from holdfast_client.asgi import ASGIMiddleware
 from shop import context
 from shop.modules import collect
-from shop.settings import settings
+from shop.settings import enabled, settings
 
+MAX_BODY_BYTES = 1 << 20
 RESTART_DELAY_S = 1
 
 
@@ -62,6 +64,7 @@ async def lifespan(app: Starlette) -> AsyncIterator[None]:
 def create_app() -> Starlette:
     routes = [Route("/health", show_health), Route("/internal/counters", show_counters)]
     routes += [route for module_routes in collect("routes") for route in module_routes]
-    middleware = [Middleware(ASGIMiddleware, secret=settings.secret)]
+    max_body_bytes = MAX_BODY_BYTES if enabled("memory_limits") else sys.maxsize
+    middleware = [Middleware(ASGIMiddleware, secret=settings.secret, max_body_bytes=max_body_bytes)]
     handlers = {HTTPException: show_error, RedisError: show_valkey_error}
     return Starlette(routes=routes, middleware=middleware, exception_handlers=handlers, lifespan=lifespan)

@@ -4,7 +4,6 @@ from typing import Any
 
 from sqlalchemy import select
 from sqlalchemy.ext.asyncio import AsyncSession
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
@@ -32,17 +31,9 @@ async def load_listing(session: AsyncSession, first_id: int) -> list[dict[str, A
     return [dict(row) for row in rows.mappings()]
 
 
-async def show_product(request: Request) -> Response:
-    product_id = request.path_params["id"]
-    product = await load_product(product_id) if product_id <= MAX_ID else None
-    if product is None:
-        raise HTTPException(404, "unknown_product")
-    return JSONResponse(product)
-
-
 async def show_listing(request: Request) -> Response:
     """List the products from an id onward. The listing is not cached, because it shows the current stock."""
     return JSONResponse(await load_listing(min(request.path_params["first_id"], MAX_ID)))
 
 
-routes = [Route("/products/{id:int}", show_product), Route("/listing/{first_id:int}", show_listing)]
+routes = [Route("/listing/{first_id:int}", show_listing)]

@@ -4,7 +4,7 @@ import uuid
 from datetime import datetime
 from typing import Any, ClassVar
 
-from sqlalchemy import BigInteger, CheckConstraint, DateTime, ForeignKey, Text, func
+from sqlalchemy import BigInteger, CheckConstraint, DateTime, ForeignKey, Text, func, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 PRODUCTS = 1000
@@ -30,6 +30,8 @@ class Product(Base):
     price_cents: Mapped[int]
     stock: Mapped[int]
     version: Mapped[int] = mapped_column(server_default="1")
+    created_xid: Mapped[int] = mapped_column(server_default=text("pg_current_xact_id()::text::bigint"), index=True)
+    """The transaction that inserted the row, by which `product_filter` finds new products."""
 
     __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
 

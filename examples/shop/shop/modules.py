@@ -21,6 +21,9 @@ MODULES = (
     "settlement",
     #
     # Caches
+    "product_cache",
+    "product_filter",
+    "product_pages",
     #
     # Jobs and other services
     "payments",

@@ -18,6 +18,10 @@ SWITCHES = {
     "fencing": "The database and the storage reject writes of a former holder of a lease.",
     #
     # Caches
+    "product_cache": "Products are cached in memory over Valkey, loaded once, and refreshed early at random times.",
+    "product_filter": "A Bloom filter and a negative cache answer requests for unknown products.",
+    "stale_pages": "nginx fetches a page once, and serves an expired one during a refresh or an outage.",
+    "memory_limits": "The in-process cache, request bodies and connections are limited.",
     #
     # Jobs and other services
     "payment_queue": "A job takes the payment after the commit, and changes the provider only after a refusal.",
