@@ -17,8 +17,9 @@ from typing import Any, Final
 
 import psycopg
 
+from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.probes import wait_until
 from shop_drills.database_faults import list_walsenders, start_server, suspended
-from shop_drills.deployment import wait_for
 from shop_drills.load import Reply
 from shop_drills.order_writer import CLIENTS
 from shop_drills.trial import ShopDrill, Trial
@@ -27,7 +28,11 @@ _WRITER: Final = "writer"
 _COMPLETED, _ABORTED = _LOCKS = (1701, 1702)
 """The advisory locks of the commits that are meant to take effect, and of those that are not."""
 _REQUESTS_PER_CLIENT_AND_LOCK: Final = 7
-_TIMEOUT_S: Final = 30
+_TIMEOUT_S: Final = 20
+_SESSIONS: Final = """
+    SELECT count(*), state, wait_event, left(query, 60) FROM pg_stat_activity
+    WHERE datname = current_database() GROUP BY 2, 3, 4
+"""
 _SCHEMA: Final = """
     DROP TABLE IF EXISTS interrupted_orders;
     CREATE TABLE interrupted_orders (
@@ -130,7 +135,11 @@ class _Interruption:
             rows[:] = await self._fetch(statement, *parameters)
             return len(rows) >= count
 
-        await wait_for(is_complete, f"{count} {description}", _TIMEOUT_S)
+        if not await wait_until(is_complete, _TIMEOUT_S, 0.05):
+            sessions = await self._fetch(_SESSIONS)
+            raise FaultInjectionError(
+                f"timed out waiting for {count} {description}: found {len(rows)}; the sessions were {sessions}"
+            )
         return rows
 
 
