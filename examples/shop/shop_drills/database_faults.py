@@ -8,11 +8,11 @@ import signal
 from collections.abc import AsyncIterator, Iterable
 
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.hosts.probes import expect_stopped, probe_connection
-from holdfast.sandbox.layout import LOOPBACK
+from holdfast.drill.hosts.probes import expect_stopped
 from holdfast.sandbox.ports import iter_free_ports
 from holdfast.sandbox.processes import ProcessHandle
 from shop_drills.deployment import Deployment, wait_for
+from shop_drills.load import send
 
 
 async def start_server(shop: Deployment, name: str, module: str) -> None:
@@ -23,7 +23,8 @@ async def start_server(shop: Deployment, name: str, module: str) -> None:
     await shop.start(name, command=["-m", module, str(shop.ports[name])])
 
     async def is_settled() -> bool:
-        return not shop.is_running(name) or await probe_connection(LOOPBACK, shop.ports[name]) == "connected"
+        # A connection proves nothing: the socket of a killed predecessor accepts until its last thread has exited.
+        return not shop.is_running(name) or (await send(shop.http, "GET", shop.url(name), 5)).status != 0
 
     await wait_for(is_settled, f"{name} to start")
     if not shop.is_running(name):
