@@ -13,10 +13,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from starlette.routing import WebSocketRoute
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from holdfast_client import PRIMARY
-from shop.context import browsing_db
+from holdfast_client import PRIMARY, AsyncDatabase
+from shop.context import browsing_db, retry_policy
 from shop.order_events import PAGE_SIZE, OrderEvent, parse_cursor
 from shop.polling import Poller
+from shop.pools import create_sessions
 from shop.settings import enabled
 
 POLL_INTERVAL_S = 0.25
@@ -24,6 +25,8 @@ POLL_INTERVAL_S = 0.25
 Cursor = tuple[uuid.UUID, int]
 """An order, and the last of its events that has been sent."""
 
+# All sockets depend on one query, which must not wait for a connection behind requests.
+stream_db = AsyncDatabase(create_sessions("streams", size=1, traffic_class="normal"), retry=retry_policy)
 _waiting: dict[asyncio.Future[list[Any]], Cursor] = {}
 
 _READ = text("""
@@ -37,7 +40,7 @@ _READ = text("""
 """)
 
 
-@browsing_db.query(deadline=20)
+@stream_db.query(deadline=20)
 async def read_pages(session: AsyncSession, cursors: set[Cursor]) -> dict[Cursor, list[Any]]:
     orders, afters = map(list, zip(*cursors, strict=True))
     rows = await session.execute(_READ, {"orders": orders, "afters": afters, "limit": PAGE_SIZE})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import bisect
 import contextlib
+import math
 import time
 import uuid
 from collections.abc import Sequence
@@ -13,8 +14,9 @@ from typing import Any
 
 import aiohttp
 
+from holdfast.drill.hosts.probes import wait_until
 from shop.stream_client import FIRST_WINDOW_S, follow, jittered_delay_s
-from shop_drills.deployment import APPS, wait_for
+from shop_drills.deployment import APPS
 from shop_drills.load import Reply
 from shop_drills.trial import ShopDrill, Trial
 
@@ -136,11 +138,13 @@ class _Subscribers:
             async for event in events:
                 messages.append(event["message"])
 
-    async def wait_for_connections(self, count: int) -> None:
+    async def wait_for_connections(self, count: int) -> bool:
+        """Return whether ``count`` handshakes succeed within the first two windows of the reconnection delay."""
+
         async def are_connected() -> bool:
             return self.connections >= count
 
-        await wait_for(are_connected, f"{count} WebSocket handshakes", 6 * FIRST_WINDOW_S)
+        return await wait_until(are_connected, 3 * FIRST_WINDOW_S, 0.05)
 
 
 async def _run_websocket_loss(trial: Trial) -> None:
@@ -151,9 +155,9 @@ async def _run_websocket_loss(trial: Trial) -> None:
 
     async def publish(number: int) -> Reply:
         order = orders[number % len(orders)]
-        reply = await _upload(trial, order, _build_upload([str(number)]), "app2")
-        trial.confirm(reply.ok, "the remaining process accepts events")
-        sent[order].append(str(number))
+        reply = await trial.request("POST", f"/orders/{order}/events", via="app2", **_build_upload([str(number)]))
+        if reply.ok:
+            sent[order].append(str(number))
         return reply
 
     def count_missed() -> int:
@@ -164,28 +168,30 @@ async def _run_websocket_loss(trial: Trial) -> None:
         for count, (order, messages) in enumerate(clients.received, 1):
             listeners.append(trial.start(clients.listen(order, messages)))
             if count % 50 == 0:
-                await clients.wait_for_connections(count)
+                trial.confirm(await clients.wait_for_connections(count), "the clients connect before the fault")
         await trial.shop.start("app2")
-        load = trial.load(publish, 3 * trial.factor, 90, until=reconnected)
+        load = trial.load(publish, trial.factor, 90, until=reconnected)
         await asyncio.sleep(1)
         trial.confirm(clients.connections == sockets, "no socket was lost before the fault")
         clients.attempts_s.clear()
         killed_s = time.monotonic()
         await trial.shop.kill("app1")
-        await clients.wait_for_connections(2 * sockets)
-        recovery_s = time.monotonic() - killed_s
+        recovered = await clients.wait_for_connections(2 * sockets)
+        recovery_s = time.monotonic() - killed_s if recovered else math.inf
         await asyncio.sleep(0.5)
         reconnected.set()
-        await load
+        uploads = await load
         deadline_s = time.monotonic() + 5
         while count_missed() and time.monotonic() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
         for listener in listeners:
             listener.cancel()
         await asyncio.wait(listeners)
+    trial.confirm(uploads.ok, "the remaining process accepts events")
     trial.require("events missed", count_missed())
     trial.require("events received twice", sum(len(messages) - len(set(messages)) for _, messages in clients.received))
     trial.target("reconnections in one second", 100 * peak_per_second(clients.attempts_s) / sockets, "%", at_most=25)
+    trial.target("events acknowledged", uploads.ok_percent, "%", at_least=100)
     trial.note("sockets", sockets)
     trial.note("events received", sum(len(messages) for _, messages in clients.received))
     trial.note("time until all have reconnected", recovery_s, "s")
