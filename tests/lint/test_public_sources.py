@@ -80,9 +80,12 @@ def test_locks_agree_with_each_other() -> None:
 
 def test_every_dependency_is_locked() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    groups = project["dependency-groups"]
+    included = [groups[entry["include-group"]] if isinstance(entry, dict) else [entry] for entry in groups["dev"]]
     wanted = {
         "requirements.lock": project["project"]["dependencies"],
-        "requirements-dev.lock": project["dependency-groups"]["dev"],
+        "requirements-dev.lock": [requirement for requirements in included for requirement in requirements],
+        "requirements-shop.lock": groups["shop"],
     }
     for lock, requirements in wanted.items():
         names = {re.split(r"[\[<>=!~; ]", requirement)[0] for requirement in requirements}
