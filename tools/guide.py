@@ -17,6 +17,7 @@ import json
 import re
 import sys
 import textwrap
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -44,7 +45,11 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
 
 def expand(markdown: str) -> str:
     """Replace the directives of a page. Raises `ValueError` or `OSError` if one refers to nothing."""
-    handlers = {"include": format_code, "result": format_result, "results": lambda _: format_overview()}
+    handlers: dict[str, Callable[[str], str]] = {
+        "include": format_code,
+        "result": format_result,
+        "results": lambda _: format_overview(),
+    }
     return _DIRECTIVE.sub(lambda match: f"\n{handlers[match[1]](match[2])}\n", markdown)
 
 

@@ -17,6 +17,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 from cashews.backends.redis import Redis
@@ -116,7 +117,7 @@ class _SharedCache:
             try:
                 async with asyncio.timeout(self._timeout):
                     if not self.backend.is_init:
-                        await self.backend.init()
+                        await self.backend.init()  # type: ignore[no-untyped-call]
                     result = await command(self.backend)
             except (CacheBackendInteractionError, TimeoutError) as error:
                 self._stats.shared_errors += 1
@@ -188,7 +189,7 @@ class Cache:
             entry = await asyncio.shield(self._pending[key])
         elif len(self._pending) < self._max_pending:
             result = self._pending[key] = asyncio.get_running_loop().create_future()
-            self._start(self._fetch(key, loader, entry, result))
+            self._start(self._fetch(key, loader, entry, result)).add_done_callback(partial(self._finish_fetch, result))
             entry = await asyncio.shield(result)
         elif not usable:
             self.stats.rejected += 1
@@ -214,16 +215,18 @@ class Cache:
 
     async def close(self) -> None:
         """Cancel the background work and close the connections."""
-        for future in (*self._tasks, *self._pending.values()):
+        futures: list[asyncio.Future[Any]] = [*self._tasks, *self._pending.values()]
+        for future in futures:
             future.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._shared.backend.close()
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         # The work serves many requests, so it must not inherit the context of one.
         task = asyncio.create_task(work, context=Context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _fetch(self, key: str, loader: Loader, entry: _Entry, result: asyncio.Future[_Entry]) -> None:
         def deliver(entry: _Entry) -> None:
@@ -245,18 +248,21 @@ class Cache:
                 self._refreshing[key] = self._pending.pop(key)
             if not result.done() or time.time() >= entry.refresh_at:
                 deliver(await self._refresh(key, loader, entry))
-        except Exception as error:  # noqa: BLE001 - passed to the callers
+        finally:
+            for owners in (self._pending, self._refreshing):
+                if owners.get(key) is result:
+                    del owners[key]
+
+    def _finish_fetch(self, result: asyncio.Future[_Entry], task: asyncio.Task[None]) -> None:
+        """Pass the loader's error to the callers, or log it if they already have a value."""
+        if not task.cancelled() and (error := task.exception()) is not None:
             self.stats.load_errors += 1
             if result.done():
                 log.warning("could not refresh a value of cache %s: %r", self._namespace, error)
             else:
                 result.set_exception(error)
                 result.exception()  # all callers may have left
-        finally:
-            result.cancel()
-            for owners in (self._pending, self._refreshing):
-                if owners.get(key) is result:
-                    del owners[key]
+        result.cancel()
 
     async def _refresh(self, key: str, loader: Loader, entry: _Entry) -> _Entry:
         """Load a key under its lock, or wait for the process that holds the lock."""

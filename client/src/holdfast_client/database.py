@@ -157,7 +157,7 @@ class _Operations:
     async def _read(self, after: Any, deadline: float, function: Callable[[Any], Any] | None) -> Any:
         """Return the result of `function`, or without one the connection, which must be closed, and its handle."""
         request = current_request.get()
-        position = await resolve(after) if after is not None else request and request.position
+        position = await resolve(after) if after is not None else request.position if request else None
         if position is not None and not rules.is_position(position):
             raise ValueError(f"invalid position {position!r}. Use the position of a transaction, or PRIMARY.")
 

@@ -85,9 +85,10 @@ class Lease:
             if self.lost:
                 return
             sent_s = time.monotonic()
+            errors: tuple[type[Exception], ...] = (ClientError, *self._runner.connect().errors)
             try:
                 is_renewed = await self._runner.run_statement(queries.RENEW, self.parameters, self._end_s - sent_s)
-            except (ClientError, *self._runner.connect().errors) as error:
+            except errors as error:
                 log.warning("lease.renewal_failed", extra={"lease": self.name, "error": type(error).__name__})
                 continue
             if is_renewed:

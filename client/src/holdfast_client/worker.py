@@ -96,7 +96,7 @@ async def run_worker(
     """
     if stalled_after <= 0 or shutdown_timeout < 0:
         raise ValueError("stalled_after must be positive, and shutdown_timeout must not be negative")
-    app.perform_import_paths()
+    app.perform_import_paths()  # type: ignore[no-untyped-call]
     options = {"fetch_job_polling_interval": POLL_INTERVAL_S, **app.worker_defaults, **options}
     options.update(
         install_signal_handlers=False,

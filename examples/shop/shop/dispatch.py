@@ -3,6 +3,7 @@
 import random
 import uuid
 from datetime import datetime, timedelta
+from typing import cast
 
 from sqlalchemy import Index, func, literal, select, text, update
 from sqlalchemy.dialects.postgresql import insert
@@ -97,7 +98,8 @@ async def receive_heartbeat(request: Request) -> Response:
     courier = courier_of(request)
     await presence.record_heartbeat(courier)
     dispatcher.wake()  # The process that made an offer may have failed since.
-    return JSONResponse({"offers": [offer.decode() for offer in await valkey.spop(f"offers:{courier}", BATCH_SIZE)]})
+    offers = cast("list[bytes]", await valkey.spop(f"offers:{courier}", BATCH_SIZE))
+    return JSONResponse({"offers": [offer.decode() for offer in offers]})
 
 
 async def accept_offer(request: Request) -> Response:

@@ -5,7 +5,6 @@ import base64
 import io
 import uuid
 
-from holdfast_client.worker import enqueue
 from procrastinate import RetryStrategy
 from sqlalchemy import ForeignKey, select
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -15,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from holdfast_client.worker import enqueue
 from shop.checkout import customer_of
 from shop.context import background_sessions, browsing_db, queue
 from shop.models import Base

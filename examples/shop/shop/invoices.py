@@ -3,13 +3,13 @@
 import uuid
 
 import aiohttp
-from holdfast_client.worker import enqueue
 from procrastinate import RetryStrategy
 from sqlalchemy.ext.asyncio import AsyncSession
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from holdfast_client.worker import enqueue
 from shop.backlog import reject_if_behind
 from shop.checkout import customer_of
 from shop.context import browsing_db, http, queue

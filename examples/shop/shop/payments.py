@@ -12,12 +12,12 @@ from datetime import datetime
 import aiohttp
 import stamina
 import structlog
-from holdfast_client.worker import enqueue as enqueue_job
 from procrastinate import RetryStrategy
 from sqlalchemy import func, update
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Mapped, mapped_column
 
+from holdfast_client.worker import enqueue as enqueue_job
 from shop.context import checkout_sessions, http, queue
 from shop.models import Base, Order
 from shop.settings import enabled, settings

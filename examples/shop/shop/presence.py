@@ -1,5 +1,7 @@
 """The couriers that are online: a sorted set in Valkey, scored by the time of each courier's last heartbeat."""
 
+from typing import cast
+
 from shop.context import valkey
 from shop.polling import Poller
 from shop.settings import enabled
@@ -25,7 +27,7 @@ async def list_online() -> list[int]:
     """Return the couriers with a recent heartbeat, whether or not the sweeper has removed the others."""
     if enabled("presence_filter"):
         return list(map(int, await _list_recent([ONLINE], [TIMEOUT_S])))
-    return list(map(int, await valkey.zrange(ONLINE, 0, -1)))
+    return list(map(int, cast("list[bytes]", await valkey.zrange(ONLINE, 0, -1))))
 
 
 async def sweep() -> bool:

@@ -4,7 +4,6 @@ import asyncio
 import signal
 
 from holdfast_client.worker import run_worker
-
 from shop.context import http, queue
 from shop.modules import collect
 from shop.settings import enabled, settings

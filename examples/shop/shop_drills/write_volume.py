@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from typing import Any
 
 from redis.asyncio import Redis
 
@@ -77,7 +78,7 @@ class _Fleet:
 
     async def count_outdated(self) -> int:
         """Return the number of couriers whose stored position is older than their latest acknowledged report."""
-        stored = {}
+        stored: dict[Any, Any] = {}
         for region in _REGIONS:
             stored |= (await self.trial.get(f"/regions/{region}/positions")).json()
         return sum(

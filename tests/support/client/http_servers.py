@@ -7,7 +7,7 @@ import json
 import socket
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 from wsgiref.simple_server import make_server
 
@@ -29,7 +29,7 @@ from holdfast_client.asgi import ASGIMiddleware
 from holdfast_client.wsgi import WSGIMiddleware
 
 OPTIONS: dict[str, Any] = {"secret": "the secret of the test", "max_body_bytes": 100}
-ERRORS = {
+ERRORS: dict[str, Callable[[], Exception]] = {
     "overloaded": lambda: holdfast_client.Overloaded("busy", retry_after=2.5),
     "unavailable": lambda: holdfast_client.DeadlineExceeded("late"),
     "outcome_unknown": lambda: holdfast_client.OutcomeUnknown("k"),
