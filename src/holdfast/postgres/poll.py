@@ -136,15 +136,20 @@ async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll
     )
 
 
-async def find_wal_position(poll: ServerPoll, instance: Instance) -> tuple[WalPosition, TimelineHistory]:
-    """Return the end of WAL and its timeline history. Raises `PostgresError` if the files cannot be read in time."""
+async def find_wal_position(
+    poll: ServerPoll, instance: Instance, purpose: str = "wal"
+) -> tuple[WalPosition, TimelineHistory]:
+    """Return the end of WAL and its timeline history. Raises `PostgresError` if the files cannot be read in time.
+
+    A caller that runs beside the HA loop's poll needs a ``purpose`` of its own (see `DiskExecutor`).
+    """
     timeline = None if poll.is_standby else _parse_timeline(poll)
     if timeline is not None and poll.flush_lsn is not None and instance.primary_history is not None:
         cached_timeline, history = instance.primary_history
         if cached_timeline == timeline:
             return WalPosition(timeline, poll.flush_lsn), history
     find = partial(_read_wal_position, poll, instance.layout.wal_dir)
-    position, history = await instance.run_disk_io("wal", find)
+    position, history = await instance.run_disk_io(purpose, find)
     if timeline is not None:
         instance.primary_history = timeline, history
     return position, history

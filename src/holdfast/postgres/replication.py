@@ -164,7 +164,7 @@ async def _wait_for_wal_end(instance: Instance) -> WalPosition:
         if poll.is_wal_end_known:
             instance.is_wal_end_known = True
         if instance.is_wal_end_known:
-            position, _ = await find_wal_position(poll, instance)
+            position, _ = await find_wal_position(poll, instance, "end of wal")
             return position
         if clock() > deadline:
             raise PostgresError("could not determine end of WAL: standby is still replaying local WAL")
@@ -199,7 +199,7 @@ async def promote(instance: Instance, epoch: int) -> None:
     session = instance.get_session("work")
     poll = await poll_server(session, instance.timeouts.agent_statement_timeout_ms)
     if not poll.is_standby:
-        position, _ = await find_wal_position(poll, instance)
+        position, _ = await find_wal_position(poll, instance, "end of wal")
         if position.timeline == epoch:
             return
         raise PostgresError(

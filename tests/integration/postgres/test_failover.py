@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import threading
 
 import psycopg
 import pytest
@@ -330,3 +331,15 @@ async def test_transaction_count_heartbeat_and_checkpoint(lab: Lab) -> None:
     assert await lab.execute("a", "SELECT id, epoch FROM holdfast.heartbeat") == [(1, 3)]
     await primary.checkpoint()
     assert await primary.accepts_connections(5000)
+
+
+async def test_standby_stops_streaming_while_a_poll_reads_wal_files(lab: Lab) -> None:
+    await lab.primary()
+    standby, _ = await lab.standby("b")
+    release = threading.Event()
+    reading = asyncio.create_task(standby.instance.disk.call("wal", release.wait, None))
+    try:
+        await standby.stop_streaming()
+    finally:
+        release.set()
+        await reading
