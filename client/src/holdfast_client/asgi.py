@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from holdfast_client.context import RequestContext, current_request
-from holdfast_client.http import MAX_BODY_BYTES, Headers, Problem, RequestRules, problem_for
+from holdfast_client.http import Headers, Middleware, Problem, problem_for
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -15,23 +15,8 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Message, Receive, Send], Awaitable[None]]
 
 
-class ASGIMiddleware:
-    """Middleware for the Idempotency-Key header, the position cookie, the body limit and the library's errors.
-
-    `secret` signs the cookie; of several, the first signs and all verify. With `require_key`, POST and PATCH requests
-    need a key. The body is read before the application is called, so that a rejected request changes nothing.
-    """
-
-    def __init__(
-        self,
-        app: Application,
-        *,
-        secret: str | Sequence[str],
-        max_body_bytes: int = MAX_BODY_BYTES,
-        require_key: bool = False,
-    ) -> None:
-        self.app = app
-        self._rules = RequestRules(secret, max_body_bytes, require_key)
+class ASGIMiddleware(Middleware[Application]):
+    """Middleware for the Idempotency-Key header, the position cookie, the body limit and the library's errors."""
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":

@@ -13,6 +13,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
+from typing import Generic, TypeVar
 
 from holdfast_client.errors import InvalidKey, KeyReused, LeaseHeld, LeaseLost, OutcomeUnknown, Overloaded, Unavailable
 
@@ -25,6 +26,7 @@ _KEY = re.compile(r'("?)([!#-+\--\[\]-~]{1,255})\1')
 _LENGTH = re.compile(r"[0-9]{1,18}")
 
 Headers = list[tuple[str, str]]
+App = TypeVar("App")
 
 
 @dataclass(frozen=True)
@@ -136,6 +138,20 @@ class RequestRules:
         value = f"{position}.{_sign(self._secrets[0], position).decode()}"
         attributes = f"Max-Age={COOKIE_MAX_AGE_S}; Path=/; HttpOnly; SameSite=Lax" + ("; Secure" if secure else "")
         return "set-cookie", f"{COOKIE}={value}; {attributes}"
+
+
+class Middleware(Generic[App]):
+    """The arguments of the ASGI and WSGI middleware.
+
+    `secret` signs the cookie; of several, the first signs and all verify. With `require_key`, POST and PATCH requests
+    need a key. The body is read before the application is called, so that a rejected request changes nothing.
+    """
+
+    def __init__(
+        self, app: App, *, secret: str | Sequence[str], max_body_bytes: int = MAX_BODY_BYTES, require_key: bool = False
+    ) -> None:
+        self.app = app
+        self._rules = RequestRules(secret, max_body_bytes, require_key)
 
 
 def _sign(secret: bytes, position: str) -> bytes:

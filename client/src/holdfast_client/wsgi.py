@@ -4,38 +4,19 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from http import HTTPStatus
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from holdfast_client.context import RequestContext, current_request
-from holdfast_client.http import (
-    INVALID_LENGTH,
-    LENGTH_REQUIRED,
-    MAX_BODY_BYTES,
-    Headers,
-    Problem,
-    RequestRules,
-    problem_for,
-)
+from holdfast_client.http import INVALID_LENGTH, LENGTH_REQUIRED, Headers, Middleware, Problem, problem_for
 
 _HEADERS = {"content-length": "CONTENT_LENGTH", "cookie": "HTTP_COOKIE", "idempotency-key": "HTTP_IDEMPOTENCY_KEY"}
 
 
-class WSGIMiddleware:
-    """The WSGI equivalent of `holdfast_client.asgi.ASGIMiddleware`, with the same arguments."""
-
-    def __init__(
-        self,
-        app: WSGIApplication,
-        *,
-        secret: str | Sequence[str],
-        max_body_bytes: int = MAX_BODY_BYTES,
-        require_key: bool = False,
-    ) -> None:
-        self.app = app
-        self._rules = RequestRules(secret, max_body_bytes, require_key)
+class WSGIMiddleware(Middleware[WSGIApplication]):
+    """The WSGI equivalent of `holdfast_client.asgi.ASGIMiddleware`."""
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         headers = {name: environ[variable] for name, variable in _HEADERS.items() if variable in environ}
