@@ -150,9 +150,8 @@ class _Operations:
         self, function: Callable[..., Any], deadline: float, name: str | None, ignore: Collection[str], idempotent: bool
     ) -> Definition:
         self._check_function(function, deadline, ("key", "scope", "fence"))
-        return Definition(
-            self._runner, function, name or function.__name__, deadline, self._key_ttl_s, ignore, idempotent
-        )
+        name = name or f"{function.__module__}.{function.__qualname__}"
+        return Definition(self._runner, function, name, deadline, self._key_ttl_s, ignore, idempotent)
 
     async def _read(self, after: Any, deadline: float, function: Callable[[Any], Any] | None) -> Any:
         """Return the result of `function`, or without one the connection, which must be closed, and its handle."""
@@ -214,8 +213,8 @@ class Database(_Operations):
     ) -> Callable[[Callable[..., R]], Transaction[R]]:
         """Decorate a function of a connection or session. It may run several times, and commits at most once per key.
 
-        A key is bound to `name`, by default the function's, and to the arguments except those in `ignore`. A function
-        that is `idempotent` is harmless to commit twice, and gets no key.
+        A key is bound to `name`, by default the function's module and name, and to the arguments except those in
+        `ignore`. A function that is `idempotent` is harmless to commit twice, and gets no key.
         """
         return lambda function: Transaction(self._define(function, deadline, name, ignore, idempotent))
 

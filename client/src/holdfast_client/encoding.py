@@ -20,9 +20,11 @@ def hash_call(name: str, arguments: Mapping[str, Any]) -> bytes:
 
 def _normalize(value: Any) -> Any:
     if isinstance(value, Enum):
-        return _normalize(value.value)
+        return _normalize_object(value, value.value)
     if value is None or isinstance(value, str | int | float):
         return value
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return _normalize_object(value, list(value))
     if isinstance(value, list | tuple):
         return [_normalize(item) for item in value]
     if isinstance(value, Mapping):
@@ -34,13 +36,18 @@ def _normalize(value: Any) -> Any:
     if isinstance(value, UUID | Decimal | datetime.date | datetime.time | datetime.timedelta):
         return str(value)
     if dataclasses.is_dataclass(value):
-        return _normalize({field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
-    if hasattr(value, "model_dump"):
-        return _normalize(value.model_dump())
+        return _normalize_object(value, {field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
+    if hasattr(value, "model_dump"):  # pydantic; that method would omit excluded fields and those of subclasses
+        return _normalize_object(value, {name: item for name, item in value})  # noqa: C416 - a field may be named keys
     raise TypeError(
         f"could not hash an argument of type {type(value).__name__}. "
         "Pass plain data such as an identifier, or name the parameter in transaction(ignore=...)."
     )
+
+
+def _normalize_object(value: object, content: Any) -> Any:
+    # Deposit(5) and Withdrawal(5) differ only in their class.
+    return {"class": type(value).__name__, "content": _normalize(content)}
 
 
 def encode_result(value: object) -> str:

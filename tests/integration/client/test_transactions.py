@@ -71,6 +71,21 @@ async def test_key_commits_once_per_scope_and_is_bound_to_function_and_arguments
     assert (await app.call(app.db.outcome, "k")).status == "unknown"
 
 
+@pytest.mark.parametrize("driver", ["psycopg-async"])
+async def test_functions_with_the_same_name_do_not_share_a_result(app: App) -> None:
+    def define(module: str, qualified_name: str) -> Any:
+        async def create(tx: Any) -> str:
+            return module
+
+        create.__module__, create.__qualname__ = module, qualified_name
+        return app.transaction(create)
+
+    assert [await define("orders", "create")(key="k") for _ in range(2)] == ["orders"] * 2
+    for other in (define("refunds", "create"), define("orders", "Refund.create")):
+        with pytest.raises(KeyReused):
+            await other(key="k")
+
+
 @every_driver
 async def test_transaction_commits_once_whatever_happens_to_a_statement(
     app: App, sql: Observer, relay: FaultyRelay

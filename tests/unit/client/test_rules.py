@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, make_dataclass, replace
 from decimal import Decimal
-from typing import Any
+from enum import IntEnum
+from typing import Any, NamedTuple
 
 import pytest
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
+from pydantic import BaseModel, Field, create_model
 
 from holdfast_client import PRIMARY, AsyncDatabase, Database, FencingToken, InvalidKey, RetryPolicy, rules
 from holdfast_client.encoding import hash_call
@@ -165,6 +167,31 @@ def test_hash_ignores_order_of_keys_but_no_difference_in_content() -> None:
     assert len({hash_call(name, {"a": value}) for value in values for name in "fg"}) == 2 * len(values)
     with pytest.raises(TypeError, match="ignore="):
         hash_call("f", {"a": [object()]})
+
+
+def test_hash_distinguishes_classes_with_the_same_content() -> None:
+    factories: list[Any] = [make_dataclass, NamedTuple]
+    classes: list[Any] = []
+    for name in ("Deposit", "Withdrawal"):
+        classes += [make(f"{name}{number}", [("cents", int)]) for number, make in enumerate(factories)]
+        classes.append(create_model(name, cents=(int, ...)))
+    enums: Any = IntEnum
+    values = [each(cents=1) for each in classes] + [enums(name, "FIRST")(1) for name in ("Size", "Colour")]
+    assert len({hash_call("f", {"a": value}) for value in values}) == len(values)
+
+
+def test_hash_covers_fields_that_a_model_does_not_serialize() -> None:
+    class Method(BaseModel):
+        keys: int = Field(default=0, exclude=True)
+
+    class Card(Method):
+        number: int
+
+    class Payment(BaseModel):
+        method: Method
+
+    methods = [Method(), Method(keys=1), Card(number=1), Card(number=2)]
+    assert len({hash_call("f", {"a": Payment(method=method)}) for method in methods}) == len(methods)
 
 
 def test_mistakes_in_the_setup_name_their_fix() -> None:
