@@ -28,7 +28,7 @@ from holdfast_client.runner import (
     complete,
     validate_duration,
 )
-from holdfast_client.transactions import Commit, Definition, Scope, fetch_position, resolve_scope
+from holdfast_client.transactions import Commit, Definition, Scope, check_repeatable, fetch_position, resolve_scope
 
 R = TypeVar("R")
 DEFAULT_KEY_TTL_S: Final = 24 * 3600.0
@@ -226,6 +226,7 @@ class Database(_Operations):
 
             @functools.wraps(function)
             def run(*args: Any, after: str | None = None, **kwargs: Any) -> Any:
+                check_repeatable(args, kwargs)
                 return complete(self._read(after, deadline, lambda handle: function(handle, *args, **kwargs)))
 
             return run
@@ -308,6 +309,7 @@ class AsyncDatabase(_Operations):
 
             @functools.wraps(function)
             async def run(*args: Any, after: str | Awaitable[str] | None = None, **kwargs: Any) -> Any:
+                check_repeatable(args, kwargs)
                 return await self._read(after, deadline, lambda handle: function(handle, *args, **kwargs))
 
             return run

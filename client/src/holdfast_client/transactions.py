@@ -6,7 +6,7 @@ import inspect
 import json
 import random
 import uuid
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -51,6 +51,16 @@ def resolve_scope(scope: Scope) -> str:
     return str(scope) and rules.validate_key(str(scope), "scope")
 
 
+def check_repeatable(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Raise TypeError for an argument that the first attempt would consume."""
+    for value in (*args, *kwargs.values()):
+        if isinstance(value, Iterator | AsyncIterator):
+            raise TypeError(
+                f"cannot pass an iterator of type {type(value).__name__}, which a retry would find exhausted. "
+                "Pass its contents, for example as a list."
+            )
+
+
 async def fetch_position(runner: Runner) -> str:
     """Return a position that covers all earlier commits, or `rules.PRIMARY` if the primary does not answer."""
     with suppress(ClientError, *runner.connect().errors):
@@ -85,6 +95,7 @@ class Definition:
                 f"cannot run {self.name} inside another transaction, which could roll back or be repeated. "
                 f"Call {self.name}.__wrapped__(tx, ...) to make it part of that transaction."
             )
+        check_repeatable(args, kwargs)
         request, request_key = current_request.get(), None
         parameters = dict(fence.parameters) if fence else {}
         if self.is_idempotent and key is not None:

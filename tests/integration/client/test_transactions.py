@@ -300,6 +300,23 @@ async def test_empty_results_are_stored_like_any_other(app: App) -> None:
 
 
 @both_runners
+async def test_argument_that_a_retry_would_find_exhausted_is_rejected(app: App) -> None:
+    async def count(tx: Any, items: Any) -> int:
+        return len(list(items))
+
+    for function in (
+        app.transaction(count, idempotent=True),
+        app.transaction(count, ignore=["items"]),
+        app.query(count),
+    ):
+        with pytest.raises(TypeError, match="as a list"):
+            await app.call(function, iter("ab"))
+        with pytest.raises(TypeError, match="as a list"):
+            await app.call(function, items=(item for item in "ab"))
+    assert app.db.stats.attempts == 0
+
+
+@both_runners
 async def test_missing_schema_is_named_and_can_be_installed_concurrently(app: App, sql: Observer) -> None:
     sql("DROP SCHEMA holdfast_client CASCADE")
     with pytest.raises(SchemaMissing, match=r"install\(\)"):
