@@ -182,6 +182,24 @@ async def test_late_result_does_not_finish_reassigned_job(queue: Queue) -> None:
     assert queue.sql("select status from procrastinate_jobs") == [("doing",)]
 
 
+async def test_cancelled_job_and_error_during_an_abort_do_not_stop_worker(queue: Queue) -> None:
+    @queue.app.task(name="cancelled")
+    async def cancel_itself() -> None:
+        raise asyncio.CancelledError
+
+    @queue.app.task(name="failing", retry=True)
+    async def fail_during_abort() -> None:
+        queue.sql("update procrastinate_jobs set abort_requested = true where status = 'doing'")
+        raise LookupError
+
+    queue.released.set()
+    await cancel_itself.defer_async()
+    await fail_during_abort.defer_async()
+    await queue.task.defer_async(number=1)
+    async with queue.working():
+        await queue.until_states("aborted", "failed", "succeeded")
+
+
 async def test_shutdown_waits_for_job_with_heartbeats_or_queues_it_again(queue: Queue) -> None:
     await queue.task.defer_async(number=1)
     async with queue.working(shutdown_timeout=0):
