@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from holdfast_client import current_request
 from shop import payments
 from shop.catalogue import MAX_ID
 from shop.context import browsing_db, checkout_db
@@ -64,7 +65,8 @@ def customer_of(request: Request) -> str:
 
 
 async def check_out(request: Request) -> Response:
-    customer, key = customer_of(request), request.headers.get("idempotency-key")
+    context = current_request.get()  # The middleware has validated the key and removed its quotation marks.
+    customer, key = customer_of(request), context and context.key
     if not key:
         raise HTTPException(400, "idempotency_key_required")
     try:

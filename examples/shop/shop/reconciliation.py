@@ -17,7 +17,10 @@ import psycopg
 from shop.settings import settings
 
 ORDERS = """
-SELECT o.id::text, o.total_cents, p.status, p.provider FROM orders o LEFT JOIN payments p ON p.order_id = o.id
+SELECT o.id::text, o.total_cents,
+    CASE WHEN p.status = 'pending' AND o.created_at < now() - interval '1 hour' THEN 'overdue' ELSE p.status END,
+    p.provider
+FROM orders o LEFT JOIN payments p ON p.order_id = o.id
 """
 
 
@@ -36,6 +39,8 @@ class Reconciliation:
     paid: list[str] = field(default_factory=list)
     declined: list[str] = field(default_factory=list)
     pending: list[str] = field(default_factory=list)
+    overdue: list[str] = field(default_factory=list)
+    """Pending for more than an hour: the job has expired or failed, or cannot reach its provider."""
     double_charged: list[str] = field(default_factory=list)
     orphaned: list[str] = field(default_factory=list)
     """Charged, but the order does not exist: it was rolled back, or lost in an asynchronous failover."""
@@ -44,7 +49,7 @@ class Reconciliation:
 
     @property
     def matches(self) -> bool:
-        return not (self.pending or self.double_charged or self.orphaned or self.mismatched)
+        return not (self.pending or self.overdue or self.double_charged or self.orphaned or self.mismatched)
 
 
 def compare(orders: Mapping[str, OrderPayment], ledgers: Mapping[str, Sequence[Mapping[str, Any]]]) -> Reconciliation:
@@ -63,6 +68,8 @@ def compare(orders: Mapping[str, OrderPayment], ledgers: Mapping[str, Sequence[M
             result.orphaned.append(order_id)
         elif order.status == "pending":
             result.pending.append(order_id)
+        elif order.status == "overdue":
+            result.overdue.append(order_id)
         elif order.status == "paid" and charged == [(order.provider, order.amount_cents)]:
             result.paid.append(order_id)
         elif order.status == "declined" and not charged:
@@ -95,4 +102,4 @@ async def reconcile(dsn: str, provider_urls: Sequence[str], wait_s: float = 0) -
 if __name__ == "__main__":
     report = asyncio.run(reconcile(settings.database_url, settings.provider_urls))
     print(json.dumps(asdict(report), indent=2))
-    raise SystemExit(bool(report.double_charged or report.orphaned or report.mismatched))
+    raise SystemExit(bool(report.overdue or report.double_charged or report.orphaned or report.mismatched))

@@ -56,7 +56,7 @@ async def check_rejections(trial: Trial) -> None:
         reply = await trial.request("POST", "/checkout", json=body, headers=headers, timeout_s=TIMEOUT_S)
         return reply.status, reply.json().get("code", reply.json())
 
-    assert await send("first") == (202, first.json())
+    assert await send("first") == await send('"first"') == (202, first.json())
     assert await send("first", quantity=2) == (422, "idempotency_key_reused")
     assert await send("second", cookie=f"holdfast_position=1:0/0.{'0' * 32}") == (400, "invalid_position_cookie")
     assert await send("third", padding=MAX_BODY_BYTES) == (413, "body_too_large")
@@ -70,6 +70,8 @@ async def test_interrupted_checkouts_sell_the_stock_once_and_are_charged_once(sh
     async with Trial(shop) as trial:
         await check_rejections(trial)
         await trial.set_stock(1, 4)
+        cart, key = {"items": [{"product_id": 1, "quantity": 3}] * 2}, {"Idempotency-Key": "two-lines"}
+        assert (await trial.request("POST", "/checkout", json=cart, headers=key, timeout_s=TIMEOUT_S)).status == 409
         responses = Replies()
         async with await connect(await shop.cluster.reader_dsn(await shop.primary())) as blocker:
             await blocker.execute("BEGIN; SELECT FROM products WHERE id = 1 FOR UPDATE")
@@ -83,4 +85,8 @@ async def test_interrupted_checkouts_sell_the_stock_once_and_are_charged_once(sh
         ledgers = await reconcile(shop.cluster.write_dsn, [shop.url(name) for name in PROVIDERS], TIMEOUT_S)
         assert ledgers.matches
         assert set(ledgers.paid) == trial.acknowledged
+        await shop.query("UPDATE payments SET status = 'pending'")
+        await shop.query("UPDATE orders SET created_at = now() - interval '2 hours' WHERE customer = 'ada'")
+        ledgers = await reconcile(shop.cluster.write_dsn, [shop.url(name) for name in PROVIDERS])
+        assert (len(ledgers.overdue), len(ledgers.pending)) == (1, 4)
     assert not trial.result.missed("invariant")

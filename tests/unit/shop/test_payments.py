@@ -98,6 +98,7 @@ async def test_provider_keeps_ledger_across_restart_and_rejects_reused_key(urls:
         (OrderPayment(100, "declined", None), "", "declined"),
         (OrderPayment(100, "pending", None), "a", "pending"),
         (OrderPayment(100, "pending", None), "ab", "double_charged"),
+        (OrderPayment(100, "overdue", None), "", "overdue"),
         (None, "a", "orphaned"),
         (OrderPayment(100, "paid", "a"), "", "mismatched"),
         (OrderPayment(100, "paid", "a"), "b", "mismatched"),
