@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from holdfast.drill.standalone import StandaloneOptions
 from holdfast.sandbox.processes import ProcessHandle, find_descendants
 from holdfast.sandbox.supervisor import wait_for_exit
+from shop.app import MAX_BODY_BYTES
 from shop_drills.catalogue import load_drills, select_series
 from shop_drills.deployment import PROVIDERS, deploy
 from shop_drills.trial import Trial
@@ -37,6 +39,27 @@ async def test_invariants_detect_a_lost_order_a_double_charge_and_an_oversold_un
                 charge, key = {"order_id": kept, "amount_cents": 1}, {"Idempotency-Key": kept}
                 assert (await trial.request("POST", "/charges", via=provider, json=charge, headers=key)).ok
     assert [measurement.value for measurement in trial.result.missed("invariant")] == [1, 1, 1]
+
+
+async def test_nginx_and_the_application_reject_the_same_uploads_with_the_documented_code() -> None:
+    async def stream(body: bytes) -> AsyncIterator[bytes]:
+        yield body
+
+    async with deploy(print) as shop:
+        await shop.reset(("app1", "nginx1"))
+        async with Trial(shop) as trial:
+            largest = b"x" * MAX_BODY_BYTES
+            for via in ("app1", "nginx1"):
+                assert (await trial.request("POST", "/images", via=via, data=largest, timeout_s=120)).status == 202
+            for via, path, body in (
+                ("app1", "/images", largest + b"x"),
+                ("nginx1", "/images", largest + b"x"),
+                ("nginx1", "/checkout", b"x" * 20_000),
+            ):
+                for data in (body, stream(body)):
+                    reply = await trial.request("POST", path, via=via, data=data, timeout_s=120)
+                    assert (reply.status, reply.json()["code"]) == (413, "body_too_large"), (via, path)
+            assert await shop.query("SELECT count(*) FROM images") == [(2,)]
 
 
 _KILLED_RUNNER = """
