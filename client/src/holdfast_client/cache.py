@@ -68,6 +68,7 @@ class _Entry(NamedTuple):
     text: str = ""
     refresh_at: float = 0.0
     expires_at: float = 0.0
+    is_postponed: bool = False
 
     def encode(self) -> bytes:
         return f"{self.refresh_at} {self.expires_at} {self.text}".encode()
@@ -276,6 +277,10 @@ class Cache:
             if time.monotonic() > deadline:
                 raise Overloaded("other processes did not load a cached value in time")
         if not locked:
+            # Without the lock every process loads its own copy, so each omits one refresh in two.
+            later = min(entry.refresh_at + self._draw_lifetime(), entry.expires_at)
+            if not entry.is_postponed and time.time() < later:
+                return entry._replace(refresh_at=later, is_postponed=True)
             return await self._load(loader, entry)
         published = None
         try:
@@ -306,8 +311,11 @@ class Cache:
         text, now = json.dumps(value, separators=(",", ":")), time.time()
         if value is None:
             return _Entry(text, now + self._negative_ttl, now + self._negative_ttl)
+        return _Entry(text, now + self._draw_lifetime(), now + self._ttl + self._stale_ttl)
+
+    def _draw_lifetime(self) -> float:
         # Keys that were loaded together must not be refreshed together.
-        return _Entry(text, now + self._ttl * random.uniform(0.5, 1.0), now + self._ttl + self._stale_ttl)
+        return self._ttl * random.uniform(0.5, 1.0)
 
     async def _read(self, key: str) -> _Entry | None:
         if key in self._unsent:  # the shared value is obsolete

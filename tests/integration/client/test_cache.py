@@ -211,6 +211,20 @@ async def test_killed_and_empty_server_causes_no_load_of_known_key(valkey: Valke
     assert source.calls == 1
 
 
+async def test_refresh_is_postponed_once_without_server(
+    valkey: Valkey, advance: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "random", SimpleNamespace(uniform=max))
+    cache, source = valkey.cache(stale_ttl=6000), Source("new")
+    await cache.get("k", Source())
+    valkey.kill()
+    for seconds, loads in ((600, 0), (900, 0), (1200, 1), (1800, 1), (2400, 2)):
+        advance(seconds)
+        await cache.get("k", source)
+        await until(lambda: not cache._refreshing)
+        assert source.calls == loads
+
+
 async def test_frozen_server_opens_breaker_that_admits_one_probe(
     valkey: Valkey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
