@@ -24,6 +24,10 @@ T = TypeVar("T")
 DEFAULT_DEADLINE_S: Final = 10.0
 CLEANUP_TIMEOUT_S: Final = 1.0
 WATCHDOG_INTERVAL_S: Final = 0.05
+_NO_CONNECTION: Final = (
+    "Try again later. If this persists, check the address, the password and the pool's size. "
+    "A psycopg pool reports failed logins only to the logger psycopg.pool."
+)
 _UNSET: Final = object()
 log = logging.getLogger("holdfast_client")
 
@@ -203,12 +207,16 @@ class Runner:
                 return None
             case Action.RAISE_UNKNOWN:
                 raise OutcomeUnknown(call.key) from error
+            case Action.RAISE_OVERLOADED if cause is Cause.POOL_EXHAUSTED:
+                raise Overloaded(f"the call changed nothing: it got no connection. {_NO_CONNECTION}") from error
             case Action.RAISE_OVERLOADED:
-                reason = "no pooled connection became free" if cause is Cause.POOL_EXHAUSTED else "it was rejected"
-                raise Overloaded(f"the call changed nothing: {reason}. Try again later.", hint_s or 1.0) from error
+                text = "the call changed nothing: it was rejected. Try again later."
+                raise Overloaded(text, hint_s or 1.0) from error
             case Action.RAISE_DEADLINE:
-                text = f"the call changed nothing: it did not succeed within {call.deadline_s:g} s. Try again later."
-                raise DeadlineExceeded(text) from error
+                text = f"the call changed nothing: it did not succeed within {call.deadline_s:g} s."
+                if call.phase is Phase.CONNECT:
+                    raise DeadlineExceeded(f"{text} Its last attempt got no connection. {_NO_CONNECTION}") from error
+                raise DeadlineExceeded(f"{text} Try again later.") from error
         log.info("call.retried", extra={"cause": cause.name.lower(), "attempts": call.attempts, "delay_s": delay_s})
         return delay_s
 

@@ -10,10 +10,12 @@ import django.db
 import psycopg
 import pytest
 from psycopg.rows import dict_row
+from psycopg_pool import ConnectionPool
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from holdfast.pgwire import messages as m
 from holdfast_client import (
+    Database,
     DeadlineExceeded,
     KeyReused,
     OutcomeUnknown,
@@ -21,6 +23,7 @@ from holdfast_client import (
     RequestContext,
     RetryPolicy,
     SchemaMissing,
+    Unavailable,
     UsageError,
     current_request,
     transactions,
@@ -425,6 +428,13 @@ async def test_error_of_a_commit_hook_is_not_taken_for_a_failed_commit(
     with pytest.raises(app.errors.OperationalError):
         await app.call(app.transaction(place))
     assert sql.orders == 1
+
+
+def test_error_names_the_log_of_a_pool_that_cannot_log_in(dsn: str) -> None:
+    with ConnectionPool(f"{dsn} user=other password=wrong", min_size=1) as pool:
+        query = Database(pool).query(deadline=0.1)(lambda connection: None)
+        with pytest.raises(Unavailable, match=r"got no connection.*password.*psycopg\.pool"):
+            query()
 
 
 async def test_wrong_password_is_not_retried(dsn: str) -> None:
