@@ -29,6 +29,7 @@ def project_files() -> list[Path]:
 def python_files() -> list[Path]:
     """Return all Python files, including untracked ones and the launcher."""
     found = [path for top in CODE_DIRS for path in (ROOT / top).rglob("*.py")]
+    found = [path for path in found if ".venv" not in path.relative_to(ROOT).parts]  # see examples/shop/README.md
     return [*sorted(found), ROOT / "holdfast"]
 
 

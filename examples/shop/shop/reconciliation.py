@@ -5,6 +5,7 @@ It only reads, and it is safe to run while the shop takes orders.
 
 import asyncio
 import json
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -14,7 +15,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import psycopg
 
-from shop.settings import settings
+from shop.settings import require, settings
 
 ORDERS = """
 SELECT o.id::text, o.total_cents,
@@ -99,7 +100,16 @@ async def reconcile(dsn: str, provider_urls: Sequence[str], wait_s: float = 0) -
     return compare(orders, ledgers)
 
 
-if __name__ == "__main__":
-    report = asyncio.run(reconcile(settings.database_url, settings.provider_urls))
+def main() -> int:
+    require("database_url", "provider_urls")  # Without the ledgers, every paid order would count as mismatched.
+    try:
+        report = asyncio.run(reconcile(settings.database_url, settings.provider_urls))
+    except (psycopg.Error, aiohttp.ClientError) as error:
+        print(f"could not read the orders and the ledgers: {error}", file=sys.stderr)
+        return 2
     print(json.dumps(asdict(report), indent=2))
-    raise SystemExit(bool(report.overdue or report.double_charged or report.orphaned or report.mismatched))
+    return int(bool(report.overdue or report.double_charged or report.orphaned or report.mismatched))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

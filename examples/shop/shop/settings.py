@@ -3,6 +3,8 @@
 import os
 from dataclasses import dataclass
 
+import psycopg.conninfo
+
 SWITCHES = {
     # Overload
     "multiple_proxies": "Connections try every proxy in the connection string, and not only the first.",
@@ -40,6 +42,7 @@ SWITCHES = {
     #
 }
 """Name and effect of each protection. All are on unless `SHOP_DISABLED` lists them."""
+DATABASE_HINT = "List the proxies, as in postgresql://shop@proxy1:6432,proxy2:6432/shop."
 
 
 @dataclass(frozen=True)
@@ -61,11 +64,15 @@ def _split(text: str) -> tuple[str, ...]:
 
 
 def read_settings() -> Settings:
-    """Read the settings from the environment, and exit if `SHOP_DISABLED` names an unknown switch."""
+    """Read the settings from the environment, and exit if a switch is unknown or the database URL is malformed."""
     variable = os.environ.get
     disabled = frozenset(_split(variable("SHOP_DISABLED", "")))
     if unknown := disabled - SWITCHES.keys():
         raise SystemExit(f"unknown switch in SHOP_DISABLED: {', '.join(sorted(unknown))}. Use: {', '.join(SWITCHES)}.")
+    try:
+        psycopg.conninfo.conninfo_to_dict(variable("SHOP_DATABASE_URL", ""))
+    except psycopg.ProgrammingError:  # Its message can contain the password.
+        raise SystemExit(f"SHOP_DATABASE_URL is not a libpq connection string. {DATABASE_HINT}") from None
     return Settings(
         name=variable("SHOP_NAME", "shop"),
         database_url=variable("SHOP_DATABASE_URL", ""),
@@ -79,6 +86,21 @@ def read_settings() -> Settings:
 
 
 settings = read_settings()
+
+
+def require(*names: str) -> None:
+    """Exit with a hint unless the named settings are present and well-formed."""
+    urls = settings.provider_urls
+    has_providers = bool(urls) and all(url.startswith(("http://", "https://")) and url[-1] != "/" for url in urls)
+    checks = {
+        "database_url": (bool(settings.database_url), DATABASE_HINT),
+        "provider_urls": (has_providers, "List the providers, as in http://127.0.0.1:9001,http://127.0.0.1:9002."),
+        "secret": (len(settings.secret) >= 16, "Give all web processes the same 16 or more random characters."),
+    }
+    for name in names:
+        is_valid, hint = checks[name]
+        if not is_valid:
+            raise SystemExit(f"SHOP_{name.upper()} is {'not valid' if getattr(settings, name) else 'not set'}. {hint}")
 
 
 def enabled(switch: str) -> bool:

@@ -6,7 +6,7 @@ import signal
 from holdfast_client.worker import run_worker
 from shop.context import http, queue
 from shop.modules import collect
-from shop.settings import enabled, settings
+from shop.settings import enabled, require
 
 SLOTS = {"payments": 10, "bulk": 8, "images": 2}
 """Jobs that a process runs at once, for each queue."""
@@ -17,9 +17,9 @@ POLL_INTERVAL_S = 1
 
 async def work() -> None:
     stop = asyncio.Event()
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(signum, stop.set)
     async with queue.open_async(), http(), asyncio.TaskGroup() as group:
+        for signum in (signal.SIGINT, signal.SIGTERM):  # Not earlier: the wait for a first connection ignores `stop`.
+            asyncio.get_running_loop().add_signal_handler(signum, stop.set)
         if not enabled("queue_isolation"):
             await queue.run_worker_async(concurrency=sum(SLOTS.values()), fetch_job_polling_interval=POLL_INTERVAL_S)
             return
@@ -37,8 +37,7 @@ async def work() -> None:
 
 
 def main() -> None:
-    if not (settings.database_url and settings.provider_urls):
-        raise SystemExit("SHOP_DATABASE_URL or SHOP_PROVIDER_URLS is not set. Use the values of the web processes.")
+    require("database_url", "provider_urls")
     collect("routes")  # Importing the modules registers their jobs.
     if unserved := {task.queue for task in queue.tasks.values()} - {"builtin", *SLOTS}:
         raise SystemExit(f"no worker serves the queue {unserved.pop()!r}. Add it to SLOTS in shop/worker.py.")
