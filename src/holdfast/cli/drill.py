@@ -60,15 +60,14 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast.drill.response.disk_filling import DISK_FILLING
     from holdfast.drill.response.lag_rising import LAG_RISING
 
-    return {
-        **ADOPTION_DRILLS,
-        **BACKUP_DRILLS,
-        CDC_FAILOVER.name: CDC_FAILOVER,
-        REPLAY_DRILL: TRANSACTION_REPLAY,
-        DISK_FILLING.name: DISK_FILLING,
-        LAG_RISING.name: LAG_RISING,
-        GAME_DAY.name: GAME_DAY,
-    }
+    single = (
+        CDC_FAILOVER,
+        TRANSACTION_REPLAY,
+        DISK_FILLING,
+        LAG_RISING,
+        GAME_DAY,
+    )
+    return {**ADOPTION_DRILLS, **BACKUP_DRILLS, **{drill.name: drill for drill in single}}
 
 
 def _is_shop(name: str) -> bool:

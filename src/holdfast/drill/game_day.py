@@ -17,7 +17,7 @@ from holdfast.config.game_days import GameDayFault
 from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.cdc.scenario import wait_for_primary
 from holdfast.drill.hosts.probes import fetch
-from holdfast.drill.standalone import StandaloneOptions
+from holdfast.drill.standalone import DrillDefinition
 from holdfast.incident.operations import read_incident_log
 from holdfast.model.errors import HoldfastError
 from holdfast.ops.status import read_status
@@ -33,24 +33,6 @@ _EARLIER_REQUESTS: Final = 10_000
 """Traffic before the first fault. Without it, a few interrupted statements would spend the whole error budget."""
 _SCHEDULE_LEAD_S: Final = 6
 _SLOW_CLIENTS: Final = 40
-
-
-@dataclass(frozen=True, slots=True)
-class GameDayDrill:
-    """Definition of the drill."""
-
-    name: str = "game-day"
-    title: str = "Scheduled game days run under load, and unsafe ones are refused"
-    fault: str = "a scheduled switchover and crash; paused replay on a standby; slow queries that spend the budget"
-    proves: str = "Each runs once, loses no write and enters the history; none runs when unhealthy or out of budget."
-    scenarios: tuple[str, ...] = ("E3", "E5")
-    needs_hosts: bool = False
-
-    async def execute(self, options: StandaloneOptions) -> GameDayDrillResult:
-        return await run_game_day_drill(options.report)
-
-
-GAME_DAY: Final = GameDayDrill()
 
 
 @dataclass(slots=True)
@@ -182,3 +164,13 @@ class _Scenario:
 
         await wait_for(is_spent, "the latency budget to be spent")
         await self._expect_refusal("latency error budget is spent")
+
+
+GAME_DAY: Final = DrillDefinition(
+    name="game-day",
+    title="Scheduled game days run under load, and unsafe ones are refused",
+    fault="a scheduled switchover and crash; paused replay on a standby; slow queries that spend the budget",
+    proves="Each runs once, loses no write and enters the history; none runs when unhealthy or out of budget.",
+    scenarios=("E3", "E5"),
+    run=lambda options: run_game_day_drill(options.report),
+)

@@ -1,8 +1,8 @@
-"""Interface of the drills that build their own servers."""
+"""Interface and definition of the drills that build their own servers."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import Field, dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Protocol
@@ -62,3 +62,19 @@ class StandaloneDrill(Protocol):
     async def execute(self, options: StandaloneOptions) -> StandaloneResult:
         """Run the drill once. Raises `HoldfastError` if it cannot run."""
         ...
+
+
+@dataclass(frozen=True, slots=True)
+class DrillDefinition:
+    """A `StandaloneDrill` that consists of one function, which raises `HoldfastError` if the drill cannot run."""
+
+    name: str
+    title: str
+    fault: str
+    proves: str
+    run: Callable[[StandaloneOptions], Awaitable[StandaloneResult]]
+    scenarios: tuple[str, ...] = ()
+    needs_hosts: bool = False
+
+    async def execute(self, options: StandaloneOptions) -> StandaloneResult:
+        return await self.run(options)

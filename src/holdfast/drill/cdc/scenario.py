@@ -21,7 +21,7 @@ from holdfast.drill.cdc.checks import Change, check_stream
 from holdfast.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, open_consumers
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import fetch
-from holdfast.drill.standalone import StandaloneOptions
+from holdfast.drill.standalone import DrillDefinition
 from holdfast.model.errors import HoldfastError
 from holdfast.ops.switchover import dry_run_switchover, switch_over
 from holdfast.sandbox.cluster import LocalCluster
@@ -43,24 +43,6 @@ _IDLE_S: Final = 12
 _DELIVERY_S: Final = 0.3
 """Time that the proxy is given to deliver a commit that it must hold."""
 _WALSENDERS: Final = "pg_stat_replication JOIN pg_replication_slots ON active_pid = pid"
-
-
-@dataclass(frozen=True, slots=True)
-class CdcDrill:
-    """Definition of the drill."""
-
-    name: str = "cdc-failover"
-    title: str = "Logical replication consumers follow ten changes of primary"
-    fault: str = "SIGKILL of the primary, with and without unreplicated commits; switchovers; SIGSTOP of a consumer"
-    proves: str = "No change is lost or reordered, no discarded commit is delivered, and a stall is reported in 5 s."
-    scenarios: tuple[str, ...] = ("A19",)
-    needs_hosts: bool = False
-
-    async def execute(self, options: StandaloneOptions) -> CdcResult:
-        return await run_cdc_drill(options.report)
-
-
-CDC_FAILOVER: Final = CdcDrill()
 
 
 @dataclass(slots=True)
@@ -246,3 +228,13 @@ class _Scenario:
         }
         result.problems += [text for text, has_failed in failures.items() if has_failed]
         self._report(f"{result.discarded} commits were discarded; repeated changes: {result.duplicates}")
+
+
+CDC_FAILOVER: Final = DrillDefinition(
+    name="cdc-failover",
+    title="Logical replication consumers follow ten changes of primary",
+    fault="SIGKILL of the primary, with and without unreplicated commits; switchovers; SIGSTOP of a consumer",
+    proves="No change is lost or reordered, no discarded commit is delivered, and a stall is reported in 5 s.",
+    scenarios=("A19",),
+    run=lambda options: run_cdc_drill(options.report),
+)

@@ -23,7 +23,7 @@ from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import fetch
 from holdfast.drill.replay import checks
 from holdfast.drill.replay.clients import EXPECTED_BY_KIND, Clients, find_jdbc_command
-from holdfast.drill.standalone import StandaloneOptions
+from holdfast.drill.standalone import DrillDefinition
 from holdfast.model.errors import HoldfastError
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.startup import temporary_cluster
@@ -37,24 +37,6 @@ _MOMENTS: Final = (_UNREPLICATED, _LOCKED, _UNCONFIRMED, "at an arbitrary moment
 _GATHER_S: Final = 0.4
 """Time in which most clients begin a transaction and reach the point at which it is blocked."""
 _STOP_TIMEOUT_S: Final = 60
-
-
-@dataclass(frozen=True, slots=True)
-class ReplayDrill:
-    """Definition of the drill."""
-
-    name: str = "transaction-replay"
-    title: str = "Transactions of pgbench, psycopg and pgjdbc continue through 30 crashes"
-    fault: str = "SIGKILL of the primary during statements, between them, and before and after commits are replicated"
-    proves: str = "99 % of eligible transactions see no error; none is lost, duplicated or committed after a mismatch."
-    scenarios: tuple[str, ...] = ("A17",)
-    needs_hosts: bool = False
-
-    async def execute(self, options: StandaloneOptions) -> ReplayResult:
-        return await run_replay_drill(options.report, options.crashes or DEFAULT_CRASHES)
-
-
-TRANSACTION_REPLAY: Final = ReplayDrill()
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,3 +146,13 @@ async def _evaluate(
     acknowledged, lost = sum(stats.acknowledged for stats in kinds.values()), len(checks.find_lost(attempts, rows))
     version = cluster.postgresql_version
     return ReplayResult(version, len(outages), acknowledged, lost, interrupted, unaffected, kinds, problems)
+
+
+TRANSACTION_REPLAY: Final = DrillDefinition(
+    name="transaction-replay",
+    title="Transactions of pgbench, psycopg and pgjdbc continue through 30 crashes",
+    fault="SIGKILL of the primary during statements, between them, and before and after commits are replicated",
+    proves="99 % of eligible transactions see no error; none is lost, duplicated or committed after a mismatch.",
+    scenarios=("A17",),
+    run=lambda options: run_replay_drill(options.report, options.crashes or DEFAULT_CRASHES),
+)

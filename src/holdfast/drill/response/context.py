@@ -1,4 +1,4 @@
-"""Definition, result and load of the drills of the first response."""
+"""Result and load of the drills of the first response."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ import asyncio
 import contextlib
 import itertools
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 
 import psycopg
 
 from holdfast.api.requests import send_request
 from holdfast.drill.hosts.probes import fetch, wait_until
-from holdfast.drill.standalone import StandaloneOptions
 from holdfast.model.first_response import IncidentKind
 from holdfast.postgres.session import connect
 from holdfast.response.operations import diagnose
@@ -35,22 +34,6 @@ class ResponseResult:
     """The writers' errors in the protected trial, by SQLSTATE."""
     measurements: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
-
-
-@dataclass(frozen=True, slots=True)
-class ResponseDrill:
-    """Definition of a drill. ``run`` takes a function that prints progress, and raises `HoldfastError`."""
-
-    name: str
-    title: str
-    fault: str
-    proves: str
-    run: Callable[[Callable[[str], None]], Coroutine[None, None, ResponseResult]]
-    scenarios: tuple[str, ...]
-    needs_hosts: bool = False
-
-    async def execute(self, options: StandaloneOptions) -> ResponseResult:
-        return await self.run(options.report)
 
 
 class ResponseContext:

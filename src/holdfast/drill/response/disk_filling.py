@@ -14,7 +14,8 @@ from holdfast.drill.cdc.scenario import wait_for_primary
 from holdfast.drill.hosts.cluster import namespace_cluster
 from holdfast.drill.hosts.probes import fetch, wait_until
 from holdfast.drill.hosts.volumes import Volume, VolumeKind
-from holdfast.drill.response.context import ResponseContext, ResponseDrill, ResponseResult
+from holdfast.drill.response.context import ResponseContext, ResponseResult
+from holdfast.drill.standalone import DrillDefinition
 from holdfast.model.first_response import IncidentKind
 from holdfast.model.formatting import format_bytes
 from holdfast.system.tasks import cancel_and_wait
@@ -110,12 +111,12 @@ async def _run_protected(context: ResponseContext) -> None:
     context.expect(context.errors.keys() <= {"53100"}, f"the writers had other errors: {dict(context.errors)}")
 
 
-DISK_FILLING: Final = ResponseDrill(
+DISK_FILLING: Final = DrillDefinition(
     "disk-filling",
     "An abandoned replication slot fills the primary's volume",
     "a replication slot without a consumer, under write load; the operator drops it",
     "PostgreSQL never runs out of space, the slot is named and keeps its WAL, and writes resume once it is dropped.",
-    _run,
+    lambda options: _run(options.report),
     ("B5", "E4"),
     needs_hosts=True,
 )

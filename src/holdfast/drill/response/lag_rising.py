@@ -11,7 +11,8 @@ from typing import Final
 
 from holdfast.drill.cdc.scenario import wait_for_primary
 from holdfast.drill.hosts.probes import fetch, wait_until
-from holdfast.drill.response.context import ResponseContext, ResponseDrill, ResponseResult
+from holdfast.drill.response.context import ResponseContext, ResponseResult
+from holdfast.drill.standalone import DrillDefinition
 from holdfast.model.first_response import IncidentKind
 from holdfast.model.formatting import format_bytes
 from holdfast.postgres.session import connect
@@ -103,11 +104,11 @@ async def _run(report: Callable[[str], None]) -> ResponseResult:
         return context.result
 
 
-LAG_RISING: Final = ResponseDrill(
+LAG_RISING: Final = DrillDefinition(
     "lag-rising",
     "Both standbys replay more slowly than a bulk load writes",
     "replay on both standbys is limited to 1.5 MB per second, under write load",
     "The cause is named, writes are delayed without an error, the action is logged, and the lag falls.",
-    _run,
+    lambda options: _run(options.report),
     ("E4",),
 )
