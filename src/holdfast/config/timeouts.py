@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
@@ -467,3 +468,19 @@ class ProxyTimeouts(BaseModel):
     """Time that a read-only transaction waits for a standby connection and for the replay of its session's writes."""
     max_concurrent_standby_connects: int = Field(4, ge=1, le=100)
     """Limit per standby, for reads routed from the read-write port."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcedureTimeouts:
+    """Limits of resumable procedures and of holds. They are not settings."""
+
+    lease_s: int = 4
+    """Time for which a killed command keeps its claim to a procedure."""
+    dcs_outage_ms: int = 60_000
+    """Time for which a procedure tries to record its progress."""
+    poll_interval_ms: int = 200
+    report_interval_ms: int = 2000
+    drain_timeout_ms: int = 100
+    """Default time for which a hold waits for open transactions."""
+    max_hold_ms: int = 2000
+    """Default time after which the proxies end a hold by themselves."""

@@ -26,6 +26,9 @@ class DcsKeys:
         self.policy = f"{self.prefix}policy"
         self.config = f"{self.prefix}config"
         self.rolling_restart = f"{self.prefix}rolling-restart"
+        self.procedures = f"{self.prefix}procedures/"
+        self.procedure_runners = f"{self.prefix}procedure-runners/"
+        self.holds = f"{self.prefix}holds/"
         self.logical_slots = f"{self.prefix}logical-slots"
         self.lease = f"{self.prefix}leader-lease"
         self.planned_switchover = f"{self.prefix}planned-switchover"
@@ -57,6 +60,9 @@ class DcsKeys:
 
     def proxy_address(self, name: str) -> str:
         return f"{self.proxy_addresses}{name}"
+
+    def procedure(self, kind: str, name: str) -> str:
+        return f"{self.procedures}{kind}/{name}"
 
     def quarantined_query(self, fingerprint: str) -> str:
         return f"{self.quarantined_queries}{fingerprint}"

@@ -1,0 +1,24 @@
+"""Requests that make the proxies hold clients."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from holdfast.model.json_record import JsonRecord
+
+
+@dataclass(frozen=True, slots=True)
+class HoldRequest(JsonRecord):
+    """A request to hold new transactions. It is bound to the lease of the command that needs it."""
+
+    reason: str
+    database: str | None
+    """None for all databases."""
+    exempt_application: str | None
+    """The ``application_name``, as given at login, of sessions that are neither held nor awaited."""
+    drain_timeout_ms: int
+    """Time after which a proxy that still has open transactions releases its clients."""
+    max_duration_ms: int
+    """Time after which a proxy releases its clients in any case."""
+    reprepare: bool = False
+    """Whether result types may change, so that prepared statements must be prepared again."""
