@@ -513,6 +513,9 @@ class ListenerSettings(SecuredSection):
     """Age at which a pooled server connection is closed."""
     online_restart_timeout_s: float = Field(3600, gt=0)
     """Time for which the old process serves sessions that cannot be transferred by `--take-over`."""
+    upgrade_config_file: Path | None = None
+    """Proxy configuration file of the target cluster of a major upgrade, to which this proxy moves its clients at the
+    cutover. The setting and the file are read when an upgrade needs them, without a reload."""
     server_sockets: dict[str, Path] = Field({})
     """Unix socket directories of local servers, by node. TCP is used if the socket is unavailable."""
     admin_users: tuple[str, ...] = ()

@@ -435,6 +435,11 @@ class ProxyTimeouts(BaseModel):
     max_reconnect_delay_ms: int = Field(200, ge=10, le=10_000)
     server_probe_interval_ms: int = Field(500, ge=10, le=60_000)
     """Interval between probes of failed servers that receive no client traffic."""
+    move_timeout_ms: int = Field(10_000, ge=100, le=600_000)
+    """Time for every proxy to prepare or complete a move to another cluster."""
+    move_poll_interval_ms: int = Field(10, ge=1, le=1000)
+    move_report_interval_ms: int = Field(1000, ge=10, le=60_000)
+    """Interval at which a proxy lists its pinned sessions, or retries its preparation, while a move is prepared."""
     client_login_timeout_ms: int = Field(60_000, ge=1000, le=600_000)
     """Equivalent of PostgreSQL's authentication_timeout."""
     session_restore_timeout_ms: int = Field(5000, ge=100, le=600_000)

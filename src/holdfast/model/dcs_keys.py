@@ -18,6 +18,8 @@ class DcsKeys:
         self.proxies = f"{self.prefix}proxies/"
         self.proxy_addresses = f"{self.prefix}proxy-addresses/"
         self.proxy_epochs = f"{self.prefix}proxy-epochs/"
+        self.cluster_move = f"{self.prefix}cluster-move"
+        self.move_reports = f"{self.prefix}move-reports/"
         self.event_log_prefix = f"{self.prefix}journal"
         self.events = f"{self.event_log_prefix}/"
         self.event_heads = f"{self.event_log_prefix}-heads/"

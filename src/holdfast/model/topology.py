@@ -32,6 +32,8 @@ class ProxyRecord(JsonRecord):
     api_url: str | None
     loopback_host: str | None = None
     """The name of the proxy's host, if the proxy listens on a loopback address and so is reachable only from there."""
+    home_cluster: str | None = None
+    """The cluster in the proxy's configuration file, if it is another one: the source of a major upgrade."""
 
     @classmethod
     def build(

@@ -1,0 +1,123 @@
+"""Operator functions that move the clients of a cluster's proxies to another cluster and back.
+
+All are idempotent and raise `DcsUnavailableError`. ``source`` is the cluster with which the move began, also in a
+rollback.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from holdfast.api.client import ClusterClient
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.dcs.interface import ABSENT_REVISION
+from holdfast.model.cluster_move import ClusterMove, MoveReport
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import HoldfastError
+from holdfast.model.topology import ProxyRecord
+
+
+async def read_move(cluster: ClusterClient) -> ClusterMove | None:
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).cluster_move)
+    return None if entry is None else ClusterMove.from_json(entry.value)
+
+
+async def prepare_move(source: ClusterClient, target: ClusterClient) -> None:
+    """Make the proxies of ``source`` connect to the DCS of ``target``, and those of ``target`` refuse clients."""
+    move = await read_move(source)
+    if move is None or move.source != source.name:  # the latter remains from the upgrade that created ``source``
+        move = ClusterMove(source.name, target.name, source.name)
+        await source.dcs().put(DcsKeys(source.name).cluster_move, move.to_json())
+    elif move.target != target.name:
+        raise HoldfastError(f"cluster {source.name} is already moving to {move.target}: finish or abort that upgrade")
+    await _copy_record(move, target)
+
+
+async def find_unready_proxies(source: ClusterClient, *, needs_primary: bool = True) -> list[str]:
+    """Wait for the proxies after `prepare_move`, and describe those that cannot move.
+
+    Without ``needs_primary``, only the target's DCS must be running.
+    """
+
+    def find_problem(report: MoveReport) -> str:
+        is_waiting = needs_primary and not report.has_target_primary
+        return report.problem or ("finds no primary in the target cluster" if is_waiting else "")
+
+    return await _wait_for_proxies(source, find_problem)
+
+
+async def list_pinned_sessions(source: ClusterClient) -> list[str]:
+    """Describe the sessions that a move would terminate, as of about a second ago. Needs `prepare_move`."""
+    reports = await _read_reports(source)
+    return [f"{session} on proxy {name}" for name, report in reports.items() for session in report.pinned_sessions]
+
+
+async def commit_move(source: ClusterClient, active: str) -> None:
+    """Make ``active`` serve the clients, with one write. Raises `HoldfastError` if no such move is prepared.
+
+    After `DcsUnavailableError` the outcome is unknown; `read_move` tells it.
+    """
+    key = DcsKeys(source.name).cluster_move
+    while True:
+        entry = await source.dcs().get(key)
+        move = None if entry is None else ClusterMove.from_json(entry.value)
+        if move is not None and move.active == active:
+            return
+        if move is None or move.is_final or active not in (move.source, move.target):
+            raise HoldfastError(f"could not move the clients to cluster {active}: no such move is prepared")
+        revision = ABSENT_REVISION if entry is None else entry.revision
+        if await source.dcs().compare_and_swap(key, replace(move, active=active).to_json(), revision) is not None:
+            return
+
+
+async def wait_until_moved(source: ClusterClient, target: ClusterClient) -> list[str]:
+    """Inform the proxies of ``target`` after `commit_move`; describe the proxies that have not moved in time."""
+    move = await read_move(source)
+    if move is None:
+        return []
+    await _copy_record(move, target)
+    return await _wait_for_proxies(source, lambda report: "" if report.active == move.active else "has not moved")
+
+
+async def end_move(source: ClusterClient, target: ClusterClient | None) -> None:
+    """Make a move to ``target`` final, or else forget it. ``target`` is None if its DCS no longer runs."""
+    move, key = await read_move(source), DcsKeys(source.name).cluster_move
+    if move is None or move.source != source.name:
+        return
+    if move.active == move.source:  # the target keeps its copy, so that its proxies still refuse clients
+        await source.dcs().delete(key)
+        return
+    await source.dcs().put(key, replace(move, is_final=True).to_json())
+    if target is not None:
+        await target.dcs().delete(DcsKeys(target.name).cluster_move)
+
+
+async def list_own_proxies(cluster: ClusterClient) -> list[ProxyRecord]:
+    """Return the proxies whose replication connections reach ``cluster``, whichever cluster is active."""
+    entries = (await cluster.dcs().list(DcsKeys(cluster.name).proxy_addresses)).entries
+    return [proxy for proxy in (ProxyRecord.from_json(entry.value) for entry in entries) if proxy.home_cluster is None]
+
+
+async def _copy_record(move: ClusterMove, target: ClusterClient) -> None:
+    if not move.is_final:
+        await target.dcs().put(DcsKeys(target.name).cluster_move, move.to_json())
+
+
+async def _read_reports(source: ClusterClient) -> dict[str, MoveReport]:
+    entries = (await source.dcs().list(DcsKeys(source.name).move_reports)).entries
+    return {report.proxy: report for report in (MoveReport.from_json(entry.value) for entry in entries)}
+
+
+async def _wait_for_proxies(source: ClusterClient, find_problem: Callable[[MoveReport], str]) -> list[str]:
+    timeouts = ProxyTimeouts()
+    deadline_s = time.monotonic() + timeouts.move_timeout_ms / 1000
+    while True:
+        reports, proxies = await asyncio.gather(_read_reports(source), list_own_proxies(source))
+        found = {p.name: find_problem(reports[p.name]) if p.name in reports else "does not respond" for p in proxies}
+        problems = [f"proxy {name} {problem}" for name, problem in found.items() if problem]
+        if not problems or time.monotonic() > deadline_s:
+            return problems
+        await asyncio.sleep(timeouts.move_poll_interval_ms / 1000)
