@@ -35,6 +35,7 @@ _COMMANDS = {
     "index": "holdfast.cli.index:index",
     "init": "holdfast.cli.init:init",
     "lost": "holdfast.cli.lost:lost",
+    "migrate": "holdfast.cli.migrate:migrate",
     "monitoring": "holdfast.cli.monitoring:monitoring",
     "node": "holdfast.cli.node:node",
     "outcome": "holdfast.cli.outcome:outcome",

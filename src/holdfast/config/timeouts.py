@@ -80,6 +80,16 @@ STATEMENT_CACHE_S = 5
 STATEMENTS_REQUEST_TIMEOUT_MS = 3000
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
+MIGRATION_CONNECT_TIMEOUT_S = 35
+"""Time for one connection attempt of a migration, which a proxy may hold during a failover."""
+MIGRATION_RECONNECT_TIMEOUT_S = 120
+MIGRATION_MAX_RETRY_DELAY_S = 1.0
+"""Longest pause between a migration's attempts to get a lock."""
+MIGRATION_MAX_COMMIT_S = 0.5
+"""Duration of a test commit above which a migration takes no exclusive lock."""
+MIGRATION_SAMPLE_INTERVAL_S = 0.5
+"""Interval at which batched work reads the replica lag and the clients' latency."""
+MIGRATION_REPORT_INTERVAL_S = 5.0
 ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
 """Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
 

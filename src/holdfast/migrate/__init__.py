@@ -1,0 +1,1 @@
+"""Online execution of SQL migration files (``holdfast migrate``)."""

@@ -1,0 +1,83 @@
+"""Pacing of batches by replica lag and client latency."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+
+from holdfast.api.client import ClusterClient
+from holdfast.api.proxy_status import query_proxies
+from holdfast.config.timeouts import MIGRATION_SAMPLE_INTERVAL_S
+from holdfast.migrate.pacing_rules import choose_pause_ratio, estimate_p99_ms
+from holdfast.migrate.session import MigrationSession
+from holdfast.model.server_view import ServerStatus
+
+
+@dataclass(frozen=True, slots=True)
+class LoadSample:
+    """The largest replay lag of a streaming standby, and each proxy's latency histogram since its start."""
+
+    lag_bytes: int
+    standby: str
+    histograms: dict[str, list[int]]
+
+
+async def sample_load(cluster: ClusterClient) -> LoadSample:
+    """Query the agents and the proxies. Those that do not respond are omitted."""
+    reports, responses = await asyncio.gather(cluster.fetch_reports(), query_proxies(cluster))
+    nodes = [report for report in reports.values() if report is not None]
+    end = max((int(r.position.lsn) for r in nodes if r.position and r.status is ServerStatus.PRIMARY), default=0)
+    lags = [(end - int(r.replay_lsn), r.node) for r in nodes if r.streaming and r.replay_lsn is not None]
+    histograms = {}
+    for response in responses:
+        if response.status is not None:
+            ports = response.status["latency"]["ports"].values()
+            counts = [histogram["counts"] for port in ports for histogram in port.values()]
+            histograms[response.proxy.name] = [sum(bucket) for bucket in zip(*counts, strict=True)]
+    return LoadSample(*max([(0, ""), *lags]), histograms)
+
+
+class Pacer:
+    """The pauses between batches. Without a cluster, as in a rehearsal, there are none."""
+
+    def __init__(self, cluster: ClusterClient | None, session: MigrationSession) -> None:
+        self._cluster = cluster
+        self._session = session
+        self._ratio = 0.0
+        self._sampled_at = -MIGRATION_SAMPLE_INTERVAL_S
+        self._previous: dict[str, list[int]] = {}
+        self._request_count = 0
+        self._baseline_ms: float | None = None
+
+    async def pause(self, batch_s: float) -> None:
+        """Wait after a batch that took ``batch_s``, and for as long as a standby lags."""
+        if self._cluster is None:
+            return
+        limits, report = self._session.limits, self._session.report
+        if time.monotonic() - self._sampled_at >= MIGRATION_SAMPLE_INTERVAL_S:
+            sample = await sample_load(self._cluster)
+            p99_ms, previous = self._measure_p99_ms(sample), self._ratio
+            self._ratio = choose_pause_ratio(previous, p99_ms, self._baseline_ms, limits.max_p99_ms)
+            if previous < 1 <= self._ratio:
+                report(f"slowing down: the clients' p99 exceeds {p99_ms:g} ms")
+            if sample.lag_bytes > limits.max_lag_bytes:
+                report(f"waiting: {sample.standby} has {sample.lag_bytes / 1024**2:.0f} MB of WAL to replay")
+            while sample.lag_bytes > limits.max_lag_bytes:
+                await asyncio.sleep(MIGRATION_SAMPLE_INTERVAL_S)
+                sample = await sample_load(self._cluster)
+            self._sampled_at = time.monotonic()
+        await asyncio.sleep(min(batch_s, MIGRATION_SAMPLE_INTERVAL_S) * self._ratio)
+
+    def _measure_p99_ms(self, sample: LoadSample) -> float | None:
+        """Return the p99 since the previous sample. The first sample gives the baseline."""
+        if not self._previous:
+            self._baseline_ms = estimate_p99_ms([sum(b) for b in zip(*sample.histograms.values(), strict=True)])
+        increases = [
+            [max(0, new - old) for new, old in zip(counts, self._previous[name], strict=True)]
+            for name, counts in sample.histograms.items()
+            if name in self._previous
+        ]
+        own_count = self._session.request_count - self._request_count
+        self._previous, self._request_count = sample.histograms, self._session.request_count
+        return estimate_p99_ms([sum(bucket) for bucket in zip(*increases, strict=True)], own_count)

@@ -1,0 +1,43 @@
+"""The size of batches and the pauses between them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from holdfast.model.latency import LATENCY_BOUNDS_S
+
+FIRST_BATCH_ROWS: Final = 100
+_MAX_BATCH_ROWS: Final = 50_000
+_MIN_SAMPLES: Final = 20
+_MIN_PAUSE_RATIO: Final = 0.25
+_MAX_PAUSE_RATIO: Final = 16.0
+"""The work continues slowly at a high latency, because the cause may be another one."""
+
+
+def choose_batch_rows(rows: int, duration_s: float, target_s: float) -> int:
+    """Return the size of the next batch, so that it keeps its row locks for about ``target_s``."""
+    return max(1, min(_MAX_BATCH_ROWS, 2 * rows, math.ceil(rows * target_s / max(duration_s, 1e-6))))
+
+
+def estimate_p99_ms(counts: Sequence[int], own_count: int = 0) -> float | None:
+    """Return the lower bound of the bucket of the 99th percentile, or None for too few samples.
+
+    The slowest ``own_count`` samples are attributed to the migration.
+    """
+    total = sum(counts) - own_count
+    if total < _MIN_SAMPLES:
+        return None
+    remaining = math.ceil(0.99 * total)
+    for count, bound_s in zip(counts, (0.0, *LATENCY_BOUNDS_S), strict=False):
+        if (remaining := remaining - count) <= 0:
+            return 1000 * bound_s
+    return None
+
+
+def choose_pause_ratio(ratio: float, p99_ms: float | None, baseline_ms: float | None, limit_ms: float) -> float:
+    """Return the pause as a multiple of a batch's duration. It grows while clients are slower than both limits."""
+    if p99_ms is not None and p99_ms >= limit_ms and p99_ms > (baseline_ms or 0):
+        return min(_MAX_PAUSE_RATIO, max(1.0, 2 * ratio))
+    return max(_MIN_PAUSE_RATIO, ratio / 2)

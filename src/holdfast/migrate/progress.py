@@ -1,0 +1,72 @@
+"""The progress of a migration, which is committed in the target database together with the work."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from holdfast.migrate.session import MigrationSession
+from holdfast.migrate.types import SCHEMA
+
+_TABLE: Final = f"{SCHEMA}.progress"
+
+
+class ProgressTable:
+    """JSON values by key. `get`, `put` and `delete` belong in the work of `MigrationSession.transaction`."""
+
+    def __init__(self, session: MigrationSession) -> None:
+        self._session = session
+
+    async def exists(self) -> bool:
+        return bool(await self._session.read("SELECT FROM pg_tables WHERE schemaname = %s LIMIT 1", [SCHEMA]))
+
+    async def create(self) -> None:
+        """Create the schema in the current transaction, unless it exists."""
+        await self._session.execute(
+            f"CREATE SCHEMA IF NOT EXISTS {SCHEMA}; "
+            f"CREATE TABLE IF NOT EXISTS {_TABLE} (key text PRIMARY KEY, value jsonb NOT NULL)"
+        )
+
+    async def drop(self) -> None:
+        await self._session.transaction(lambda: self._session.execute(f"DROP SCHEMA IF EXISTS {SCHEMA} CASCADE"))
+
+    async def get(self, key: str) -> Any:
+        """Return the value of ``key`` or None, and lock the key until the transaction ends.
+
+        The lock waits for a transaction of a lost connection or a killed command, which may still commit.
+        """
+        ((value,),) = await self._session.fetch(
+            f"INSERT INTO {_TABLE} AS p VALUES (%s, 'null') ON CONFLICT (key) DO UPDATE SET value = p.value "
+            "RETURNING value",
+            [key],
+        )
+        return value
+
+    async def put(self, key: str, value: Any) -> None:
+        await self._session.execute(
+            f"INSERT INTO {_TABLE} VALUES (%s, %s::jsonb) ON CONFLICT (key) DO UPDATE SET value = excluded.value",
+            [key, json.dumps(value)],
+        )
+
+    async def delete(self, key: str) -> None:
+        await self._session.execute(f"DELETE FROM {_TABLE} WHERE key = %s", [key])
+
+    async def read(self, key: str) -> Any:
+        """Return the value of ``key`` or None, in a transaction of its own."""
+        return await self._session.transaction(lambda: self.get(key), exclusive=False, commit=False)
+
+    async def read_all(self) -> dict[str, Any]:
+        rows = await self._session.read(f"SELECT key, value FROM {_TABLE} WHERE value <> 'null'")
+        return {key: value for key, value in rows}
+
+    async def once(self, key: str, work: Callable[[], Awaitable[Any]], *, exclusive: bool = True) -> Any:
+        """Commit ``work`` exactly once, and return its JSON result (True for None), also to later calls."""
+
+        async def run() -> Any:
+            if (value := await self.get(key)) is None:
+                result = await work()
+                await self.put(key, value := True if result is None else result)
+            return value
+
+        return await self._session.transaction(run, exclusive=exclusive)
