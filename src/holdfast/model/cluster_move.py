@@ -17,6 +17,15 @@ class ClusterMove(JsonRecord):
     """The cluster that serves clients: ``source`` or ``target``."""
     is_final: bool = False
     """True once ``active`` can no longer change."""
+    generation: int = 0
+    """Raised when a switch begins and again when it is decided, so it is odd while neither cluster may be written."""
+    switch_timeout_ms: int = 0
+    """Time after which an agent may end the switch that is in progress, or 0 if there is none."""
+
+    @property
+    def is_switching(self) -> bool:
+        """True while ``active`` may be fenced, so that new transactions must wait."""
+        return self.switch_timeout_ms > 0
 
 
 @dataclass(frozen=True, slots=True)
