@@ -15,6 +15,7 @@ from pathlib import Path
 import psycopg
 from psycopg import sql
 
+from holdfast.adoption.files import find_owner
 from holdfast.agent.bootstrap_request import REQUEST_FILE
 from holdfast.agent.persistent_state import STATE_FILE, IdGenerator, PersistentState, PersistentStateFile
 from holdfast.backup.archived_wal import StageCallback
@@ -96,6 +97,15 @@ async def describe_plan(repository: Repository, target: RestoreTarget, plan: Res
     )
 
 
+def require_agent_user(config: Path, settings: NodeSettings) -> None:
+    """Raise `ConfigurationError` if root would act on files that the agent's user can change, or could not read."""
+    for path in (config, settings.node.state_dir):
+        if path.exists() and (owner := find_owner(path)) is not None and owner.uid != 0:
+            raise ConfigurationError(
+                f"{path} belongs to {path.owner()}: run this command with `sudo -u {path.owner()}`"
+            )
+
+
 def check_destination(request: RestoreRequest) -> None:
     """Raise `ConfigurationError` unless the node is empty, or holds only what an interrupted restore left."""
     postgres, state_file = request.settings.postgres, request.settings.node.state_dir / STATE_FILE
@@ -144,7 +154,8 @@ async def restore_node(
                 write_durably(layout.restore_marker, f"{layout.data_dir}\n{tablespace_dir}\n", instance.user)
                 await recovery.restore_files(plan, tablespace_dir)
                 report = await _recover(recovery, instance, request, plan, progress, started_s)
-            await _register(instance, request, report)
+            assert report.epoch is not None
+            await register_first_node(instance, settings.cluster.name, report.epoch, report.cluster_id)
         except BaseException:
             await run_in_thread(_discard, layout, state_dir)
             raise
@@ -249,15 +260,16 @@ def _replace_configuration(instance: Instance, prepared_count: int) -> list[str]
     return notes
 
 
-async def _register(instance: Instance, request: RestoreRequest, report: RestoreReport) -> None:
+async def register_first_node(
+    instance: Instance, cluster: str, timeline: int = 1, cluster_id: str | None = None
+) -> None:
     """Give the node a new identity, and ask its agent to create the cluster on the data directory's timeline."""
-    assert report.cluster_id is not None
-    assert report.epoch is not None
+    cluster_id = cluster_id or IdGenerator().new_cluster_id()
     incarnation, state_dir = IdGenerator().new_incarnation(), instance.state_dir
     instance.layout.set_incarnation(incarnation)
     for stale in (instance.layout.standby_record, instance.layout.incomplete_marker):
         remove_durably(stale)
-    state = PersistentState(request.settings.cluster.name, report.cluster_id, 0, incarnation, first_epoch=report.epoch)
+    state = PersistentState(cluster, cluster_id, 0, incarnation, first_epoch=timeline)
     await PersistentStateFile(state_dir, instance.disk, instance.timeouts.stop_timeout_ms).save(state)
     write_durably(state_dir / REQUEST_FILE, b"", None)
 

@@ -26,6 +26,7 @@ from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.tuning.advisor.fact_reader import FactReader
 from holdfast.tuning.advisor.index_builder import IndexBuilder
+from holdfast.upgrade.inspection import CopySource
 
 _FACT_METHODS: Final = (
     FactReader.read_server,
@@ -50,6 +51,15 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ConsistencyReader.read_block_size,
         ConsistencyReader.wait_for_replay,
         ConsistencyReader.check_indexes,
+    ),
+    CopySource: (
+        CopySource.read_server,
+        CopySource.read_database,
+        CopySource.dump_schema,
+        CopySource.begin_copy,
+        CopySource.follow_copy,
+        CopySource.mark_wal,
+        CopySource.end_copy,
     ),
     FactReader: _FACT_METHODS,
     IndexBuilder: (

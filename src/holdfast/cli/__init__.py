@@ -58,6 +58,7 @@ _COMMANDS = {
     "supervise": "holdfast.cli.daemons:supervise",
     "switchover": "holdfast.cli.switchover:switchover",
     "up": "holdfast.cli.up:up",
+    "upgrade": "holdfast.cli.upgrade:upgrade",
     "version": "holdfast.cli.version:version",
     "witness": "holdfast.cli.daemons:witness",
 }

@@ -139,18 +139,13 @@ def _parse_target(
 
 
 async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
-    from holdfast.adoption.files import find_owner
-    from holdfast.adoption.restore import RestoreRequest, check_destination, restore_node
+    from holdfast.adoption.restore import RestoreRequest, check_destination, require_agent_user, restore_node
     from holdfast.config.settings import NodeSettings, parse_settings
 
     started_s, request = time.time(), None
     if options.config is not None:
         settings = parse_settings(read_config(options.config), NodeSettings, str(options.config))
-        # Root would act on files that the agent's user can change, and would create files that it cannot read.
-        for path in (options.config, settings.node.state_dir):
-            if path.exists() and (owner := find_owner(path)) is not None and owner.uid != 0:
-                name = path.owner()
-                raise ConfigurationError(f"{path} belongs to {name}: run this command with `sudo -u {name}`")
+        require_agent_user(options.config, settings)
         request = RestoreRequest(settings, target, options.label, options.tablespace_dir)
         check_destination(request)
     elif options.directory is not None:

@@ -12,6 +12,7 @@ from holdfast.cli.output import StepPrinter, directory_option, echo, expand_comm
 
 if TYPE_CHECKING:
     from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.sandbox.layout import ClusterLayout
 
 
 @click.command()
@@ -90,18 +91,29 @@ def down(directory: Path, as_json: bool) -> None:
 
 
 async def _stop(directory: Path, steps: StepPrinter) -> bool:
+    """Stop the cluster, and the targets of its major upgrades."""
+    from holdfast.sandbox.layout import ClusterLayout
+
+    layouts = [ClusterLayout(directory.expanduser().absolute())]
+    while layouts[-1].upgrade_target.exists():
+        layouts.append(layouts[-1].upgrade_target)
+    stopped = [await _stop_one(layout, steps) for layout in layouts]
+    return any(stopped)
+
+
+async def _stop_one(layout: ClusterLayout, steps: StepPrinter) -> bool:
     from holdfast.api.requests import record_audit_event
     from holdfast.backup.operations import archive_before_shutdown
     from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.layout import ClusterLayout, OutdatedDirectoryError
+    from holdfast.sandbox.layout import OutdatedDirectoryError
     from holdfast.sandbox.supervisor import stop_processes
     from holdfast.sandbox.supervisor_plan import RunFiles
 
     try:
-        cluster = LocalCluster.open(directory)
+        cluster = LocalCluster(layout, layout.load())
     except OutdatedDirectoryError:
         steps("stopping a cluster that was created by an earlier version of Holdfast")
-        return await stop_processes(RunFiles(ClusterLayout.from_directory(directory).run_dir))
+        return await stop_processes(RunFiles(layout.run_dir))
     try:
         if cluster.read_supervisor_state().supervisor is not None:
             if problem := await archive_before_shutdown(cluster):

@@ -486,6 +486,18 @@ class ProxyTimeouts(BaseModel):
 
 
 @dataclass(frozen=True, slots=True)
+class UpgradeCopyTimeouts:
+    """Limits of the preflight and the physical copy of a major upgrade. They are not settings."""
+
+    lock_timeout_ms: ClassVar[int] = 10_000
+    agent_start_timeout_ms: ClassVar[int] = 30_000
+    """Time for which the preflight waits for the target's etcd and agents."""
+    poll_interval_ms: ClassVar[int] = 250
+    follow_interval_ms: ClassVar[int] = 2000
+    """Interval at which the source releases the WAL that the copy has received."""
+
+
+@dataclass(frozen=True, slots=True)
 class ProcedureTimeouts:
     """Limits of resumable procedures and of holds. They are not settings."""
 

@@ -12,7 +12,7 @@ from holdfast.postgres.volumes import discard_staging, list_work_directories
 
 def remove_stale_staging(layout: InstanceLayout) -> None:
     """Kill any initdb or pg_basebackup that is still writing, and remove the directories."""
-    _kill_programs_in(layout.agent_dir)
+    kill_programs_in(layout.agent_dir)
     discard_staging(layout)
 
 
@@ -21,7 +21,8 @@ def remove_stale_staging_if_present(layout: InstanceLayout) -> None:
         remove_stale_staging(layout)
 
 
-def _kill_programs_in(directory: Path) -> None:
+def kill_programs_in(directory: Path) -> None:
+    """Kill PostgreSQL's programs whose working directory is ``directory``."""
     killed = []
     for process in psutil.process_iter():
         try:

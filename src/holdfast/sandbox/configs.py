@@ -165,6 +165,7 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
             api_port=file.ports.proxy_api,
             agent_token_file=layout.secret_file(token),
             admin_users=("postgres",),
+            upgrade_config_file=layout.upgrade_target.proxy_config(),
             **overrides,
         ),
         tls=_build_tls_settings(layout, file, name),

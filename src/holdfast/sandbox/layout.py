@@ -9,6 +9,8 @@ n1/data, state, socket, log
 proxy/proxy.log
 backups/                  the backup repository
 run/                      the supervisor's lock, plan and state
+next/                     the target of a major upgrade: another sandbox
+retired                   exists once that upgrade is finished; the directory then stands for next/
 """
 
 from __future__ import annotations
@@ -217,7 +219,19 @@ class ClusterLayout:
 
     @classmethod
     def from_directory(cls, directory: Path | str) -> ClusterLayout:
-        return cls(Path(directory).expanduser().absolute())
+        """Return the layout of ``directory``, or of the cluster to which it has been upgraded."""
+        layout = cls(Path(directory).expanduser().absolute())
+        while os.path.exists(layout.retired_marker):
+            layout = layout.upgrade_target
+        return layout
+
+    @property
+    def upgrade_target(self) -> ClusterLayout:
+        return ClusterLayout(self.root / "next")
+
+    @property
+    def retired_marker(self) -> Path:
+        return self.root / "retired"
 
     @property
     def cluster_file(self) -> Path:

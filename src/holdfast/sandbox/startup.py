@@ -18,6 +18,7 @@ from holdfast.sandbox.diagnostics import ClusterStartupError
 from holdfast.sandbox.layout import ClusterLayout, remove_cluster
 from holdfast.sandbox.ports import is_port_free
 from holdfast.sandbox.servers import find_etcd, find_postgresql
+from holdfast.sandbox.upgrade import ensure_running, inherit_ports
 
 DEFAULT_NODES = 3
 DEFAULT_NODES_WITH_WITNESS = 2
@@ -49,7 +50,11 @@ async def bring_up(
             raise ConfigurationError(
                 f"--tls: the cluster in {layout.root} was created without TLS; omit --tls, or use another --dir"
             )
+        inherit_ports(layout)
         cluster = _reopen(layout, nodes, port, witness)
+        if layout.upgrade_target.exists():  # it may be serving the clients
+            progress("starting the target of the major upgrade")
+            ensure_running(LocalCluster.open(layout.upgrade_target.root))
         if cluster.read_supervisor_state().is_alive:
             await cluster.wait_until_serving(progress)
             await _wait_for_nodes(cluster, progress)

@@ -1,0 +1,311 @@
+"""``holdfast upgrade major``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast.cli.cluster_lookup import read_config, run_with_cluster
+from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
+from holdfast.cli.procedure import print_plan
+from holdfast.model.errors import ConfigurationError, HoldfastError
+
+if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
+    from holdfast.procedure.runner import Procedure
+    from holdfast.procedure.types import PlannedStep, ProcedureStep
+    from holdfast.upgrade.context import Upgrade
+    from holdfast.upgrade.operations import TargetHost
+
+_DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Run the checks and show the steps.")
+_target_option = click.option(
+    "--target",
+    type=_FILE,
+    help="Configuration file with which this host reaches the target.  [default: that of `start`]",
+)
+
+
+@click.group()
+def upgrade() -> None:
+    """Upgrade PostgreSQL. For a minor version, see `holdfast restart --rolling`."""
+
+
+@upgrade.group()
+def major() -> None:
+    """Move the data and the clients to a second cluster that runs a newer major version.
+
+    --config or --dir always selects the source. After an interruption, run the same command again.
+    """
+
+
+@major.command()
+@click.option("--target", type=_FILE, help="Agent configuration of the target's first node, on whose host this runs.")
+@click.option(
+    "--bin-dir", type=_DIRECTORY, help="Programs of the new version, to create the target of a local cluster."
+)
+@click.option(
+    "--source-bin-dir", type=_DIRECTORY, help="Programs of the old version on this host.  [default: detected]"
+)
+@click.option("--allow-materialized-views", is_flag=True, help="Accept that they cannot be refreshed until `finish`.")
+@_dry_run_option
+@cluster_options
+@json_option
+def start(
+    target: Path | None, bin_dir: Path | None, source_bin_dir: Path | None, allow_materialized_views: bool,
+    dry_run: bool, as_json: bool,
+) -> None:  # fmt: skip
+    """Check the source, build the target from a copy of it, and replicate all changes. The clients stay on the source."""
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.upgrade import operations
+    from holdfast.upgrade.context import Upgrade
+
+    progress = StepPrinter(quiet=as_json)
+
+    async def work(source: ClusterClient) -> tuple[list[PlannedStep], list[str]]:
+        async with (
+            operations.open_upgrade(source, progress, dry_run=dry_run) as procedure,
+            _open_destination(source, procedure, target, bin_dir) as (location, client),
+        ):
+            host = _build_host(location, client, source_bin_dir)
+            if host is None:
+                raise ConfigurationError(f"--target {location} is not the file of an agent: name its agent.toml")
+            if procedure.is_new:
+                await operations.plan_upgrade(
+                    procedure, source, client, host, str(location), allow_materialized_views=allow_materialized_views
+                )
+            if isinstance(client, LocalCluster) and not dry_run:
+                client.detach()
+            context = Upgrade(operations.read_plan(procedure.record), source, client, progress)
+            await operations.start_upgrade(procedure, context, host)
+            steps = operations.build_start_steps(procedure, context, host)
+            return await procedure.plan(steps), procedure.data["notices"]
+
+    steps, notices = run_with_cluster(work)
+    for notice in () if as_json else notices:
+        echo(f"NOTICE: {notice}")
+    message = "The target follows the source. Move the clients with `holdfast upgrade major cutover`."
+    _print_result(steps, message, dry_run, as_json, notices=notices)
+
+
+@asynccontextmanager
+async def _open_destination(
+    source: ClusterClient, procedure: Procedure, target: Path | None, bin_dir: Path | None
+) -> AsyncIterator[tuple[Path, ClusterClient]]:
+    """Yield the target of ``start``. A local one is created if necessary, and removed unless it is detached."""
+    from holdfast.postgres.installation import find_installation
+    from holdfast.sandbox import upgrade as sandbox
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.upgrade.operations import read_plan
+
+    if not procedure.is_new or (target is not None and bin_dir is None):
+        location = (target or Path(read_plan(procedure.record).target_config)).absolute()
+        client = _open_target(location)
+        try:
+            if isinstance(client, LocalCluster) and not procedure.dry_run:
+                sandbox.ensure_running(client)
+            yield location, client
+        finally:
+            await client.close()
+        return
+    if target is not None or bin_dir is None or not isinstance(source, LocalCluster):
+        raise click.UsageError("Name the target: --target on its first host, or --bin-dir for a local cluster.")
+    if (leftover := source.layout.upgrade_target.root).exists():
+        raise ConfigurationError(f"{leftover} remains from another upgrade: run `holdfast down`, and move it away")
+    local = sandbox.create_target(source, find_installation(bin_dir, None, source.file.os_user))
+    try:
+        if not procedure.dry_run:
+            local.start(remove_unless_detached=True)
+        yield local.layout.root, local
+    finally:
+        await local.close()
+        if not local.detached:
+            await sandbox.remove_target(local)
+
+
+def _open_target(location: Path) -> ClusterClient:
+    from holdfast.api.client import ClusterClient
+    from holdfast.config.settings import parse_client_settings
+    from holdfast.sandbox.cluster import LocalCluster
+
+    if location.is_dir():
+        return LocalCluster.open(location)
+    return ClusterClient(parse_client_settings(read_config(location, "--target"), location))
+
+
+def _build_host(location: Path, target: ClusterClient, source_bin_dir: Path | None = None) -> TargetHost | None:
+    """Return the target's first node, or None unless ``location`` is an agent's file or a local cluster."""
+    from holdfast.adoption.restore import register_first_node, require_agent_user
+    from holdfast.config.settings import NodeSettings, parse_voter_settings
+    from holdfast.postgres.installation import find_installation
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.upgrade.node import FirstNode
+    from holdfast.upgrade.operations import TargetHost
+
+    if isinstance(target, LocalCluster):
+        location = target.layout.node_config(target.nodes[0])
+    settings = parse_voter_settings(read_config(location, "--target"), location)
+    if not isinstance(settings, NodeSettings):
+        return None
+    require_agent_user(location, settings)
+    postgres = settings.postgres
+    installation = find_installation(postgres.bin_dir, settings.node.state_dir / "postgresql", postgres.os_user)
+    register = partial(register_first_node, cluster=target.name)
+    return TargetHost(FirstNode(settings, installation), register, source_bin_dir, isinstance(target, LocalCluster))
+
+
+def _run(
+    action: Callable[[Procedure, Upgrade], Awaitable[Any]], target: Path | None, dry_run: bool, as_json: bool
+) -> Any:
+    """Claim an upgrade whose ``start`` is complete, and run ``action``."""
+    from holdfast.upgrade import operations
+    from holdfast.upgrade.context import Upgrade
+
+    progress = StepPrinter(quiet=as_json)
+
+    async def work(source: ClusterClient) -> Any:
+        async with operations.open_upgrade(source, progress, dry_run=dry_run) as procedure:
+            plan = operations.read_plan(procedure.record)
+            operations.require_started(procedure.record)
+            client = _open_target(target or Path(plan.target_config))
+            try:
+                await client.discover()
+                return await action(procedure, Upgrade(plan, source, client, progress))
+            finally:
+                await client.close()
+
+    return run_with_cluster(work)
+
+
+def _print_result(steps: Sequence[PlannedStep], message: str, dry_run: bool, as_json: bool, **fields: Any) -> None:
+    if dry_run:
+        print_plan(steps, as_json, **fields)
+    elif as_json:
+        print_json({"ok": True, "dry_run": False, "steps": [asdict(step) for step in steps], **fields})
+    else:
+        echo(expand_commands(message))
+
+
+def _describe_steps(steps: Sequence[ProcedureStep], dry_run: bool, prefix: str = "") -> list[PlannedStep]:
+    from holdfast.procedure.types import PlannedStep
+
+    return [PlannedStep(step.name, prefix + step.description, not dry_run, step.is_irreversible) for step in steps]
+
+
+@major.command()
+@_target_option
+@cluster_options
+@json_option
+def status(target: Path | None, as_json: bool) -> None:
+    """Show the progress of the upgrade, the cluster that serves the clients, and the replication lag."""
+    from holdfast.procedure.rules import describe_status
+    from holdfast.procedure.runner import list_procedures, read_procedure
+    from holdfast.procedure.types import ProcedureKind
+    from holdfast.upgrade import operations
+    from holdfast.upgrade.context import Upgrade
+    from holdfast.upgrade.cutover import read_status
+
+    async def read(source: ClusterClient) -> tuple[dict[str, Any], list[str]]:
+        record = await read_procedure(source, ProcedureKind.UPGRADE)
+        procedures = await list_procedures(source, ProcedureKind.UPGRADE)
+        if record is None or not procedures:
+            return {"procedure": None, "replication": None, "notices": []}, ["no major upgrade is in progress"]
+        document = {"procedure": asdict(procedures[0]), "replication": None, "notices": record.data["notices"]}
+        lines = [describe_status(procedures[0]), *(f"NOTICE: {notice}" for notice in record.data["notices"])]
+        if "subscribe" in record.done and not record.is_aborting and record.point_of_no_return is None:
+            plan = operations.read_plan(record)
+            client = _open_target(target or Path(plan.target_config))
+            try:
+                await client.discover()
+                replication = await read_status(Upgrade(plan, source, client, lines.append))
+            finally:
+                await client.close()
+            document["replication"] = json.loads(replication.to_json())
+            lines.append(str(replication))
+        return document, lines
+
+    document, lines = run_with_cluster(read)
+    if as_json:
+        print_json(document)
+    else:
+        echo(expand_commands("\n".join(lines)))
+
+
+@major.command()
+@_target_option
+@_dry_run_option
+@cluster_options
+@json_option
+def finish(target: Path | None, dry_run: bool, as_json: bool) -> None:
+    """End the replication after the cutover, and allow schema changes. A rollback is then no longer possible."""
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.sandbox.upgrade import retire
+    from holdfast.upgrade.operations import finish_upgrade
+
+    async def work(procedure: Procedure, context: Upgrade) -> tuple[list[ProcedureStep], list[str], str]:
+        source = context.source
+        if isinstance(source, LocalCluster):
+            hint = "`holdfast down` and `holdfast up` leave only the new cluster running, on the same ports."
+            steps = await finish_upgrade(procedure, context, partial(retire, source))
+        else:
+            hint = "Point the applications at the target's proxies before you stop the source's proxies and etcd."
+            steps = await finish_upgrade(procedure, context, lambda: None)
+        return steps, procedure.data["notices"], hint
+
+    steps, notices, hint = _run(work, target, dry_run, as_json)
+    for notice in () if as_json else notices:
+        echo(f"NOTICE: {notice}")
+    _print_result(
+        _describe_steps(steps, dry_run), f"The upgrade is finished. {hint}", dry_run, as_json, notices=notices
+    )
+
+
+@major.command()
+@_target_option
+@_dry_run_option
+@cluster_options
+@json_option
+def abort(target: Path | None, dry_run: bool, as_json: bool) -> None:
+    """Remove everything that the upgrade has added to the source. The target of a local cluster is deleted."""
+    from holdfast.api.client import ClusterClient
+    from holdfast.config.settings import ClusterSettings
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.sandbox.upgrade import remove_target
+    from holdfast.upgrade import operations
+    from holdfast.upgrade.context import Upgrade
+
+    progress = StepPrinter(quiet=as_json)
+
+    async def work(source: ClusterClient) -> tuple[list[ProcedureStep], bool]:
+        async with operations.open_upgrade(source, progress, dry_run=dry_run) as procedure:
+            plan = operations.read_plan(procedure.record)
+            location = target or Path(plan.target_config)
+            try:
+                client = _open_target(location)
+                host = _build_host(location, client)
+            except HoldfastError as error:  # the loss of the target must not prevent the cleanup of the source
+                progress(f"continuing without the target: {error}")
+                absent = ClusterSettings(name=procedure.data["target"])
+                client, host = ClusterClient(source.settings.model_copy(update={"cluster": absent})), None
+
+            async def remove() -> None:
+                if isinstance(client, LocalCluster):
+                    await remove_target(client)
+
+            try:
+                steps = await operations.abort_upgrade(procedure, Upgrade(plan, source, client, progress), host, remove)
+            finally:
+                await client.close()
+            return steps, isinstance(source, LocalCluster)
+
+    steps, is_local = run_with_cluster(work)
+    hint = "" if is_local else " Before another attempt, empty the target's data, state and etcd directories."
+    _print_result(_describe_steps(steps, dry_run, "undo: "), f"The upgrade is aborted.{hint}", dry_run, as_json)
