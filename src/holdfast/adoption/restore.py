@@ -155,7 +155,7 @@ async def restore_node(
                 await recovery.restore_files(plan, tablespace_dir)
                 report = await _recover(recovery, instance, request, plan, progress, started_s)
             assert report.epoch is not None
-            await register_first_node(instance, settings.cluster.name, report.epoch, report.cluster_id)
+            await register_first_node(settings.cluster.name, instance, report.epoch, report.cluster_id)
         except BaseException:
             await run_in_thread(_discard, layout, state_dir)
             raise
@@ -260,9 +260,7 @@ def _replace_configuration(instance: Instance, prepared_count: int) -> list[str]
     return notes
 
 
-async def register_first_node(
-    instance: Instance, cluster: str, timeline: int = 1, cluster_id: str | None = None
-) -> None:
+async def register_first_node(cluster: str, instance: Instance, timeline: int, cluster_id: str | None = None) -> None:
     """Give the node a new identity, and ask its agent to create the cluster on the data directory's timeline."""
     cluster_id = cluster_id or IdGenerator().new_cluster_id()
     incarnation, state_dir = IdGenerator().new_incarnation(), instance.state_dir

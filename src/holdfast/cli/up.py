@@ -83,18 +83,18 @@ def down(directory: Path, as_json: bool) -> None:
 
     configure_quiet_logs()
     steps = StepPrinter(quiet=as_json)
-    was_running = run_async(_stop(directory, steps))
+    was_running = run_async(_stop(directory.expanduser().absolute(), steps))
     if as_json:
         print_json({"directory": str(directory.expanduser().absolute()), "stopped": was_running})
     else:
         steps("the cluster is stopped" if was_running else "the cluster was not running")
 
 
-async def _stop(directory: Path, steps: StepPrinter) -> bool:
+async def _stop(root: Path, steps: StepPrinter) -> bool:
     """Stop the cluster, and the targets of its major upgrades."""
     from holdfast.sandbox.layout import ClusterLayout
 
-    layouts = [ClusterLayout(directory.expanduser().absolute())]
+    layouts = [ClusterLayout(root)]
     while layouts[-1].upgrade_target.exists():
         layouts.append(layouts[-1].upgrade_target)
     stopped = [await _stop_one(layout, steps) for layout in layouts]

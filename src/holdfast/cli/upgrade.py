@@ -63,7 +63,7 @@ def start(
     target: Path | None, bin_dir: Path | None, source_bin_dir: Path | None, allow_materialized_views: bool,
     dry_run: bool, as_json: bool,
 ) -> None:  # fmt: skip
-    """Check the source, build the target from a copy of it, and replicate all changes. The clients stay on the source."""
+    """Build the target from a copy of the source, and replicate all changes. The clients stay on the source."""
     from holdfast.sandbox.cluster import LocalCluster
     from holdfast.upgrade import operations
     from holdfast.upgrade.context import Upgrade
@@ -158,7 +158,7 @@ def _build_host(location: Path, target: ClusterClient, source_bin_dir: Path | No
     require_agent_user(location, settings)
     postgres = settings.postgres
     installation = find_installation(postgres.bin_dir, settings.node.state_dir / "postgresql", postgres.os_user)
-    register = partial(register_first_node, cluster=target.name)
+    register = partial(register_first_node, target.name)
     return TargetHost(FirstNode(settings, installation), register, source_bin_dir, isinstance(target, LocalCluster))
 
 

@@ -44,7 +44,8 @@ _DATABASE_LISTS = {
     "extensions": "SELECT extname FROM pg_extension",
 }
 _DATABASE_QUERY = f"""
-SELECT datname, datistemplate AND NOT EXISTS (SELECT FROM pg_class WHERE relkind IN ('r', 'S') AND oid >= {FIRST_NORMAL_OID})
+SELECT datname, datistemplate AND NOT EXISTS (
+           SELECT FROM pg_class WHERE relkind IN ('r', 'S') AND oid >= {FIRST_NORMAL_OID})
   FROM pg_database WHERE datname = current_database()
 """
 # The columns for ICU differ between versions. A database's libc version is that of a collation with the same locale.

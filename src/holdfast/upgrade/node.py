@@ -29,6 +29,8 @@ from holdfast.postgres.session import SUPERUSER_SETTINGS, format_error
 from holdfast.postgres.temporary_directories import kill_programs_in
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.volumes import is_empty, list_entries, merge_missing, remove_entry
+from holdfast.postgres.wal.control_file import read_control
+from holdfast.postgres.wal.timelines import format_history_name
 from holdfast.system.files import make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
 from holdfast.upgrade import rules
@@ -181,8 +183,8 @@ class FirstNode:
             await session.close()
         return notices
 
-    async def complete(self, source: ServerFacts, base_parameters: Mapping[str, str]) -> None:
-        """Write the final ``postgresql.conf``, remove the old version's files, and sync the rest."""
+    async def complete(self, source: ServerFacts, base_parameters: Mapping[str, str], timeline: int) -> None:
+        """Write the final ``postgresql.conf``, begin ``timeline``, remove the old version's files, and sync the rest."""
         conf = self.new_dir / "postgresql.conf"
         write_durably(conf, f"{conf.read_text()}\n# From the source cluster\n{_render(base_parameters)}", self.user)
         self.configure(self.new_dir, {})
@@ -190,9 +192,17 @@ class FirstNode:
             write_durably(self.new_dir / ident.name, ident.read_bytes(), self.user)
         for entry in (*self._list_tablespace_entries(f"PG_{source.major}_"), self.old_dir):
             await run_in_thread(remove_entry, entry)
+        await self._skip_timelines(timeline)
         await self._run(self.new, ["initdb", "--sync-only", "-D", str(self.new_dir)])
 
-    async def install(self, register: Callable[[Instance], Awaitable[None]]) -> None:
+    async def _skip_timelines(self, timeline: int) -> None:
+        segment = f"{timeline:08X}{0:016X}"  # a minimum: the WAL continues in the next unused segment
+        await self._run(self.new, ["pg_resetwal", f"--next-wal-file={segment}", "-D", str(self.new_dir)])
+        control = await read_control(self.new, self.new_dir, self.user)
+        start = Lsn(control.checkpoint - control.checkpoint % control.segment_bytes)
+        write_durably(self.new_dir / "pg_wal" / format_history_name(timeline), f"1\t{start}\tupgraded\n", self.user)
+
+    async def install(self, register: Callable[[Instance, int], Awaitable[None]]) -> None:
         """Move the result to the data directory and ``register`` it, unless that has been done."""
         layout = self.layout
         if is_empty(layout.data_dir) or layout.restore_marker.exists():
@@ -202,7 +212,7 @@ class FirstNode:
             make_directory(layout.data_dir, self.user)
             layout.data_dir.chmod(0o700)
             await run_in_thread(merge_missing, self.new_dir, layout.data_dir)
-            await register(self.instance)
+            await register(self.instance, (await read_control(self.new, layout.data_dir, self.user)).timeline)
             remove_durably(layout.restore_marker)
         await run_in_thread(shutil.rmtree, self.work_dir, ignore_errors=True)
 

@@ -38,6 +38,8 @@ from holdfast.upgrade.types import UpgradePlan
 COMMAND: Final = "holdfast upgrade major"
 _RECORD: Final = ProcedureRecord(ProcedureKind.UPGRADE, "", "the major upgrade", f"{COMMAND} start", f"{COMMAND} abort")
 _LAST_START_STEP: Final = "compare"
+_EPOCH_MARGIN: Final = 20
+"""Distance of the target's first epoch from the source's, so that an epoch still identifies one of the clusters."""
 _POLL_S: Final = UpgradeCopyTimeouts.poll_interval_ms / 1000
 
 
@@ -46,8 +48,8 @@ class TargetHost:
     """The first host of the target, on which `start_upgrade` runs."""
 
     node: FirstNode
-    register: Callable[[Instance], Awaitable[None]]
-    """Makes the node's agent create a cluster from its data directory when it next starts."""
+    register: Callable[[Instance, int], Awaitable[None]]
+    """Makes the node's agent create a cluster on the given timeline when it next starts."""
     source_bin_dir: Path | None = None
     is_local: bool = False
     """True if all nodes of the target share this host."""
@@ -131,7 +133,7 @@ def build_start_steps(procedure: Procedure, upgrade: Upgrade, host: TargetHost |
         ProcedureStep("install", "start the target cluster, and clone its standbys", builder.install),
         ProcedureStep("subscribe", "replicate the source's changes to the target", subscribe),
         ProcedureStep("backup", "back up the target, if it has a repository", builder.back_up),
-        ProcedureStep(_LAST_START_STEP, "compare the rows of both clusters", partial(replication.compare_rows, upgrade)),
+        ProcedureStep(_LAST_START_STEP, "compare the clusters' rows", partial(replication.compare_rows, upgrade)),
     ]  # fmt: skip
 
 
@@ -172,7 +174,8 @@ async def finish_upgrade(
         raise HoldfastError(f"cannot finish while the source serves the clients: run `{COMMAND} cutover` first")
     steps = [
         ProcedureStep(
-            "finalize", "make the cutover final", partial(end_move, upgrade.source, upgrade.target), is_irreversible=True
+            "finalize", "make the cutover final", partial(end_move, upgrade.source, upgrade.target),
+            is_irreversible=True
         ),
         ProcedureStep(
             "unpublish", "end the replication to the source, and allow schema changes",
@@ -251,7 +254,7 @@ class _TargetBuilder:
         async with node.run_server(node.new, node.new_dir) as copy:
             notices = await node.detach_from_source(copy, upgrade.plan.databases)
             await replication.fence_copy(upgrade, copy.build_dsn())
-        await node.complete(server, base)
+        await node.complete(server, base, address.epoch + _EPOCH_MARGIN)
         await self._procedure.save(lsn=str(lsn), notices=[*dict.fromkeys((*self._procedure.data["notices"], *notices))])
 
     async def _follow(self, primary: CopySource, work: Awaitable[None]) -> None:
