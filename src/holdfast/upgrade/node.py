@@ -184,7 +184,7 @@ class FirstNode:
         return notices
 
     async def complete(self, source: ServerFacts, base_parameters: Mapping[str, str], timeline: int) -> None:
-        """Write the final ``postgresql.conf``, begin ``timeline``, remove the old version's files, and sync the rest."""
+        """Write ``postgresql.conf``, begin ``timeline``, remove the old version's files, and sync the rest."""
         conf = self.new_dir / "postgresql.conf"
         write_durably(conf, f"{conf.read_text()}\n# From the source cluster\n{_render(base_parameters)}", self.user)
         self.configure(self.new_dir, {})

@@ -294,9 +294,10 @@ class _TargetBuilder:
                 with suppress(AgentUnavailableError):
                     timeout_ms = 2 * Timeouts.config_check_timeout_ms
                     await target.agent_client(name).submit("/restart-agent", {"dry_run": False}, timeout_ms)
+                first = None  # until then, it reports an alarm about the unknown data directory
             waiting = [
-                f"{node}: {(r.alarm or r.progress or r.status) if r else 'the agent does not respond'}"
-                for node, r in reports.items()
+                f"{node}: {(r.alarm or r.progress or r.status) if r else 'waiting for the agent'}"
+                for node, r in (reports | {name: first}).items()
             ]
             await self._procedure.report("; ".join(waiting))
             await target.discover()
