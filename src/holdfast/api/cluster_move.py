@@ -21,8 +21,10 @@ from holdfast.model.topology import ProxyRecord
 
 
 async def read_move(cluster: ClusterClient) -> ClusterMove | None:
+    """Return the cluster's record, or None if there is none or the move was abandoned."""
     entry = await cluster.dcs().get(DcsKeys(cluster.name).cluster_move)
-    return None if entry is None else ClusterMove.from_json(entry.value)
+    move = None if entry is None else ClusterMove.from_json(entry.value)
+    return None if move is None or (move.is_final and move.active == move.source) else move
 
 
 async def prepare_move(source: ClusterClient, target: ClusterClient) -> None:
@@ -46,7 +48,12 @@ async def find_unready_proxies(source: ClusterClient, *, needs_primary: bool = T
         is_waiting = needs_primary and not report.has_target_primary
         return report.problem or ("finds no primary in the target cluster" if is_waiting else "")
 
-    return await _wait_for_proxies(source, find_problem)
+    foreign = [
+        f"proxy {proxy.name} still has the settings of cluster {proxy.home_cluster}: give it those of {source.name}"
+        for proxy in await _list_proxies(source)
+        if proxy.home_cluster is not None
+    ]
+    return foreign + await _wait_for_proxies(source, find_problem)
 
 
 async def list_pinned_sessions(source: ClusterClient) -> list[str]:
@@ -83,22 +90,26 @@ async def wait_until_moved(source: ClusterClient, target: ClusterClient) -> list
 
 
 async def end_move(source: ClusterClient, target: ClusterClient | None) -> None:
-    """Make a move to ``target`` final, or else forget it. ``target`` is None if its DCS no longer runs."""
+    """Make the active cluster final. ``target`` is None if its DCS no longer runs.
+
+    The record remains for proxies that are disconnected, and an inactive target's copy so that it refuses clients.
+    """
     move, key = await read_move(source), DcsKeys(source.name).cluster_move
     if move is None or move.source != source.name:
         return
-    if move.active == move.source:  # the target keeps its copy, so that its proxies still refuse clients
-        await source.dcs().delete(key)
-        return
     await source.dcs().put(key, replace(move, is_final=True).to_json())
-    if target is not None:
+    if target is not None and move.active == move.target:
         await target.dcs().delete(DcsKeys(target.name).cluster_move)
 
 
 async def list_own_proxies(cluster: ClusterClient) -> list[ProxyRecord]:
     """Return the proxies whose replication connections reach ``cluster``, whichever cluster is active."""
+    return [proxy for proxy in await _list_proxies(cluster) if proxy.home_cluster is None]
+
+
+async def _list_proxies(cluster: ClusterClient) -> list[ProxyRecord]:
     entries = (await cluster.dcs().list(DcsKeys(cluster.name).proxy_addresses)).entries
-    return [proxy for proxy in (ProxyRecord.from_json(entry.value) for entry in entries) if proxy.home_cluster is None]
+    return [ProxyRecord.from_json(entry.value) for entry in entries]
 
 
 async def _copy_record(move: ClusterMove, target: ClusterClient) -> None:

@@ -21,12 +21,16 @@ class ProxyResponse:
     status: dict[str, Any] | None = None
     problem: str = ""
     was_queried: bool = True
-    """False if the proxy's settings put its API out of this host's reach."""
+    """False if the proxy's settings put its API out of this host's reach, or if it serves another cluster."""
 
 
 async def query_proxies(cluster: ClusterClient) -> list[ProxyResponse]:
-    """Query all proxies concurrently, and return the responses in the order of their names."""
-    return await asyncio.gather(*(query_proxy(cluster, proxy) for proxy in cluster.topology.proxies))
+    """Query all proxies concurrently, and return the responses in the order of their names.
+
+    A proxy of another cluster is included only while it serves this one.
+    """
+    responses = await asyncio.gather(*(query_proxy(cluster, proxy) for proxy in cluster.topology.proxies))
+    return [response for response in responses if response.was_queried or response.proxy.home_cluster is None]
 
 
 async def read_proxy_status(cluster: ClusterClient) -> dict[str, Any]:
@@ -44,6 +48,9 @@ async def query_proxy(cluster: ClusterClient, proxy: ProxyRecord) -> ProxyRespon
     if proxy.loopback_host not in (None, socket.gethostname()):
         return ProxyResponse(proxy, problem="listens only on its host's loopback address", was_queried=False)
     try:
-        return ProxyResponse(proxy, await cluster.client_for(proxy.api_url).fetch_proxy_status())
+        status = await cluster.client_for(proxy.api_url).fetch_proxy_status()
     except AgentUnavailableError as error:
         return ProxyResponse(proxy, problem=f"does not respond ({error})")
+    if (served := status.get("cluster", cluster.name)) != cluster.name:
+        return ProxyResponse(proxy, problem=f"serves cluster {served} after a major upgrade", was_queried=False)
+    return ProxyResponse(proxy, status)

@@ -131,11 +131,10 @@ def proxy(config: Path, take_over: bool) -> None:
 
 
 async def _run_proxy(settings: ProxySettings, read_settings: Callable[[], ProxySettings], *, takes_over: bool) -> None:
-    from holdfast.dcs.etcd import EtcdDcs
+    from holdfast.proxy.cluster_move import connect_dcs
     from holdfast.proxy.process import run_proxy
 
-    owner = f"proxy {settings.proxy.host}:{settings.proxy.write_port}"
-    dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=owner)
+    dcs = connect_dcs(settings)
     try:
         await run_proxy(settings, dcs, read_settings, take_over=takes_over)
     finally:

@@ -98,6 +98,6 @@ class ClusterTopology(JsonRecord):
             tuple(dict.fromkeys((*self.nodes, *newer.nodes))),
             tuple(dict.fromkeys((*self.witnesses, *newer.witnesses))),
             {**self.addresses, **newer.addresses},
-            tuple(proxies[name] for name in sorted(proxies)),
+            tuple(sorted(proxies.values(), key=lambda proxy: (proxy.home_cluster is not None, proxy.name))),
             self.is_complete or newer.is_complete,
         )

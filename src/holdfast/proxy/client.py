@@ -8,9 +8,10 @@ import secrets
 import socket
 import ssl
 import time
-from collections.abc import Hashable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import replace
-from typing import Protocol, cast
+from functools import partial
+from typing import Protocol, TypeVar, cast
 
 import structlog
 
@@ -39,15 +40,18 @@ from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.errors import build_pinned_session_error
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.net.preamble import PreambleReader, is_in_networks, parse_host
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
 from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perform_handshake
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserCredentials, UserRegistry
+from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.proxy_commands import get_startup_route
 from holdfast.proxy.protocol.request_timer import RequestTimer, is_service_error
 from holdfast.proxy.replication.session import ReplicationSession, ReplicationSessions
+from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
 from holdfast.system.log_limit import LogRateLimiter
@@ -55,6 +59,7 @@ from holdfast.system.pending_connections import PendingConnections
 
 log = structlog.get_logger(__name__)
 
+_Result = TypeVar("_Result")
 _ENABLE_HINT = "Run ENABLE in the admin console (database pgbouncer) to accept clients again."
 _CHANNEL_BINDING_HINT = "An intermediary terminates TLS. If that is intended, connect with channel_binding=disable."
 _APPLICATION_NAME = "application_name"
@@ -83,6 +88,7 @@ class ProxyContext(Protocol):
     """State and services that all clients of a proxy share."""
 
     users: UserRegistry
+    endpoints: dict[EndpointKind, Endpoint]
     tls: ssl.SSLContext | None
     requires_tls: bool
     uses_trust_auth: bool
@@ -95,6 +101,10 @@ class ProxyContext(Protocol):
     def has_client_capacity(self, client: ProxyClient) -> bool: ...
 
     def register_session(self, session: Session) -> None: ...
+
+    def unregister_session(self, session: Session) -> None: ...
+
+    def find_refusal(self, *, is_replication: bool) -> m.ErrorReport | None: ...
 
     def remove_client(self, client: ProxyClient) -> None: ...
 
@@ -133,6 +143,7 @@ class ProxyClient(asyncio.Protocol):
         self._task: asyncio.Task[None] | None = None
         self._is_lost = False
         self._is_paused = False
+        self._can_restart_login = self._must_restart_login = False
         self._address = "" if snapshot is None else snapshot.address
         self._preamble: PreambleReader | None = None
         self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
@@ -206,6 +217,10 @@ class ProxyClient(asyncio.Protocol):
     def transport(self) -> asyncio.Transport | None:
         return self._transport
 
+    @property
+    def context(self) -> ProxyContext:
+        return self._context
+
     def build_identity(self, login: StartupMessage) -> ClientIdentity:
         return ClientIdentity(login.user, login.database, login.parameters.get(_APPLICATION_NAME, ""), self._address)
 
@@ -246,6 +261,54 @@ class ProxyClient(asyncio.Protocol):
         if self._task is not None:
             self._task.cancel()  # during a TLS handshake the task owns the socket
         self._context.remove_client(self)
+
+    def move_to(self, context: ProxyContext, reason: str, *, is_overdue: bool) -> None:
+        """Continue in the proxy of another cluster. A busy session stays where it is, unless it ``is_overdue``.
+
+        A session that cannot move is terminated with ``reason``. A replication connection keeps its server.
+        """
+        old = self.session
+        data = old.take_held_input() if isinstance(old, Session) else b""
+        if isinstance(old, Session):
+            if data is None and not is_overdue:
+                return
+            self._context.unregister_session(old)
+            if (pins := list_fatal_pins(old)) or data is None:
+                loss = classify_connection_loss(old.response_queue)
+                old.terminate(build_pinned_session_error(loss, reason, pins or ["a transaction is in progress"]))
+                old = None
+        self._context, self._endpoint = context, context.endpoints[self._endpoint.kind]
+        self.restart_login()
+        if isinstance(old, Session) and data is not None:
+            snapshot = SessionSnapshot.from_session(old, self.connected_at_s)
+            session = create_session(self, self._endpoint, old.login, old.process_id, old.cancel_key)
+            snapshot.restore(session)
+            session.state.pins, session.state.channels = old.state.pins, old.state.channels
+            self._activate_session(session, None, snapshot.reported_parameters)
+            session.apply_route_setting()
+            if data:
+                self.pause_reading(False)
+                session.on_client_data(data)
+            elif session.state.channels:
+                session.resume_input()
+
+    def restart_login(self) -> None:
+        """Repeat the step of the login that is waiting for a cluster, if any."""
+        if self._can_restart_login and not self._must_restart_login and self._task is not None:
+            self._must_restart_login = True
+            self._task.cancel()
+
+    async def _run_restartable(self, step: Callable[[], Awaitable[_Result]]) -> _Result:
+        task = cast("asyncio.Task[None]", asyncio.current_task())
+        while True:
+            self._can_restart_login, self._must_restart_login = True, False
+            try:
+                return await step()
+            except asyncio.CancelledError:
+                if not self._must_restart_login or task.uncancel():
+                    raise
+            finally:
+                self._can_restart_login = False
 
     def _reject(self, report: m.ErrorReport | None) -> None:
         """Send ``report`` and close without waiting for the client to read it."""
@@ -288,7 +351,7 @@ class ProxyClient(asyncio.Protocol):
             self._context.pending_logins.discard(self)
             login_timeout.reschedule(None)
             is_authenticated = True
-            await self._start_session(login)
+            await self._run_restartable(partial(self._start_session, login))
         except (_LoginRejectedError, HoldFailedError, ServerRefusedError) as error:
             is_failure = is_service_error(error.report.sqlstate)
             raise
@@ -457,7 +520,7 @@ class ProxyClient(asyncio.Protocol):
         if login.needs_negotiation:
             self.write(m.negotiate_version(min(login.minor, MAX_MINOR_VERSION), login.unknown_options))
         refusal = m.fatal("28P01", f'password authentication failed for user "{login.user}"')
-        users = await self._look_up_user(login)
+        users = await self._run_restartable(partial(self._look_up_user, login))
         self._user = users.find_valid_user(login.user)
         if self._context.uses_trust_auth:
             if self._user is None:
@@ -502,6 +565,8 @@ class ProxyClient(asyncio.Protocol):
             self._send_login_response(SERVER_PARAMETERS, process_id, secret)
             self._attach_handler(console)
             return
+        if refusal := context.find_refusal(is_replication=get_replication_mode(login.parameters) is not None):
+            raise _LoginRejectedError(refusal)
         if not self._endpoint.databases.accepts_logins(login.database):
             raise _LoginRejectedError(m.fatal("57P03", f'database "{login.database}" is disabled', hint=_ENABLE_HINT))
         if get_replication_mode(login.parameters) is not None:
@@ -541,6 +606,9 @@ class ProxyClient(asyncio.Protocol):
     def _restore_session(self, snapshot: SessionSnapshot) -> None:
         """Resume a session that was received in an online restart."""
         login = snapshot.login
+        if refusal := self._context.find_refusal(is_replication=False):
+            self.close(refusal)
+            return
         self._user = self._context.users.find_valid_user(login.user)
         if self._user is None and not self._endpoint.auth_query.is_enabled:
             self.close(m.fatal("57P01", "terminating connection because the restarted proxy does not accept this user"))

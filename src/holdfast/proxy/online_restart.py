@@ -76,9 +76,10 @@ class RestartableProxy(Protocol):
     dcs_synced: asyncio.Event
     predecessor: TakeoverClient | None
 
-    def adopt_client(self, sock: socket.socket, snapshot: SessionSnapshot) -> None: ...
+    @property
+    def active(self) -> RestartableProxy: ...
 
-    def remove_client(self, client: ProxyClient) -> None: ...
+    def adopt_client(self, sock: socket.socket, snapshot: SessionSnapshot) -> None: ...
 
     def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]: ...
 
@@ -214,10 +215,10 @@ class TakeoverServer:
                 user: [[k.salt.hex(), k.iterations, k.client_key.hex(), k.server_key.hex()] for k in keys]
                 for user, keys in proxy.users.iter_learned_keys()
             },
-            "admin_state": proxy.databases.export_admin_state(),
+            "admin_state": proxy.active.databases.export_admin_state(),
             "baseline": {
                 endpoint_kind.value: endpoint.admission.export_baseline()
-                for endpoint_kind, endpoint in proxy.endpoints.items()
+                for endpoint_kind, endpoint in proxy.active.endpoints.items()
             },
         }
         await channel.send(message, [descriptor for descriptors in ports.values() for descriptor in descriptors])
@@ -229,7 +230,7 @@ class TakeoverServer:
             log.info("proxy.replaced", clients=len(proxy.clients))
             self._close_admin_sessions()
             await channel.send(
-                {"admin_state": proxy.databases.export_admin_state()}
+                {"admin_state": proxy.active.databases.export_admin_state()}
             )  # it may have changed since the greeting
             await self._transfer_sessions(channel, receive_task)
         except Exception:
@@ -265,14 +266,14 @@ class TakeoverServer:
                 detached = detach_session(session, stream, client.connected_at_s)
                 if detached is None:
                     continue
-                proxy.remove_client(client)
+                client.context.remove_client(client)
                 sock, snapshot = self._in_transfer[detached[1].process_id] = detached
                 await channel.send(asdict(snapshot), [sock.fileno()])
                 transferred += 1
                 if transferred % TRANSFER_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
-            for endpoint in proxy.endpoints.values() if transferred else ():  # remaining sessions reconnect on demand
-                endpoint.pools.close()
+            for endpoint in proxy.active.endpoints.values() if transferred else ():
+                endpoint.pools.close()  # remaining sessions reconnect on demand
             pause_s = POLL_INTERVAL_S if transferred or self._in_transfer else min(2 * pause_s, MAX_POLL_INTERVAL_S)
             if proxy.clients or self._in_transfer or proxy.predecessor is not None:
                 await asyncio.wait({receive_task}, timeout=pause_s)
@@ -343,8 +344,8 @@ class TakeoverClient:
             await proxy.dcs_synced.wait()
             with suppress(TimeoutError):  # on a timeout, the old proxy has no primary either
                 async with asyncio.timeout(READY_TIMEOUT_S):
-                    while not proxy.endpoints[EndpointKind.WRITE].is_known_available():
-                        await proxy.routing.wait_changed()
+                    while not proxy.active.endpoints[EndpointKind.WRITE].is_known_available():
+                        await proxy.active.routing.wait_changed()
             with suppress(OSError):  # `_receive_sessions` reports the loss, once the ports are open
                 await self._channel.send({"ports": proxy.ports.port_numbers})
             await proxy.ports.start_accepting()
@@ -362,7 +363,7 @@ class TakeoverClient:
             if "done" in message:
                 return transferred
             if "admin_state" in message:
-                proxy.databases.import_admin_state(message["admin_state"])
+                proxy.active.databases.import_admin_state(message["admin_state"])
             elif "cancelled" in message:
                 self._on_cancel_confirmed(message["cancelled"])
             elif not descriptors:  # out of file descriptors (recvmsg(2), MSG_CTRUNC)

@@ -11,8 +11,9 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import structlog
 from pydantic import JsonValue
@@ -27,6 +28,7 @@ from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
+from holdfast.model.findings import HealthFinding
 from holdfast.model.first_response import IncidentKind
 from holdfast.model.latency import LATENCY_BOUNDS_S
 from holdfast.model.ramp import RampAction, RampRequest
@@ -43,6 +45,7 @@ from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
 from holdfast.proxy.admin.settings import is_reloadable, reload
 from holdfast.proxy.client import ProxyClient
+from holdfast.proxy.cluster_move import ClusterMover
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactCounters, ImpactMonitor
@@ -97,7 +100,8 @@ log = structlog.get_logger(__name__)
 class Proxy:
     """The read-write and read-only endpoints, and the state that their clients share.
 
-    ``read_settings`` reads the configuration file again for a reload.
+    ``read_settings`` reads the configuration file again for a reload. A guest, which serves the target cluster of a
+    major upgrade, uses the ports of its ``home`` (see `ClusterMover`).
     """
 
     def __init__(
@@ -106,14 +110,16 @@ class Proxy:
         dcs: Dcs,
         users: UserRegistry,
         read_settings: Callable[[], ProxySettings] | None = None,
+        home: Proxy | None = None,
     ) -> None:
+        self._home = home or self
         self.users = users
         self.routing = Routing(settings.cluster.name)
         self.observer = StatementObserver(create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name))
-        self._apply_settings(settings)
+        self._load_credentials(settings)
         keys = DcsKeys(settings.cluster.name)
         self._health_record = LeasedRecord(dcs, settings.timeouts)
-        self._address_record, self._address_key, name = _create_address_record(settings, dcs)
+        self._address_record, self._address_key, name = _create_address_record(settings, dcs, home)
         health_reporter = HealthReporter(
             name, keys, self._health_record, lambda: self.endpoints[EndpointKind.WRITE].held_count
         )
@@ -128,7 +134,7 @@ class Proxy:
         )
         self._event_log = EventLog(dcs, f"proxy {name}", settings.timeouts)
         self.services = OptionalServices(settings.timeouts)
-        self._reactor = Reactor()
+        self._reactor: Reactor = Reactor() if home is None else home._reactor
         self._healthy_until_s = -math.inf  # monotonic; infinite while the primary is reachable
         self.breakers = CircuitBreakers(
             settings.timeouts.server_connect_timeout_ms, self._record_breaker_event, self._refresh_routing
@@ -137,18 +143,13 @@ class Proxy:
         self.databases = DatabaseRegistry()
         self._create_endpoints(settings, health_reporter)
         self._create_monitors(dcs, keys)
-        self._dcs = dcs
-        self.clients: set[ProxyClient] = set()
+        self.dcs = dcs
         self._sessions: dict[int, Session] = {}
         self._replay_policy: tuple[str, ...] = ()
-        self.login_throttle = LoginThrottle(record_event=self._record_event)
         self._parameter_cache: dict[Hashable, dict[str, str]] = {}
         self._cancel_tasks: set[asyncio.Task[None]] = set()
         self.process_ids: Iterator[int] = itertools.count(1)
-        self.pending_logins = PendingConnections("postgresql", self._pending_capacity, self._pending_grace_s)
         self.login_log_limit = LogRateLimiter()
-        self.ports = ListenPorts(self._reactor, self._accept_client, self, self.pending_logins)
-        self.takeover_server = TakeoverServer(self)
         self.predecessor: TakeoverClient | None = None
         """The proxy that this one is replacing, during an online restart."""
         self._watch_task: asyncio.Task[None] | None = None
@@ -159,7 +160,32 @@ class Proxy:
         self._switchover_announcement_key = keys.announced_switchover
         self._ramp_request_key = keys.ramp_request
         self.dcs_synced = asyncio.Event()
-        self.admin_console = AdminConsole(self._build_view(self.databases, read_settings or (lambda: self.settings)))
+        self._read_settings: Callable[[], ProxySettings] = read_settings or (lambda: self.settings)
+        self._create_frontend(home, name)
+        self.admin_console = AdminConsole(self._build_view())
+
+    def _create_frontend(self, home: Proxy | None, name: str) -> None:
+        """Create the parts that do not depend on the cluster, or use those of ``home``."""
+        if home is None:
+            self.clients: set[ProxyClient] = set()
+            self.login_throttle: LoginThrottle = LoginThrottle(record_event=self._record_event)
+            self.pending_logins: PendingConnections = PendingConnections(
+                "postgresql", self._pending_capacity, self._pending_grace_s
+            )
+            self.replication: ReplicationSessions = ReplicationSessions(self.endpoints[EndpointKind.WRITE])
+            self.mover: ClusterMover = ClusterMover(self, name, self._read_settings)
+            self.ports: ListenPorts = ListenPorts(self._reactor, self._accept_client, self.mover, self.pending_logins)
+            self.takeover_server = TakeoverServer(self)
+            self._reload_findings: list[HealthFinding] = []
+            self._failed_tasks: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
+        else:
+            self.clients, self.replication, self.mover = home.clients, home.replication, home.mover
+            self.ports, self.pending_logins, self.login_throttle = home.ports, home.pending_logins, home.login_throttle
+
+    @property
+    def active(self) -> Proxy:
+        """The proxy of this process that serves clients."""
+        return cast(Proxy, self.mover.active)
 
     def _create_endpoints(self, settings: ProxySettings, health_reporter: HealthReporter) -> None:
         """Create the state of both ports, and the standbys and the quarantine that they share."""
@@ -190,7 +216,6 @@ class Proxy:
             )
             for kind in EndpointKind
         }
-        self.replication = ReplicationSessions(self.endpoints[EndpointKind.WRITE])
         self.endpoints[EndpointKind.WRITE].opt_outs = DurabilityOptOuts(
             lambda reason: self._record_event("durability.weakened", None, {"reason": reason})
         )
@@ -200,11 +225,12 @@ class Proxy:
         commit_gap = CommitGapMonitor(self.endpoints[EndpointKind.WRITE].commit_tracker, self._record_commit_gap)
         self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact, commit_gap)
 
-    def _build_view(self, databases: DatabaseRegistry, read_settings: Callable[[], ProxySettings]) -> ProxyView:
+    def _build_view(self) -> ProxyView:
+        home = self._home
         return ProxyView(
-            settings=lambda: self.settings,
+            settings=lambda: home.settings,
             users=self.users,
-            databases=databases,
+            databases=self.databases,
             routing=self.routing,
             endpoints=self.endpoints.values(),
             replicas=self.replicas,
@@ -213,8 +239,9 @@ class Proxy:
             sessions=self._sessions,
             replication=self.replication,
             notify_availability_changed=self._refresh_routing,
-            configure=self.configure,
-            read_settings=read_settings,
+            configure=home.configure,
+            read_settings=home._read_settings,
+            reload_findings=home._reload_findings,
         )
 
     async def start(self, predecessor: TakeoverClient | None = None) -> None:
@@ -232,9 +259,23 @@ class Proxy:
             raise
         if predecessor is None:
             await self.ports.start_accepting()
+        else:
+            predecessor.start(self)
+        self._start_tasks(self.takeover_server.run, *self.mover.services)
+        log.info("proxy.listening", host=proxy.host, write_port=proxy.write_port, read_port=proxy.read_port)
+
+    def start_guest(self, settings: ProxySettings, dcs: Dcs) -> Proxy:
+        """Start a proxy for another cluster. Raises `ConfigurationError`."""
+        guest = Proxy(settings, dcs, self.users, home=self)
+        guest._start_tasks()
+        return guest
+
+    def _start_tasks(self, *more_services: Service) -> None:
         self._watch_task = asyncio.create_task(self._watch_dcs())
         self._health_report_task = asyncio.create_task(self.services.run(self._health_record.run))
         self._read_lease_task = asyncio.create_task(self._read_lease.run())
+        for task in (self._watch_task, self._read_lease_task):
+            task.add_done_callback(lambda ended: ended.cancelled() or self._home._failed_tasks.put_nowait(ended))
         write_admission = self.endpoints[EndpointKind.WRITE].admission
         timeout_enforcer = SessionTimeoutEnforcer(
             self._sessions.values(), self.routing, lambda: self.settings.timeouts, self._record_event
@@ -252,10 +293,8 @@ class Proxy:
             self.replicas.run,
             self.admin_console.commands.run,
             self.admin_console.averages.run,
-            self.takeover_server.run,
+            *more_services,
         ]
-        if predecessor is not None:
-            predecessor.start(self)
         for endpoint in self.endpoints.values():
             services += [
                 endpoint.admission.run,
@@ -263,10 +302,12 @@ class Proxy:
                 endpoint.probe_servers,
             ]
         self._service_tasks = [asyncio.create_task(self.services.run(service)) for service in services]
-        log.info("proxy.listening", host=proxy.host, write_port=proxy.write_port, read_port=proxy.read_port)
 
     async def stop(self) -> None:
         """Close the ports, terminate all sessions and stop the background tasks. Idempotent."""
+        if self._home is not self:
+            await self._stop_tasks()
+            return
         if self.predecessor is not None:
             await self.predecessor.stop()
         await self.ports.close()
@@ -276,8 +317,15 @@ class Proxy:
                 client.session.terminate(shutdown_error)
             else:
                 client.close(shutdown_error)
-        self.replicas.close()
         await self.replication.close()
+        await self._stop_tasks()
+        await self.mover.close()
+        for client in list(self.clients):
+            client.abort()  # discard output that the client has not read
+        self._reactor.close()
+
+    async def _stop_tasks(self) -> None:
+        self.replicas.close()
         for endpoint in self.endpoints.values():
             endpoint.orphans.close()
             endpoint.pools.close()
@@ -299,15 +347,12 @@ class Proxy:
             self._impact.commit_gap.report(is_final=True)
             await self._event_log.flush()
         self._service_tasks.clear()
-        for client in list(self.clients):
-            client.abort()  # discard output that the client has not read
-        self._reactor.close()
         await self.observer.close()
 
     def _accept_client(
         self, endpoint_kind: EndpointKind, sock: socket.socket, snapshot: SessionSnapshot | None = None
     ) -> None:
-        client = ProxyClient(self, self.endpoints[endpoint_kind], snapshot)
+        client = ProxyClient(self.active, self.active.endpoints[endpoint_kind], snapshot)
         if snapshot is None:
             self.pending_logins.add(client)
         self.clients.add(client)
@@ -318,7 +363,7 @@ class Proxy:
         proxy = self.settings.proxy
         sessions = servers = len(self.clients) - len(self.pending_logins)
         if proxy.pool_mode != "session" and "session" not in proxy.pool_mode_overrides.values():
-            servers = min(sessions, sum(endpoint.pools.capacity for endpoint in self.endpoints.values()))
+            servers = min(sessions, sum(endpoint.pools.capacity for endpoint in self.active.endpoints.values()))
         free = read_file_limit() - RESERVED_FILES - anonymous_capacity() - sessions - servers
         return max(PENDING_LOGINS_MIN, min(free, max(proxy.max_client_conn, LISTEN_BACKLOG)))
 
@@ -332,7 +377,7 @@ class Proxy:
     def is_quiet(self) -> bool:
         """Return whether no statement has been running or held for `QUIET_PERIOD_S`."""
         cutoff_ms = (time.monotonic() - QUIET_PERIOD_S) * 1000
-        limiters = [(endpoint.held_count, endpoint.admission.limiter) for endpoint in self.endpoints.values()]
+        limiters = [(endpoint.held_count, endpoint.admission.limiter) for endpoint in self.active.endpoints.values()]
         return not any(held or limiter.in_flight or limiter.last_completed_ms > cutoff_ms for held, limiter in limiters)
 
     async def run_until(self, stopping: asyncio.Event) -> None:
@@ -340,28 +385,28 @@ class Proxy:
 
         Raises any error that ends the DCS watch or the read lease task.
         """
-        if self._watch_task is None or self._read_lease_task is None:
-            raise RuntimeError("start the proxy first")
-        stop = asyncio.ensure_future(stopping.wait())
+        stop, failure = asyncio.ensure_future(stopping.wait()), asyncio.ensure_future(self._failed_tasks.get())
         try:
-            await asyncio.wait((stop, self._watch_task, self._read_lease_task), return_when=asyncio.FIRST_COMPLETED)
-            for task in (self._watch_task, self._read_lease_task):
-                if task.done():
-                    task.result()
+            await asyncio.wait((stop, failure), return_when=asyncio.FIRST_COMPLETED)
+            if failure.done():
+                failure.result().result()
         finally:
             stop.cancel()
+            failure.cancel()
 
     async def _publish_address(self) -> None:
         await self.ports.accepting.wait()  # until then, the record belongs to the predecessor
         await self._address_record.run()
 
     async def _watch_dcs(self) -> None:
-        async for change in self._dcs.watch(DcsKeys(self.settings.cluster.name).prefix):
+        async for change in self.dcs.watch(DcsKeys(self.settings.cluster.name).prefix):
             if isinstance(change, WatchResync):
                 self.dcs_synced.set()
                 systemd.set_status("accepting connections")
             elif isinstance(change, KeyDeleted) and change.key == self._address_key and self.ports.accepting.is_set():
                 self._address_record.rewrite()  # a successor that failed has withdrawn it
+            if self._home is self:
+                self.mover.apply_dcs_change(change)
             self._apply_dcs_change(change)
 
     def _apply_dcs_change(self, change: WatchEvent) -> None:
@@ -472,6 +517,16 @@ class Proxy:
         self.routing.notify_changed()
         self._reroute()
 
+    def set_switching(self, is_switching: bool) -> None:
+        """Hold new transactions because of a move to another cluster, or release them."""
+        if self.databases.is_switching != is_switching:
+            self.databases.is_switching = is_switching
+            self.databases.notify_resumed()
+            self._refresh_routing()
+
+    def find_refusal(self, *, is_replication: bool) -> m.ErrorReport | None:
+        return self.mover.find_refusal(is_replication=is_replication)
+
     def _reroute(self) -> None:
         self._update_health()
         self.replicas.reroute()
@@ -494,7 +549,14 @@ class Proxy:
         self.clients.discard(client)
         self.pending_logins.discard(client)
         if isinstance(client.session, Session):
-            self._sessions.pop(client.session.process_id, None)
+            self.unregister_session(client.session)
+
+    def unregister_session(self, session: Session) -> None:
+        self._sessions.pop(session.process_id, None)
+
+    def _find_session(self, process_id: int) -> Session | None:
+        guest = cast("Proxy | None", self.mover.guest)
+        return self._home._sessions.get(process_id) or (guest._sessions.get(process_id) if guest else None)
 
     def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]:
         """Forward a cancel request in a task, which ends on delivery and outlives the requesting connection."""
@@ -504,12 +566,12 @@ class Proxy:
         return task
 
     async def _cancel(self, process_id: int, secret: bytes) -> None:
-        session = self._sessions.get(process_id)
+        session, predecessor = self._find_session(process_id), self._home.predecessor
         self.admin_console.cancel(process_id, secret)
         if session is None:
             await self.replication.cancel(process_id, secret)
-        if session is None and self.predecessor is not None:
-            await self.predecessor.cancel(process_id, secret)
+        if session is None and predecessor is not None:
+            await predecessor.cancel(process_id, secret)
         if session is None or not hmac.compare_digest(session.cancel_key, secret):
             return
         if (server := session.cancel()) is not None:
@@ -541,8 +603,8 @@ class Proxy:
     def next_process_id(self) -> int:
         """Return an unused ID outside the range of real PIDs, so that pg_cancel_backend() cannot hit a backend."""
         while True:
-            process_id = PROCESS_ID_BASE + next(self.process_ids) % PROCESS_ID_BASE
-            if process_id not in self._sessions:
+            process_id = PROCESS_ID_BASE + next(self._home.process_ids) % PROCESS_ID_BASE
+            if self._find_session(process_id) is None:
                 return process_id
 
     def reload(self) -> None:
@@ -558,15 +620,20 @@ class Proxy:
         Raises `ConfigurationError` without changing anything.
         """
         settings, needs_restart = merge_reloadable(self.settings, settings, is_reloadable)
-        transport_changed = self._apply_settings(settings)
+        self.apply_settings(settings)
+        self.mover.configure_guest()
+        return needs_restart
+
+    def apply_settings(self, settings: ProxySettings) -> None:
+        """Apply settings that differ only in reloadable values. Raises `ConfigurationError`."""
+        transport_changed = self._load_credentials(settings)
         self.endpoints[EndpointKind.WRITE].commit_tracker.apply_policy()
         for endpoint in self.endpoints.values():
             endpoint.configure(settings)
         if transport_changed:
             self.admin_console.commands.reconnect(None)
-        return needs_restart
 
-    def _apply_settings(self, settings: ProxySettings) -> bool:
+    def _load_credentials(self, settings: ProxySettings) -> bool:
         """Apply TLS and authentication settings; return whether the transport to the servers has changed."""
         proxy = settings.proxy
         read_expiry(settings.tls)  # an error in [tls] names those settings, not the ones that default to them
@@ -617,6 +684,7 @@ class Proxy:
         findings += check_frontend_certificates(self.tls, self.settings.tls.cert_file if self.settings.tls else None)
         return {
             "version": __version__,
+            "cluster": self.settings.cluster.name,
             "open_files": {
                 "limit": read_file_limit(),
                 "needed": count_connections(self.settings.proxy) + RESERVED_FILES,
@@ -659,7 +727,7 @@ class Proxy:
         return metrics + render_metrics(TLS_METRICS, read_expiry(self.settings.tls))
 
 
-def _create_address_record(settings: ProxySettings, dcs: Dcs) -> tuple[LeasedRecord, str, str]:
+def _create_address_record(settings: ProxySettings, dcs: Dcs, home: Proxy | None) -> tuple[LeasedRecord, str, str]:
     """Return the record through which commands find this proxy, its key, and a name that is unique among hosts."""
     proxy = settings.proxy
     address = ProxyRecord.build(
@@ -668,8 +736,9 @@ def _create_address_record(settings: ProxySettings, dcs: Dcs) -> tuple[LeasedRec
         proxy.write_port,
         proxy.read_port,
         proxy.api_port,
-        uses_tls=settings.tls is not None,
+        uses_tls=(settings if home is None else home.settings).tls is not None,
     )
+    address = replace(address, home_cluster=None if home is None else home.settings.cluster.name)
     key = DcsKeys(settings.cluster.name).proxy_address(address.name)
     record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
     record.publish(key, address.to_json())

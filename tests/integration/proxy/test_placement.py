@@ -179,3 +179,14 @@ async def test_parallel_dump_works_on_the_read_only_port(trio: ThreeNodeCluster,
         trio.servers[0].bin_dir / "pg_dump", "-j3", "-Fd", "-f", tmp_path / "d", dsn
     )
     assert await dump.wait() == 0
+
+
+async def test_token_of_another_cluster_needs_all_writes_before_the_move(trio: ThreeNodeCluster) -> None:
+    trio.run("select")
+    reader = await connect_reader(trio)
+    await until(lambda: len(trio.proxy.replicas.list_readable()) == 2)
+    with paused(*trio.servers[1:]):
+        balance, token = await write(trio, wait_ms=10)
+        trio.proxy.replicas.mark_cluster_change(0)
+        await reader.send(f"set holdfast.wait_for = '{token.partition(':')[0]}:0/1'")
+        assert values(await reader.send(READ)) == [balance]

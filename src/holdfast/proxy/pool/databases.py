@@ -11,6 +11,7 @@ from typing import Final
 from weakref import WeakSet
 
 from holdfast.admission.limiter import DatabaseStats
+from holdfast.pgwire.replication import get_replication_mode
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError
 
@@ -46,6 +47,8 @@ class DatabaseRegistry:
     def __init__(self) -> None:
         self.is_paused = False
         """True if all databases are paused."""
+        self.is_switching = False
+        """True while a move to another cluster holds new transactions. It does not hold replication connections."""
         self.connections: WeakSet[ServerConnection] = WeakSet()
         """The endpoints' server connections from login onward, including unassigned ones. Some may be closed."""
         self._by_name: dict[str, DatabaseState] = {}
@@ -69,9 +72,10 @@ class DatabaseRegistry:
             catalogs[source] = CatalogCache(name, self.connections)
         return catalogs[source]
 
-    def is_database_paused(self, name: str) -> bool:
+    def is_database_paused(self, name: str, *, is_replication: bool = False) -> bool:
         database = self._by_name.get(name)
-        return self.is_paused or (database is not None and database.is_paused)
+        is_switching = self.is_switching and not is_replication
+        return self.is_paused or is_switching or (database is not None and database.is_paused)
 
     def status(self) -> dict[str, dict[str, float]]:
         fields = "transactions", "transaction_ms", "wait_ms"
@@ -84,6 +88,8 @@ class DatabaseRegistry:
 
     def import_admin_state(self, admin_state: Mapping[str, list[str]]) -> None:
         self.is_paused = "" in admin_state["paused"]
+        for database in self._by_name.values():
+            database.is_paused = database.is_disabled = False
         for name in filter(None, admin_state["paused"]):
             self.get(name).is_paused = True
         for name in admin_state["disabled"]:
@@ -103,7 +109,7 @@ class DatabaseRegistry:
         With ``once``, raise `ServerUnavailableError` instead of waiting.
         """
         name = login.get("database") or login["user"]
-        while self.is_database_paused(name):
+        while self.is_database_paused(name, is_replication=get_replication_mode(login) is not None):
             if once:
                 raise ServerUnavailableError(f"database {name} is paused")
             on_wait()

@@ -247,6 +247,10 @@ class ReadReplicaSet:
     _connections_by_node: dict[str, WeakSet[ServerConnection]] = field(default_factory=dict)
     _sample_waiters: set[asyncio.Future[None]] = field(default_factory=set)
     _round_robin_index: int = 0
+    _move_mark: standby_selection.WriteMark | None = None
+    _move_position: standby_selection.EpochLsn | None = None
+    """A position that covers the writes that clients have made in another cluster, once `_move_mark` is sampled."""
+    _other_epoch: int = 0
 
     @property
     def policy(self) -> Policy:
@@ -376,6 +380,13 @@ class ReadReplicaSet:
             self._primary_sampler.request_sample()
         return standby_selection.WriteMark(self.routing.epoch, self.primary.last_sample_number)
 
+    def mark_cluster_change(self, other_epoch: int) -> None:
+        """Record that clients may have tokens from another cluster, which has reached ``other_epoch``.
+
+        Such a token cannot be recognized, but everything that it covers has reached this cluster's primary by now.
+        """
+        self._move_mark, self._other_epoch = self.mark_write(), max(self._other_epoch, other_epoch)
+
     def list_readable(self) -> list[ReadReplica]:
         """Return the standbys within the lag limit, best first."""
         self._round_robin_index += 1
@@ -392,6 +403,14 @@ class ReadReplicaSet:
     def has_replayed_all(self, replica: ReadReplica, required_positions: Iterable[standby_selection.EpochLsn]) -> bool:
         """Return whether a standby is known to have replayed all the positions; if not, start fast polling."""
         position = replica.sampler.position
+        if self._move_mark is not None:
+            self._move_position = self.primary.find_covering_position(self._move_mark)
+            if self._move_position is None:
+                self.mark_write()
+                return False
+            self._move_mark = None
+        if self._move_position is not None:
+            required_positions = (*required_positions, self._move_position)
         if position is not None and all(self.primary.is_visible(required, position) for required in required_positions):
             return True
         replica.sampler.start_fast_polling()
@@ -421,7 +440,7 @@ class ReadReplicaSet:
         A restarted standby may have less than before, so only a sample taken after ``after_tick`` counts.
         """
         if target.is_primary:
-            return target.epoch >= position.epoch
+            return max(target.epoch, self._other_epoch) >= position.epoch
         for replica in self._members:
             if replica.target.node == target.node:
                 if replica.sampler.confirmed_tick > after_tick:

@@ -262,6 +262,25 @@ class Session(FastPath):
         is_idle = replies.queue.is_settled and replies.queue.status == m.IDLE
         return is_idle and is_between and not (is_active or self.state.pins)
 
+    def take_held_input(self) -> bytes | None:
+        """Return the input that no server has received, and end the session; return None if it is not idle.
+
+        Unlike `is_transferable`, this accepts a session whose next statement is waiting, and ignores pins.
+        """
+        self.fall_back()
+        is_reading = self.read_router is not None and (self.read_router.is_active or self._standby_transaction)
+        is_unfinished = self._is_discarding or self._lost_transaction_reason or self._retry or self._preflight.stall
+        is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
+        if is_reading or is_unfinished or is_partial or self.replay or self.rejection or self.is_client_backlogged:
+            return None
+        if self.phase not in (SessionPhase.READY, SessionPhase.WAITING) or not self.response_queue.is_idle:
+            return None
+        if not self.release_idle_server():
+            return None
+        data, self.timer.request = self.client_parser.take(), b""  # the request has not failed
+        self.on_client_lost()
+        return data
+
     def start(self, server: ServerConnection | None, parameters: dict[str, str]) -> None:
         """Begin the session after the login response, in which the client received ``parameters``."""
         self.replies.set_reported_parameters(parameters)
