@@ -13,7 +13,6 @@ from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
 from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.model.cluster_move import ClusterMove, MoveReport
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
@@ -62,26 +61,8 @@ async def list_pinned_sessions(source: ClusterClient) -> list[str]:
     return [f"{session} on proxy {name}" for name, report in reports.items() for session in report.pinned_sessions]
 
 
-async def commit_move(source: ClusterClient, active: str) -> None:
-    """Make ``active`` serve the clients, with one write. Raises `HoldfastError` if no such move is prepared.
-
-    After `DcsUnavailableError` the outcome is unknown; `read_move` tells it.
-    """
-    key = DcsKeys(source.name).cluster_move
-    while True:
-        entry = await source.dcs().get(key)
-        move = None if entry is None else ClusterMove.from_json(entry.value)
-        if move is not None and move.active == active:
-            return
-        if move is None or move.is_final or active not in (move.source, move.target):
-            raise HoldfastError(f"could not move the clients to cluster {active}: no such move is prepared")
-        revision = ABSENT_REVISION if entry is None else entry.revision
-        if await source.dcs().compare_and_swap(key, replace(move, active=active).to_json(), revision) is not None:
-            return
-
-
 async def wait_until_moved(source: ClusterClient, target: ClusterClient) -> list[str]:
-    """Inform the proxies of ``target`` after `commit_move`; describe the proxies that have not moved in time."""
+    """Inform the proxies of ``target`` of the active cluster; describe the proxies that have not moved in time."""
     move = await read_move(source)
     if move is None:
         return []
