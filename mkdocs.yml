@@ -39,6 +39,7 @@ nav:
       - admin/configuration.md
       - admin/switchover.md
       - admin/membership.md
+      - admin/major-upgrade.md
       - admin/cdc.md
       - admin/backup.md
       - admin/restore.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import asdict
@@ -108,7 +109,7 @@ async def _open_destination(
 
     if not procedure.is_new or (target is not None and bin_dir is None):
         location = (target or Path(read_plan(procedure.record).target_config)).absolute()
-        client = _open_target(location)
+        client = _open_target(location, procedure.data.get("target"))
         try:
             if isinstance(client, LocalCluster) and not procedure.dry_run:
                 sandbox.ensure_running(client)
@@ -131,14 +132,21 @@ async def _open_destination(
             await sandbox.remove_target(local)
 
 
-def _open_target(location: Path) -> ClusterClient:
+def _open_target(location: Path, name: str | None) -> ClusterClient:
+    """Return a client for the target, whose stored path may belong to another cluster on this host."""
     from holdfast.api.client import ClusterClient
     from holdfast.config.settings import parse_client_settings
     from holdfast.sandbox.cluster import LocalCluster
 
     if location.is_dir():
         return LocalCluster.open(location)
-    return ClusterClient(parse_client_settings(read_config(location, "--target"), location))
+    hint = f"name a configuration file of cluster {name} with --target"
+    if not os.path.exists(location):
+        raise ConfigurationError(f"{location} does not exist on this host: {hint}")
+    settings = parse_client_settings(read_config(location, "--target"), location)
+    if name not in (None, settings.cluster.name):
+        raise ConfigurationError(f"{location} belongs to cluster {settings.cluster.name}: {hint}")
+    return ClusterClient(settings)
 
 
 def _build_host(location: Path, target: ClusterClient, source_bin_dir: Path | None = None) -> TargetHost | None:
@@ -175,7 +183,7 @@ def _run(
         async with operations.open_upgrade(source, progress, dry_run=dry_run) as procedure:
             plan = operations.read_plan(procedure.record)
             operations.require_started(procedure.record)
-            client = _open_target(target or Path(plan.target_config))
+            client = _open_target(target or Path(plan.target_config), procedure.data["target"])
             try:
                 await client.discover()
                 return await action(procedure, Upgrade(plan, source, client, progress))
@@ -222,7 +230,7 @@ def status(target: Path | None, as_json: bool) -> None:
         lines = [describe_status(procedures[0]), *(f"NOTICE: {notice}" for notice in record.data["notices"])]
         if "subscribe" in record.done and not record.is_aborting and record.point_of_no_return is None:
             plan = operations.read_plan(record)
-            client = _open_target(target or Path(plan.target_config))
+            client = _open_target(target or Path(plan.target_config), record.data["target"])
             try:
                 await client.discover()
                 replication = await read_status(Upgrade(plan, source, client, lines.append))
@@ -256,7 +264,9 @@ def finish(target: Path | None, dry_run: bool, as_json: bool) -> None:
             hint = "`holdfast down` and `holdfast up` leave only the new cluster running, on the same ports."
             steps = await finish_upgrade(procedure, context, partial(retire, source))
         else:
-            hint = "Point the applications at the target's proxies before you stop the source's proxies and etcd."
+            hint = (
+                "The source's proxies still need the source's etcd: see docs/admin/major-upgrade.md before you stop it."
+            )
             steps = await finish_upgrade(procedure, context, lambda: None)
         return steps, procedure.data["notices"], hint
 
@@ -289,7 +299,7 @@ def abort(target: Path | None, dry_run: bool, as_json: bool) -> None:
             plan = operations.read_plan(procedure.record)
             location = target or Path(plan.target_config)
             try:
-                client = _open_target(location)
+                client = _open_target(location, procedure.data["target"])
                 host = _build_host(location, client)
             except HoldfastError as error:  # the loss of the target must not prevent the cleanup of the source
                 progress(f"continuing without the target: {error}")

@@ -18,7 +18,7 @@ from holdfast.sandbox.diagnostics import ClusterStartupError
 from holdfast.sandbox.layout import ClusterLayout, remove_cluster
 from holdfast.sandbox.ports import is_port_free
 from holdfast.sandbox.servers import find_etcd, find_postgresql
-from holdfast.sandbox.upgrade import ensure_running, inherit_ports
+from holdfast.sandbox.upgrade import ensure_running, inherit_ports, wait_for_target
 
 DEFAULT_NODES = 3
 DEFAULT_NODES_WITH_WITNESS = 2
@@ -80,6 +80,7 @@ async def bring_up(
 async def _wait_for_nodes(cluster: LocalCluster, progress: StartupProgressCallback) -> None:
     try:
         await cluster.wait_until_joined(progress)
+        await wait_for_target(cluster, progress)
     except BaseException:
         await cluster.close()
         raise

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from holdfast.postgres.installation import Installation
 from holdfast.sandbox import prerequisites
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.cluster import LocalCluster, StartupProgressCallback
 from holdfast.sandbox.configs import write_configs
 from holdfast.sandbox.layout import (
     SECRETS,
@@ -52,6 +52,17 @@ def ensure_running(cluster: LocalCluster) -> None:
     if not cluster.is_supervised():
         cluster.start()
         cluster.detach()
+
+
+async def wait_for_target(source: LocalCluster, progress: StartupProgressCallback) -> None:
+    """Wait until the target accepts writes, if there is one and it has had a standby."""
+    layout = source.layout.upgrade_target
+    if layout.exists() and (layout.data_dir(layout.load().nodes[-1]) / "PG_VERSION").exists():
+        target = LocalCluster.open(layout.root)
+        try:
+            await target.wait_until_serving(lambda text: progress(f"target: {text}"))
+        finally:
+            await target.close()
 
 
 async def remove_target(target: LocalCluster) -> None:

@@ -139,8 +139,7 @@ class FirstNode:
         async with self._open_server(self.new, self.new_dir) as server:
             command = ["pg_upgrade", "--link", f"--jobs={os.cpu_count() or 1}", f"--socketdir={server.socket_dir}"]
             command += ["-b", str(old.bin_dir), "-B", str(self.new.bin_dir), "-d", str(self.old_dir)]
-            command += ["-D", str(self.new_dir), f"--username={source.bootstrap_superuser}"]
-            command += ["--no-sync"] if self.new.major >= 15 else []
+            command += ["-D", str(self.new_dir), "--no-sync", f"--username={source.bootstrap_superuser}"]
             result = await run_program(self.new, command, self.user, working_dir=self.work_dir)
         if result.status != 0:
             raise PostgresError(f"pg_upgrade failed:\n{self._describe_failure(result.combined_output)}")

@@ -99,6 +99,9 @@ async def check_source(
     for name, status in (await fetch_statuses(source)).items():
         if status is None or "wal_level" in status.pending_restart:
             result.refusals.append(Refusal(f"node {name} is down or has a pending restart", "see `holdfast status`"))
+    for proxy in (proxy for proxy in source.topology.proxies if proxy.home_cluster is not None):
+        problem = f"proxy {proxy.name} still has the configuration of cluster {proxy.home_cluster}"
+        result.refusals.append(Refusal(problem, "give it this cluster's; for a local cluster, run `down` and `up`"))
     for database in databases:
         result.refusals += rules.check_database(database, allow_materialized_views=allow_materialized_views)
     result.refusals += await replication.find_refusals(source, result.databases)

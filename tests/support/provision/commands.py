@@ -54,6 +54,9 @@ ROUTINE = (
     ("! backup mark release", "no backup repository is configured"),
     ("! backup fetch label --to dumps", "use an agent's file"),
     ("! rescue orders --dbname postgres", "not archived before the first backup"),
+    ("upgrade major status", "no major upgrade is in progress"),
+    ("! upgrade major start", "Name the target"),
+    *((f"! upgrade major {name}", "no major upgrade") for name in ("cutover", "rollback", "finish", "abort")),
     ("backup cancel", "no job is running"),
     ("! dcs rebuild --dry-run", "is valid: nothing to do"),
 )
