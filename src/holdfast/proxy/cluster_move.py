@@ -161,7 +161,7 @@ class ClusterMover:
             self._start_guest()
         active = self.guest if self._is_home_inactive and self.guest is not None else self._home
         if active is not self.active:
-            active.databases.import_admin_state(self.active.databases.export_admin_state())
+            active.databases.inherit(self.active.databases)
             active.replicas.mark_cluster_change(self.active.routing.epoch)
             log.info("proxy.cluster_changed", cluster=active.settings.cluster.name, clients=len(active.clients))
             self.active, self._moved_at_s = active, time.monotonic()

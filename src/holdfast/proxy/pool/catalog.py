@@ -68,6 +68,18 @@ class CatalogCache(CatalogCheckSchedule):
         self._checked_s = max(self._checked_s, began_s)
         return True
 
+    def inherit(self, other: CatalogCache) -> None:
+        """Start from the cache of the same database in another cluster, which has the same definitions.
+
+        Otherwise every held statement would read the catalog through a new backend before its client is answered.
+        """
+        if other._version is not None:
+            now_s = time.monotonic()
+            self.hazards, self.has_hazards, self._version = other.hazards, other.has_hazards, other._version
+            self.counts, self.samples, self.cost = other.counts.copy(), other.samples.copy(), other.cost
+            self.charge(now_s)
+            self._schedule_last_check(now_s)
+
     def _update_commit_flags(self, server: ServerConnection, *, hides_warnings: bool) -> None:
         if not hides_warnings:
             server.commit_flags &= ~HIDES_WARNINGS

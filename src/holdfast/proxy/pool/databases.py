@@ -95,6 +95,13 @@ class DatabaseRegistry:
         for name in admin_state["disabled"]:
             self.get(name).is_disabled = True
 
+    def inherit(self, other: DatabaseRegistry) -> None:
+        """Copy the admin state and the catalogs of the proxy whose clients are moving here from another cluster."""
+        self.import_admin_state(other.export_admin_state())
+        for database in other:
+            for source, catalog in database.catalogs.items():
+                self.get_catalog(database.name, source).inherit(catalog)
+
     def accepts_logins(self, name: str) -> bool:
         database = self._by_name.get(name)
         return database is None or not database.is_disabled
