@@ -588,6 +588,8 @@ class ProxyClient(asyncio.Protocol):
         else:
             application_name = login.parameters.get(_APPLICATION_NAME, "")
             parameters = {**(cached_parameters or {}), _APPLICATION_NAME: application_name}
+            if self._endpoint.server_version:  # a minor upgrade changes it
+                parameters["server_version"] = self._endpoint.server_version
         notices = b"" if server is None else server.login_notices
         if (warning := self._endpoint.admission.build_class_warning(login)) is not None:
             notices += warning.encode(m.NOTICE)

@@ -346,3 +346,16 @@ async def test_shutdown_sends_error_to_clients(running_cluster: Cluster) -> None
 
 def test_user_registry_repr_contains_no_password() -> None:
     assert PASSWORD not in repr(UserRegistry.parse(f'{USER} "{PASSWORD}"').__dict__)
+
+
+async def test_pooled_login_reports_the_version_of_the_newest_server_connection(
+    cluster: Cluster, shared_primary: Server
+) -> None:
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start(pool_mode="transaction")
+    async with await cluster.connect() as first:
+        version = first.info.parameter_status("server_version")
+    for parameters in proxy._parameter_cache.values():
+        parameters["server_version"] = "14.0"
+    async with await cluster.connect() as second:
+        assert second.info.parameter_status("server_version") == version

@@ -117,6 +117,8 @@ class Endpoint:
     pools: PoolManager = field(init=False)
     auth_query: AuthQueryRunner = field(init=False)
     held_count: int = 0
+    server_version: str = ""
+    """The version that the most recently opened connection has reported."""
     _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
     _connect_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_CONNECTS_MAX))
     _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
@@ -500,6 +502,7 @@ class Endpoint:
         self.route_cache.is_failing = False
         self._last_connect_error = ""
         self.report_outcome(target, ProxyContactResult.RESPONSIVE)
+        self.server_version = server.parameters.get("server_version", "")
         self.counters.servers_opened += 1
         self.replicas.register_connection(server)
         return server
