@@ -22,23 +22,33 @@ _force_option = click.option("--force", is_flag=True, help="Restart a standby ev
 @click.option("--rolling", is_flag=True, help="Restart one node at a time. Required.")
 @click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
 @click.option("--agents", is_flag=True, help="Restart the agents and witnesses instead, to upgrade Holdfast.")
+@click.option("--abort", is_flag=True, help="Forget an interrupted rolling restart. No node is restarted.")
 @_dry_run_option
 @_force_option
 @cluster_options
 @json_option
-def restart(rolling: bool, pending: bool, agents: bool, dry_run: bool, force: bool, as_json: bool) -> None:
+def restart(rolling: bool, pending: bool, agents: bool, abort: bool, dry_run: bool, force: bool, as_json: bool) -> None:
     """Restart PostgreSQL on all nodes, to apply parameters or a minor upgrade.
 
     The standbys restart first, and the primary through one switchover. To lower a limit such as max_connections, the
     primary restarts in place before the standbys. After an interruption, run the command again to continue.
     """
-    from holdfast.ops.restart import restart_agents, restart_rolling
+    from holdfast.ops.restart import abort_rolling_restart, restart_agents, restart_rolling
 
     if not rolling:
         raise click.UsageError("Give --rolling to restart all nodes in turn, or use `holdfast node restart NAME`.")
     if agents and (pending or force):
         raise click.UsageError("--pending and --force apply to PostgreSQL: omit them with --agents.")
+    if abort and (agents or pending or force):
+        raise click.UsageError("--abort restarts nothing: omit --agents, --pending and --force.")
     progress = StepPrinter(quiet=as_json)
+    if abort:
+        run_with_cluster(lambda cluster: abort_rolling_restart(cluster, progress, dry_run=dry_run))
+        if as_json:
+            print_json({"ok": True, "dry_run": dry_run, "steps": []})
+        else:
+            echo(f"{'would abort' if dry_run else 'aborted'} the rolling restart")
+        return
     restart_all = restart_agents if agents else partial(restart_rolling, only_pending=pending, force=force)
     try:
         steps = run_with_cluster(lambda cluster: restart_all(cluster, progress, dry_run=dry_run))

@@ -18,6 +18,8 @@ from holdfast.cli.output import cluster_options, expand_commands, json_option, p
 from holdfast.ha.zone_forecast import ZoneLossForecast
 from holdfast.model.findings import Severity
 from holdfast.model.quoting import escape_for_terminal
+from holdfast.procedure.rules import describe_status
+from holdfast.procedure.types import ProcedureState
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -157,6 +159,8 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
         {text for node in snapshot.nodes if node.cache is not None for text in node.cache.missing_extensions}
     ):
         yield f"cache prewarming is unavailable: {text}", "yellow"
+    for procedure in snapshot.procedures:
+        yield describe_status(procedure), "" if procedure.state is ProcedureState.RUNNING else "yellow"
     for text in snapshot.proxy_restrictions:
         yield text, "yellow"
     for problem in snapshot.problems:

@@ -6,12 +6,13 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.api.requests import record_audit_event
+from holdfast.api.requests import record_audit_event, require_operator_right
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.health_checks import is_receiving
 from holdfast.ha.repair_backoff import REPAIR_FAILING
@@ -25,23 +26,19 @@ from holdfast.ha.restart_order import (
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES
 from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.cluster_state import ClusterState
-from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.findings import HealthFinding
-from holdfast.model.json_record import JsonRecord
 from holdfast.ops.cluster_config import has_applied, read_config, wait_until_applied
 from holdfast.ops.switchover import dry_run_switchover, switch_over
+from holdfast.procedure.runner import open_procedure
+from holdfast.procedure.types import ProcedureKind, ProcedureRecord, ProcedureStep, Progress
 
-Progress = Callable[[str], None]
+ROLLING_RESTART: Final = ProcedureRecord(
+    ProcedureKind.RESTART, "", "the rolling restart", "holdfast restart --rolling", "holdfast restart --rolling --abort"
+)
+"""The initial record. ``data["started_at"]`` gets the start times of the postmasters to replace, by node."""
 
 _AGENT_PATH: Final = "/restart-agent"
-
-
-@dataclass(frozen=True, slots=True)
-class RollingRestartRecord(JsonRecord):
-    """The start times of the postmasters that an unfinished rolling restart is to replace, by node."""
-
-    started_at: dict[str, str | None]
 
 
 class StartFailureWatch:
@@ -77,7 +74,8 @@ async def restart_node(
     steps = [RestartStep(node, RestartMethod.IN_PLACE if is_primary else RestartMethod.STANDBY)]
     await _check_steps(cluster, steps, force=force)
     if not dry_run:
-        await _run_steps(cluster, steps, progress, force=force)
+        progress(str(steps[0]))
+        await _run_step(cluster, steps[0], steps, progress, force=force)
     return steps
 
 
@@ -93,25 +91,29 @@ async def restart_rolling(
 
     After an interruption, another call skips the nodes that have been restarted since the first one began.
     """
-    key = DcsKeys(cluster.name).rolling_restart
-    nodes = await _wait_for_all_nodes(cluster, progress)
-    record = RollingRestartRecord({} if only_pending else {name: status.started_at for name, status in nodes.items()})
-    if (entry := await cluster.dcs().get(key)) is not None and not only_pending:
-        record = RollingRestartRecord.from_json(entry.value)
-        progress("continuing an interrupted rolling restart")
-    due = [name for name, status in nodes.items() if record.started_at.get(name) == status.started_at]
-    primary, policy = (await _require_serving(cluster)).committed.leader.node, await cluster.read_policy()
-    can_switch_over = any(policy.is_promotable(name) for name in nodes if name != primary)
-    steps = plan_rolling_restart(primary, nodes, due, can_switch_over=can_switch_over)
-    progress("checking that the nodes can be restarted")
-    await _check_steps(cluster, steps, force=force)
-    if dry_run:
-        return steps
-    if not only_pending:
-        await cluster.dcs().put(key, record.to_json())
-    await _run_steps(cluster, steps, progress, force=force)
-    if not only_pending:
-        await cluster.dcs().delete(key)
+    initial = replace(ROLLING_RESTART, resume_command=ROLLING_RESTART.resume_command + " --pending" * only_pending)
+    async with open_procedure(cluster, initial, progress, dry_run=dry_run) as procedure:
+        nodes, started_at = await _wait_for_all_nodes(cluster, progress), procedure.data.get("started_at")
+        if only_pending:
+            due = []
+        elif started_at is None:
+            due = list(nodes)
+        else:
+            progress("continuing an interrupted rolling restart")
+            due = [name for name, status in nodes.items() if started_at.get(name) == status.started_at]
+        primary, policy = (await _require_serving(cluster)).committed.leader.node, await cluster.read_policy()
+        can_switch_over = any(policy.is_promotable(name) for name in nodes if name != primary)
+        steps = plan_rolling_restart(primary, nodes, due, can_switch_over=can_switch_over)
+        progress("checking that the nodes can be restarted")
+        await _check_steps(cluster, steps, force=force)
+        if dry_run:
+            return steps
+        if started_at is None and not only_pending:
+            data = procedure.data | {"started_at": {name: status.started_at for name, status in nodes.items()}}
+            await procedure.update(data=data, resume_command=initial.resume_command)
+        await procedure.run(build_restart_steps(cluster, steps, progress, force=force))
+        if started_at is None or not only_pending:  # --pending does not complete a restart of all nodes
+            await procedure.finish()
     for name, status in (await read_config(cluster)).nodes.items():
         if status is not None and status.pending_restart:
             raise HoldfastError(
@@ -119,6 +121,27 @@ async def restart_rolling(
                 "higher limits: compare the nodes with `holdfast config show`, and run the command again"
             )
     return steps
+
+
+def build_restart_steps(
+    cluster: ClusterClient, steps: list[RestartStep], progress: Progress, *, force: bool
+) -> list[ProcedureStep]:
+    """Return a plan as steps of a procedure. None counts as done, because every attempt makes a new plan."""
+
+    async def is_done() -> bool:
+        return False
+
+    restart = partial(_run_step, cluster, steps=steps, progress=progress, force=force)
+    return [ProcedureStep(f"restart {step.node}", str(step), partial(restart, step), is_done=is_done) for step in steps]
+
+
+async def abort_rolling_restart(cluster: ClusterClient, progress: Progress, *, dry_run: bool = False) -> None:
+    """Forget an interrupted rolling restart, so that the next one begins anew. Raises `HoldfastError`."""
+    await require_operator_right(cluster)
+    async with open_procedure(cluster, ROLLING_RESTART, progress, dry_run=dry_run) as procedure:
+        if procedure.is_new:
+            raise HoldfastError("nothing to abort: no rolling restart is unfinished")
+        await procedure.abort([])
 
 
 async def restart_agents(
@@ -210,27 +233,27 @@ async def _request_restart(cluster: ClusterClient, node: str, path: str = "/rest
         raise HoldfastError(f"cannot restart {node}: {reply.message}")
 
 
-async def _run_steps(cluster: ClusterClient, steps: list[RestartStep], progress: Progress, *, force: bool) -> None:
-    for number, step in enumerate(steps, 1):
-        progress(f"step {number} of {len(steps)}: {step}")
-        is_standby = step.method is RestartMethod.STANDBY
-        if ((await _require_serving(cluster)).committed.leader.node == step.node) is is_standby:
-            raise HoldfastError("the primary has changed: check `holdfast status`, and run the command again")
-        before = await cluster.agent_client(step.node).fetch_config_status()
-        if is_standby and not force:
-            await _check_quorum(cluster, step.node)
-        await record_audit_event(cluster, "restart.requested", node=step.node, method=step.method.value)
-        if step.method is RestartMethod.SWITCHOVER:
-            await _wait_for_switchover_target(cluster)
-            progress(await switch_over(cluster, None))
-        else:
-            await _request_restart(cluster, step.node, role="standby" if is_standby else "primary")
-        streaming = [] if is_standby else [s.node for s in steps if s.node != step.node]
-        status = await _wait_until_serving(cluster, step.node, before.started_at, progress)
-        for other in dict.fromkeys(streaming):  # a standby learns of lower limits by replaying the primary's WAL
-            await _wait_until_serving(cluster, other, None, progress)
-        pending = f"; still pending: {', '.join(status.pending_restart)}" if status.pending_restart else ""
-        progress(f"{step.node} runs PostgreSQL {status.server_version}{pending}")
+async def _run_step(
+    cluster: ClusterClient, step: RestartStep, steps: list[RestartStep], progress: Progress, *, force: bool
+) -> None:
+    is_standby = step.method is RestartMethod.STANDBY
+    if ((await _require_serving(cluster)).committed.leader.node == step.node) is is_standby:
+        raise HoldfastError("the primary has changed: check `holdfast status`, and run the command again")
+    before = await cluster.agent_client(step.node).fetch_config_status()
+    if is_standby and not force:
+        await _check_quorum(cluster, step.node)
+    await record_audit_event(cluster, "restart.requested", node=step.node, method=step.method.value)
+    if step.method is RestartMethod.SWITCHOVER:
+        await _wait_for_switchover_target(cluster)
+        progress(await switch_over(cluster, None))
+    else:
+        await _request_restart(cluster, step.node, role="standby" if is_standby else "primary")
+    streaming = [] if is_standby else [s.node for s in steps if s.node != step.node]
+    status = await _wait_until_serving(cluster, step.node, before.started_at, progress)
+    for other in dict.fromkeys(streaming):  # a standby learns of lower limits by replaying the primary's WAL
+        await _wait_until_serving(cluster, other, None, progress)
+    pending = f"; still pending: {', '.join(status.pending_restart)}" if status.pending_restart else ""
+    progress(f"{step.node} runs PostgreSQL {status.server_version}{pending}")
 
 
 async def _wait_for_switchover_target(cluster: ClusterClient) -> None:

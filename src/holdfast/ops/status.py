@@ -25,7 +25,7 @@ from holdfast.ha.zone_forecast import ZoneLossForecast, forecast_zone_losses
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.archive import DelayedStandbyReport
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Member, NodeRecord, Quorum
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
@@ -35,6 +35,8 @@ from holdfast.model.server_view import ServerStatus
 from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.ops.proxy_warnings import describe_restrictions
 from holdfast.ops.switchover import read_scheduled_switchover
+from holdfast.procedure.runner import list_procedures
+from holdfast.procedure.types import ProcedureStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +135,8 @@ class ClusterStatus:
     """The effect of losing each zone; empty without zones or without a primary."""
     backups: BackupStatus | None = None
     """None while the DCS is unavailable."""
+    procedures: tuple[ProcedureStatus, ...] = ()
+    """Unfinished migrations, upgrades, canaries and rolling restarts."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -156,6 +160,12 @@ async def _read_dcs(cluster: ClusterClient) -> _DcsContents:
         policy, plan = await cluster.read_policy(), await read_scheduled_switchover(cluster)
         read = read._replace(policy=policy, plan=plan, lease=await cluster.read_lease(), reachable=True)
     return read
+
+
+async def _read_procedures(cluster: ClusterClient) -> tuple[ProcedureStatus, ...]:
+    with suppress(DcsUnavailableError, StoredStateError):
+        return tuple(await list_procedures(cluster))
+    return ()
 
 
 async def read_status(cluster: ClusterClient) -> ClusterStatus:
@@ -212,6 +222,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         backups=await read_backup_status(cluster, reports.get(leader.node) if leader else None)
         if cluster_state and reachable
         else None,
+        procedures=await _read_procedures(cluster) if running and reachable else (),
         metrics=_build_metrics_urls(topology) if running else {},
         consoles=topology.list_console_urls() if running else (),
     )

@@ -242,6 +242,7 @@ class _Claim:
         self._prefix = DcsKeys(cluster.name).procedure_runners
         self._runner = runner
         self._lease: DcsLease | None = None
+        self._revision = ABSENT_REVISION
 
     async def acquire(self, progress: Progress) -> None:
         """Wait as long as the lease of a killed command can last, then raise `ProcedureConflictError`."""

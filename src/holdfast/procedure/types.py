@@ -14,6 +14,8 @@ Progress = Callable[[str], None]
 
 
 class ProcedureKind(StrEnum):
+    """The operations that use the runner."""
+
     RESTART = "restart"
     MIGRATION = "migration"
     UPGRADE = "upgrade"
@@ -21,6 +23,8 @@ class ProcedureKind(StrEnum):
 
 
 class ProcedureState(StrEnum):
+    """The states of an unfinished procedure."""
+
     RUNNING = "running"
     WAITING = "waiting"
     """The command has completed its steps, and the operator decides when the next ones run."""

@@ -20,6 +20,8 @@ from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
 from holdfast.ops.status import ClusterStatus, read_status
 from holdfast.ops.switchover import dry_run_switchover
 from holdfast.postgres.durability import WEAKENING_CODES
+from holdfast.procedure.rules import describe_status
+from holdfast.procedure.runner import list_procedures
 from holdfast.slo.operations import read_slo_report
 from holdfast.slo.rules import evaluate_game_day
 from holdfast.slo.types import GameDay
@@ -57,10 +59,8 @@ async def _list_procedures(cluster: ClusterClient, status: ClusterStatus, state:
         **{f"a {job.kind} is running on {job.node}": True for job in jobs},
         "a switchover is in progress": state.switchover_target is not None,
         "a node is being added, removed or reinitialized": state.node_change is not None,
-        "a restart is pending or incomplete: run `holdfast restart --rolling`": any(
-            node.pending_restart for node in status.nodes
-        )
-        or await dcs.get(keys.rolling_restart) is not None,
+        "a restart is pending: run `holdfast restart --rolling`": any(node.pending_restart for node in status.nodes),
+        **{describe_status(procedure): True for procedure in await list_procedures(cluster)},
     }
     return [reason for reason, applies in procedures.items() if applies]
 

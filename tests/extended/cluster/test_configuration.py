@@ -15,6 +15,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
 from holdfast.ops.cluster_config import change_config, read_config
 from holdfast.ops.restart import restart_agents, restart_node, restart_rolling
+from holdfast.ops.status import read_status
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import (
@@ -86,6 +87,9 @@ async def test_interrupted_rolling_restart_continues_and_switches_over_once(clus
 
     with pytest.raises(InterruptedError):
         await restart_rolling(cluster, interrupt)
+    (procedure,) = (await read_status(cluster)).procedures
+    assert (procedure.state, procedure.resume_command) == ("interrupted", "holdfast restart --rolling")
+    assert (await run(cluster, "restart", "--rolling", "--abort", "--dry-run"))["ok"]
     restarted = postmaster_pid(cluster, first)
     steps = [{"node": second, "method": "standby"}, {"node": primary, "method": "switchover"}]
     assert (await run(cluster, "restart", "--rolling", "--dry-run"))["steps"] == steps
@@ -93,6 +97,8 @@ async def test_interrupted_rolling_restart_continues_and_switches_over_once(clus
     assert postmaster_pid(cluster, first) == restarted
     assert await show(cluster, "max_connections") == {"320"}
     assert (await read_cluster_state(cluster)).epoch == before.epoch + 1
+
+    assert (await read_status(cluster)).procedures == ()
 
     await run(cluster, "config", "unset", "max_connections")
     steps = (await run(cluster, "restart", "--rolling", "--pending"))["steps"]

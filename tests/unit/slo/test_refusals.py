@@ -14,16 +14,18 @@ from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.ops.restart import ROLLING_RESTART
 from holdfast.slo import inspection
 
 KEYS = DcsKeys("shop")
 BACKUP = JobStatus("1", "backup", None, JobAccess.WRITE, "n2", 0).to_json()
+RESTART = ROLLING_RESTART.to_json()
 OPT_OUT = (HealthFinding("durability_opt_out", Severity.WARNING, "role batch does not wait"),)
 CASES: dict[str, tuple[dict[str, Any], str, str]] = {
     "ready": ({}, "", ""),
     "unhealthy": ({"healthy": False}, "not healthy", "not healthy"),
     "backup": ({"keys": {KEYS.backup_jobs + "n2": BACKUP}}, "backup is running on n2", "backup is running on n2"),
-    "rolling restart": ({"keys": {KEYS.rolling_restart: b"{}"}}, "a restart is", "a restart is"),
+    "rolling restart": ({"keys": {KEYS.procedure("restart", ""): RESTART}}, "restart is", "restart is"),
     "pending restart": ({"pending_restart": ("shared_buffers",)}, "a restart is", "a restart is"),
     "membership": ({"node_change": Mock()}, "being added", "being added"),
     "switchover": ({"switchover_target": "n2"}, "in progress", "in progress"),
