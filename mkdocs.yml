@@ -106,6 +106,7 @@ nav:
       - internals/proxy.md
       - internals/replication-connections.md
       - internals/archiving.md
+      - internals/procedures.md
       - internals/simulator.md
       - internals/drills.md
       - internals/benchmarks.md

@@ -511,3 +511,8 @@ class ProcedureTimeouts:
     """Default time for which a hold waits for open transactions."""
     max_hold_ms: int = 2000
     """Default time after which the proxies end a hold by themselves."""
+    acknowledgement_timeout_ms: int = 150
+    """Time for the proxies to answer a hold, in addition to its drain timeout."""
+    hold_poll_interval_ms: int = 2
+    standby_replay_timeout_ms: int = 60_000
+    """Longest time for which a proxy expects a change of result types to reach a standby."""

@@ -27,7 +27,6 @@ class DcsKeys:
         self.clocks = f"{self.prefix}clocks/"
         self.policy = f"{self.prefix}policy"
         self.config = f"{self.prefix}config"
-        self.rolling_restart = f"{self.prefix}rolling-restart"
         self.procedures = f"{self.prefix}procedures/"
         self.procedure_runners = f"{self.prefix}procedure-runners/"
         self.holds = f"{self.prefix}holds/"
@@ -65,6 +64,10 @@ class DcsKeys:
 
     def procedure(self, kind: str, name: str) -> str:
         return f"{self.procedures}{kind}/{name}"
+
+    def hold_acknowledgements(self, lease_id: int) -> str:
+        """Return the prefix of the proxies' answers to a hold."""
+        return f"{self.prefix}hold-acknowledgements/{lease_id:x}/"
 
     def quarantined_query(self, fingerprint: str) -> str:
         return f"{self.quarantined_queries}{fingerprint}"

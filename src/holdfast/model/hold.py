@@ -11,7 +11,9 @@ from holdfast.model.json_record import JsonRecord
 class HoldRequest(JsonRecord):
     """A request to hold new transactions. It is bound to the lease of the command that needs it."""
 
+    lease_id: int
     reason: str
+    """A noun phrase for messages."""
     database: str | None
     """None for all databases."""
     exempt_application: str | None
@@ -22,3 +24,11 @@ class HoldRequest(JsonRecord):
     """Time after which a proxy releases its clients in any case."""
     reprepare: bool = False
     """Whether result types may change, so that prepared statements must be prepared again."""
+
+
+@dataclass(frozen=True, slots=True)
+class HoldAcknowledgement(JsonRecord):
+    """The answer of one proxy process to a `HoldRequest`."""
+
+    blockers: tuple[str, ...]
+    """Some of the clients whose transactions remained open. If there are any, the proxy has released its clients."""

@@ -222,11 +222,13 @@ def read_data_row(body: bytes) -> list[bytes | None]:
 
 @dataclass(frozen=True, slots=True)
 class BindMessage:
-    """The names and parameter values of a Bind message."""
+    """The names, parameter values and result formats of a Bind message."""
 
     portal: bytes
     statement: bytes
     values: tuple[bytes | None, ...]
+    result_formats: tuple[int, ...] = ()
+    """0 for text and 1 for binary: none (all text), one for all columns, or one for each."""
 
 
 def read_bind(body: bytes) -> BindMessage:
@@ -234,6 +236,9 @@ def read_bind(body: bytes) -> BindMessage:
     try:
         (formats,) = struct.unpack_from("!H", body, offset)
         offset += 2 + 2 * formats
-        return BindMessage(portal, statement, tuple(read_data_row(body[offset:])))
+        values = tuple(read_data_row(body[offset:]))
+        offset += 2 + sum(4 + len(value or b"") for value in values) + 2
+        results = struct.unpack_from(f"!{(len(body) - offset) // 2}H", body, offset) if offset < len(body) else ()
+        return BindMessage(portal, statement, values, results)
     except struct.error as exc:
         raise ProtocolViolationError("truncated Bind message") from exc

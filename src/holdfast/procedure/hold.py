@@ -10,15 +10,16 @@ from dataclasses import dataclass
 
 from holdfast.api.client import ClusterClient
 from holdfast.config.timeouts import ProcedureTimeouts
+from holdfast.dcs.interface import Dcs, DcsLease
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
-from holdfast.model.hold import HoldRequest
+from holdfast.model.hold import HoldAcknowledgement, HoldRequest
 
 _TIMEOUTS = ProcedureTimeouts()
 
 
 class HoldError(HoldfastError):
-    """A hold that could not be established, or that has ended. The clients are not held, and a retry is safe."""
+    """A hold that could not be established. The clients are not held, and a retry is safe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,8 @@ class ClientHold:
     """`time.monotonic` before any client was held."""
     expires_at_s: float
     """`time.monotonic` from which a proxy may release its clients."""
+    blockers: tuple[str, ...] = ()
+    """Clients whose transactions remained open, so that their proxies hold nothing. Empty with ``must_drain``."""
 
     @property
     def remaining_ms(self) -> float:
@@ -45,20 +48,53 @@ async def hold_clients(
     drain_timeout_ms: int = _TIMEOUTS.drain_timeout_ms,
     max_duration_ms: int = _TIMEOUTS.max_hold_ms,
     reprepare: bool = False,
+    must_drain: bool = True,
 ) -> AsyncIterator[ClientHold]:
-    """Enter the block when no proxy has an open transaction on the primary, and release the clients at its end.
+    """Enter the block when no read-write port has an open transaction, and release the clients at its end.
 
-    Makes one attempt, and raises `HoldError` if it fails. `HoldRequest` describes the arguments. Sessions that bypass
-    the proxies are not held, so the block must not rely on the hold for correctness.
+    Makes one attempt, and raises `HoldError` if it fails. `HoldRequest` describes the arguments. Without
+    ``must_drain``, the block is also entered if transactions remain open; ``reprepare`` is effective even then.
+    Direct connections are not held, so the block must not rely on the hold for correctness.
     """
-    dcs, keys = cluster.dcs(), DcsKeys(cluster.name)
-    request = HoldRequest(reason, database, exempt_application, drain_timeout_ms, max_duration_ms, reprepare)
-    lease = await dcs.grant_lease(max_duration_ms // 1000 + 1)
+    dcs, keys, lease = cluster.dcs(), DcsKeys(cluster.name), None
     try:
-        started_at_s = time.monotonic()
-        await dcs.put(f"{keys.holds}{lease.id:x}", request.to_json(), lease)
-        await asyncio.sleep(0)
-        yield ClientHold(started_at_s, started_at_s + max_duration_ms / 1000)
+        try:
+            lease = await dcs.grant_lease(max_duration_ms // 1000 + 1)
+            request = HoldRequest(
+                lease.id, reason, database, exempt_application, drain_timeout_ms, max_duration_ms, reprepare
+            )
+            started_at_s = time.monotonic()
+            blockers = await _request_hold(dcs, keys, request, lease)
+        except DcsUnavailableError as error:
+            raise HoldError(f"could not hold the clients for {reason}: {error}") from error
+        if blockers and must_drain:
+            raise HoldError(
+                f"could not hold the clients for {reason}: transactions stayed open for {drain_timeout_ms} ms in "
+                f"{', '.join(blockers)}. Try again when they have ended"
+            )
+        yield ClientHold(started_at_s, started_at_s + max_duration_ms / 1000, blockers)
     finally:
-        with contextlib.suppress(DcsUnavailableError):
-            await dcs.revoke_lease(lease)
+        if lease is not None:
+            with contextlib.suppress(DcsUnavailableError):  # the proxies then release the clients by themselves
+                await dcs.revoke_lease(lease)
+
+
+async def _request_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease: DcsLease) -> tuple[str, ...]:
+    """Publish the request, and return the blockers once every proxy process that has a read lease has answered."""
+    started_at_s, prefix = time.monotonic(), keys.hold_acknowledgements(lease.id)
+    await dcs.put(f"{keys.holds}{lease.id:x}", request.to_json(), lease)
+    write_s = time.monotonic() - started_at_s  # an acknowledgement takes longer if the DCS is slow
+    timeout_s = (request.drain_timeout_ms + _TIMEOUTS.acknowledgement_timeout_ms) / 1000 + 3 * write_s
+    expected = {entry.key.removeprefix(keys.proxy_epochs) for entry in (await dcs.list(keys.proxy_epochs)).entries}
+    while True:
+        is_last = time.monotonic() - started_at_s > timeout_s
+        entries = (await dcs.list(prefix)).entries
+        missing = expected - {entry.key.removeprefix(prefix) for entry in entries}
+        if not missing and (time.monotonic() - started_at_s) * 1000 < request.max_duration_ms:
+            return tuple(name for entry in entries for name in HoldAcknowledgement.from_json(entry.value).blockers)
+        if is_last or not missing:
+            raise HoldError(
+                f"could not hold the clients for {request.reason}: a proxy did not answer in time. "
+                "Check the proxies with `holdfast status`"
+            )
+        await asyncio.sleep(_TIMEOUTS.hold_poll_interval_ms / 1000)

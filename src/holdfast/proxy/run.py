@@ -52,6 +52,7 @@ from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactCounters, Imp
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_file_limit
 from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
+from holdfast.proxy.hold_requests import HoldExecutor
 from holdfast.proxy.net.limits import (
     EVICTIONS_PER_S,
     PARAMETER_CACHE_MAX,
@@ -117,14 +118,14 @@ class Proxy:
         self.routing = Routing(settings.cluster.name)
         self.observer = StatementObserver(create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name))
         self._load_credentials(settings)
-        keys = DcsKeys(settings.cluster.name)
+        keys, process_name = DcsKeys(settings.cluster.name), uuid.uuid4().hex
         self._health_record = LeasedRecord(dcs, settings.timeouts)
         self._address_record, self._address_key, name = _create_address_record(settings, dcs, home)
         health_reporter = HealthReporter(
             name, keys, self._health_record, lambda: self.endpoints[EndpointKind.WRITE].held_count
         )
         self._read_lease = ReadLease(
-            uuid.uuid4().hex,
+            process_name,
             settings.cluster.name,
             dcs,
             self.routing,
@@ -145,6 +146,7 @@ class Proxy:
         self._create_monitors(dcs, keys)
         self.dcs = dcs
         self._sessions: dict[int, Session] = {}
+        self._holds = HoldExecutor(process_name, dcs, keys, self.endpoints[EndpointKind.WRITE], self._sessions.values())
         self._replay_policy: tuple[str, ...] = ()
         self._parameter_cache: dict[Hashable, dict[str, str]] = {}
         self._cancel_tasks: set[asyncio.Task[None]] = set()
@@ -335,6 +337,7 @@ class Proxy:
             await endpoint.auth_query.close()
         await _cancel_task(self._watch_task)
         await _cancel_task(self._close_idle_task)
+        await self._holds.close()
         was_publishing = await _cancel_task(self._health_report_task)
         if await _cancel_task(self._read_lease_task):
             await self._read_lease.close()
@@ -412,6 +415,7 @@ class Proxy:
     def _apply_dcs_change(self, change: WatchEvent) -> None:
         was_switchover_pending, epoch = self.routing.is_switchover_pending(), self.routing.epoch
         self._quarantine_records.apply_dcs_change(change, self.quarantine)
+        self._holds.apply(change)
         if self.routing.apply(change):
             self._apply_policy()
             self._reroute()

@@ -12,6 +12,7 @@ from weakref import WeakSet
 
 from holdfast.admission.limiter import DatabaseStats
 from holdfast.pgwire.replication import get_replication_mode
+from holdfast.proxy.pool.active_holds import ActiveHolds
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError
 
@@ -51,6 +52,7 @@ class DatabaseRegistry:
         """True while a move to another cluster holds new transactions. It does not hold replication connections."""
         self.connections: WeakSet[ServerConnection] = WeakSet()
         """The endpoints' server connections from login onward, including unassigned ones. Some may be closed."""
+        self.holds = ActiveHolds()
         self._by_name: dict[str, DatabaseState] = {}
         self._resumed = asyncio.Event()
 

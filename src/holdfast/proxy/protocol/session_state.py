@@ -83,7 +83,9 @@ class DroppedStatements:
 class SessionState(SessionStateBase):
     """Settings, prepared statements and pins of a session. A pin is state that cannot be replayed."""
 
-    __slots__ = ("_cursors", "_dropped", "_script", "channels", "has_run_ddl", "proxy_settings", "substituted")
+    __slots__ = (
+        "_cursors", "_dropped", "_outdated", "_script", "channels", "has_run_ddl", "proxy_settings", "substituted",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         super().__init__()
@@ -95,10 +97,38 @@ class SessionState(SessionStateBase):
         """The channels of LISTEN as the server reported them, in the database encoding; empty after a change."""
         self.has_run_ddl = False
         """A permanent object was created or altered; reset by the reader."""
+        self._outdated: frozenset[bytes] = EMPTY_SET
         self._dropped = DroppedStatements()
         self._cursors: frozenset[str] = EMPTY_SET
         """Names of the open WITH HOLD cursors."""
         self._script: Script | None = None  # the long multi-statement query in progress
+
+    @property
+    def outdated(self) -> frozenset[bytes]:
+        """The `stale` statements that predate an announced change of result types, and may take a new shape."""
+        return self._outdated & self.stale
+
+    def is_outdated(self, name: bytes) -> bool:
+        return name in self.stale and name in self._outdated
+
+    def mark_outdated(self, names: Iterable[bytes] | None = None) -> None:
+        """Have ``names``, or all statements, prepared again before their next use."""
+        added = frozenset(filter(self.shapes.get, self.shapes) if names is None else names) - self.stale
+        if added:
+            self._outdated, self.stale = self.outdated | added, self.stale | added
+
+    def mark_stale(self, names: set[bytes]) -> None:
+        """Record the statements that a new server could not prepare with their original shape."""
+        self._outdated, self.substituted = self.outdated or EMPTY_SET, frozenset(names) or EMPTY_SET
+        self.stale = self.substituted | self._outdated or EMPTY_SET
+
+    def adopt_shape(self, name: bytes, shape: bytes) -> None:
+        """Record that the client knows the present shape of an outdated statement."""
+        if shape != self.shapes[name]:
+            # `build_resume` compares by identity, and must replace the statement on a parked connection.
+            self.add_prepared(name, bytes(bytearray(self.prepared[name])))
+        self.shapes[name] = shape
+        self.stale -= {name}
 
     def on_command_complete(self, sql: bytes, index: int, tag: bytes, values: Sequence[bytes | None] = ()) -> None:
         """Apply the effects of statement number `index` in `sql`, which completed with `tag`."""

@@ -80,7 +80,7 @@ def _translate_batch(fast_batch: FastBatch, state: SessionState, backend: Backen
         outlives_batch = bool(fast_batch.parse_end) and (fast_batch.name != _UNNAMED or not fast_batch.bind_end)
         return None if outlives_batch else StandbyRequest(data, 0, 0)
     parse = state.prepared.get(fast_batch.name)
-    if parse is None or parse[0] != m.PARSE:
+    if parse is None or parse[0] != m.PARSE or state.is_outdated(fast_batch.name):
         return None
     shape = state.shapes.get(fast_batch.name, b"")
     definition = build_definition(parse, shape)

@@ -4,13 +4,14 @@ PostgreSQL fixes both when a statement is prepared, and rejects the statement wh
 (plancache.c, RevalidateCachedQuery). A statement that the proxy prepares again on another connection has no such
 history, so the proxy records the original shape and compares it.
 
-A shape is the body of a ParameterDescription followed by a digest of the columns. It is empty if there is nothing
-to compare.
+A shape is the body of a ParameterDescription followed by two digests of the columns: one of their types, and one of
+their text formats. It is empty if there is nothing to compare.
 """
 
 from __future__ import annotations
 
 import re
+from enum import Enum, auto
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
@@ -20,6 +21,9 @@ from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.sql.lexer import get_text_after
 
 _DIGEST_BYTES: Final = 16
+_TEXT_DIGEST_BYTES: Final = 8
+_TEXT_FORMATS: Final = {21: 20, 23: 20, 700: 701, 1043: 25}
+"""Type OIDs that have the text format of another type: int2 and int4 of int8, float4 of float8, varchar of text."""
 _NO_PARAMETERS: Final = b"\0\0"
 _NOT_REVALIDATED: Final = re.compile(rb"\s*(?:fetch|execute)\b", re.IGNORECASE)
 
@@ -53,12 +57,42 @@ def compute_shape(parameters: bytes, columns: bytes) -> bytes:
     """
     if not columns and parameters == _NO_PARAMETERS:
         return b""
-    digest, position = blake2b(columns[:2], digest_size=_DIGEST_BYTES), 2
+    digest, position = blake2b(columns[:2], digest_size=_DIGEST_BYTES - _TEXT_DIGEST_BYTES), 2
+    text_digest = blake2b(digest_size=_TEXT_DIGEST_BYTES)
     while position < len(columns):
         (name,), position = m.read_strings(columns, 1, position)
         digest.update(name + b"\0" + columns[position + 6 : position + 16])  # type OID, size and modifier
+        oid = int.from_bytes(columns[position + 6 : position + 10], "big")
+        text_digest.update(b"%s\0%d\0" % (name, _TEXT_FORMATS.get(oid, oid)))
         position += 18
-    return parameters + digest.digest()
+    return parameters + digest.digest() + text_digest.digest()
+
+
+class ShapeChange(Enum):
+    """The effect on a client of a statement's new shape."""
+
+    KNOWN = auto()
+    """The shape is unchanged, or the client is about to receive its description."""
+    HARMLESS = auto()
+    """The client keeps the old description, which is adequate for this execution."""
+    UNSAFE = auto()
+
+
+def rate_shape_change(old: bytes, new: bytes, message: bytes, buffer: bytes, end: int) -> ShapeChange:
+    """Rate a message that uses a statement. The client's next message, if any, is at ``buffer[end:]``.
+
+    Raises `ProtocolViolationError`.
+    """
+    if old == new or message[0] == m.QUERY or (message[0] == m.DESCRIBE and message.startswith(b"S", HEADER_BYTES)):
+        return ShapeChange.KNOWN
+    if message[0] != m.BIND:
+        return ShapeChange.UNSAFE
+    bind = m.read_bind(message[HEADER_BYTES:])
+    is_same_text = old[-_TEXT_DIGEST_BYTES:] == new[-_TEXT_DIGEST_BYTES:]
+    # A client that gives a format for each column has chosen them for the old columns.
+    if buffer.startswith(m.message(m.DESCRIBE, b"P" + bind.portal + b"\0"), end):
+        return ShapeChange.KNOWN if is_same_text or len(bind.result_formats) <= 1 else ShapeChange.UNSAFE
+    return ShapeChange.HARMLESS if is_same_text and not any(bind.result_formats) else ShapeChange.UNSAFE
 
 
 def build_definition(message: bytes, shape: bytes) -> bytes:

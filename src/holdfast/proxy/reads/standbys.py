@@ -416,6 +416,14 @@ class ReadReplicaSet:
         replica.sampler.start_fast_polling()
         return False
 
+    def is_replayed_by_all(self, mark: standby_selection.WriteMark) -> bool:
+        """Return whether every standby has replayed the writes before ``mark``, or is excluded because of its lag."""
+        position = self.primary.find_covering_position(mark)
+        return all(
+            self.is_behind(replica.target) or (position is not None and self.has_replayed_all(replica, [position]))
+            for replica in self._members
+        )
+
     async def wait_for_sample(self) -> None:
         """Wait for the next successful sample of any server."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -15,7 +15,13 @@ from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
 from holdfast.proxy.protocol.state_base import BackendState
-from holdfast.proxy.protocol.statement_descriptions import CHANGED_MARKER, build_definition, has_fixed_shape
+from holdfast.proxy.protocol.statement_descriptions import (
+    CHANGED_MARKER,
+    ShapeChange,
+    build_definition,
+    has_fixed_shape,
+    rate_shape_change,
+)
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, split_statements
@@ -100,8 +106,13 @@ class Preflight:
             self.stall = Stall(b"", was_in_batch=False)
             session.server.write(register_injected(session.response_queue, injected))
 
-    def verify_shape(self, message: bytes, backend_state: BackendState) -> OutgoingMessages | None:
-        """Return the messages to stall ``message`` for, or None if its prepared statement has the known shape."""
+    def verify_shape(
+        self, message: bytes, backend_state: BackendState, buffer: bytes, end: int
+    ) -> OutgoingMessages | None:
+        """Return the messages to stall ``message`` for, or None if its prepared statement has the known shape.
+
+        The client's next message is at ``buffer[end:]``.
+        """
         session = self._session
         probe, self._probe = self._probe, None
         state = session.state
@@ -112,6 +123,14 @@ class Preflight:
         if name is None or session.response_queue.is_skipping:
             return None
         shape = state.shapes.get(name, b"")
+        if state.is_outdated(name):
+            if probe is None:
+                return self._prepare_outdated(name, shape, backend_state)
+            change = rate_shape_change(shape, probe.shape, message, buffer, end)
+            if change is ShapeChange.KNOWN:
+                state.adopt_shape(name, probe.shape)
+            if change is not ShapeChange.UNSAFE:
+                return None
         if probe is not None and shape and probe.shape != shape:
             return [_build_describe(CHANGED_MARKER, None, None)]
         if name in state.stale:
@@ -137,6 +156,36 @@ class Preflight:
         shared, injected = names.prepare_again(name, build_definition(state.prepared[name], shape), backend_state)
         describe, self._probe = _build_describe(shared, None, shared or None)
         return [*injected, (describe, self._probe)]
+
+    def _prepare_outdated(self, name: bytes, shape: bytes, backend_state: BackendState) -> OutgoingMessages | None:
+        """Prepare and describe a statement again. The locks that this takes fix its shape for the transaction."""
+        session = self._session
+        state, queue = session.state, session.response_queue
+        if queue.head is not None:
+            return []  # a pending message may deallocate it
+        if queue.status == m.IN_FAILED_TRANSACTION and not queue.is_status_outdated:
+            return None  # the server rejects the client's message
+        if not shape:  # a transaction replay has replaced the statement
+            state.stale -= {name}
+            return None
+        definition = build_definition(state.prepared[name], shape)
+        if session.pool_handle is not None and name not in state.prepared_by_sql:
+            names = session.pool_handle.names
+            names.reconcile(state.prepared)
+            names.is_ready(name, shape, backend_state, queue, state.settings_key)  # applies the settings key
+            shared, injected = names.prepare_again(name, definition, backend_state)
+            describe, self._probe = _build_describe(shared, None, shared or None)
+            return [*injected, (describe, self._probe)]
+        state.substituted |= {name} & state.prepared_by_sql
+        describe, self._probe = _build_describe(name, None, None)
+        return [
+            _build_close(_PROBE_STATEMENT_NAME),
+            _build_parse(_PROBE_STATEMENT_NAME, definition),  # if this fails, the name must remain in use
+            _build_close(_PROBE_STATEMENT_NAME),
+            _build_close(name),
+            _build_parse(name, definition),
+            (describe, self._probe),
+        ]
 
     def _restore_stale(self, name: bytes, shape: bytes, *, is_verified: bool) -> OutgoingMessages | None:
         """Try a stale statement under a scratch name, then let it replace its placeholder."""

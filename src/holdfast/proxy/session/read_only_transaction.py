@@ -91,7 +91,8 @@ class ReadOnlyTransaction:
     def close(self) -> None:
         """Stop following the transaction, which has ended or may write."""
         self._leave_standby()
-        self.is_open, self._session.is_fast_path_allowed = False, True
+        session, self.is_open = self._session, False
+        session.is_fast_path_allowed = not session.endpoint.databases.holds.is_held(session.login)
 
     def plan(self, kind: int, buffer: bytes, start: int, end: int) -> OutgoingMessages | Relocation | None:
         """Return what must precede the client's message: a stall with these messages, a relocation, or nothing."""
@@ -131,7 +132,7 @@ class ReadOnlyTransaction:
         state = self._session.state
         isolation = state.settings.get("default_transaction_isolation", "").lower()
         is_serializable = "serializable" in isolation or b"serializable".hex() in isolation
-        return not (state.prepared_by_sql or state.stale or is_serializable)
+        return not (state.prepared_by_sql or state.stale - state.outdated or is_serializable)
 
     def _rate(self, sql: bytes, buffer: bytes, start: int) -> PrimaryNeed:
         session = self._session

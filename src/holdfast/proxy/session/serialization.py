@@ -33,6 +33,7 @@ class SessionSnapshot:
     shapes: dict[str, str] = field(default_factory=dict)
     address: str = ""
     """The client's ``host:port``, which differs from the socket's peer behind a load balancer."""
+    outdated: list[str] = field(default_factory=list, kw_only=True)
 
     @classmethod
     def from_session(cls, session: Session, connected_at_s: float) -> SessionSnapshot:
@@ -51,6 +52,7 @@ class SessionSnapshot:
             connected_at_s,
             {_decode_latin1(name): _decode_latin1(shape) for name, shape in state.shapes.items()},
             session.client.build_identity(login).address,
+            outdated=[_decode_latin1(name) for name in state.outdated],
         )
 
     @property
@@ -64,6 +66,7 @@ class SessionSnapshot:
         session.requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
         state.proxy_settings.update(self.proxy_settings)
         session.replace_prepared(_encode_latin1(self.prepared), _encode_latin1(self.shapes))
+        state.mark_outdated(name.encode("latin-1") for name in self.outdated)
 
 
 def detach_session(

@@ -51,7 +51,6 @@ from holdfast.proxy.protocol.request_timer import HELD, QUEUED
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import ReplayStep
-from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
@@ -180,7 +179,50 @@ class Session(FastPath):
 
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the prepared statements that the new server could not prepare with their original shape."""
-        self.state.stale = self.state.substituted = frozenset(names) or EMPTY_SET
+        self.state.mark_stale(names)
+
+    @property
+    def is_held(self) -> bool:
+        """True if a command has asked the proxies to hold the session's new transactions."""
+        holds = self.endpoint.databases.holds
+        return bool(holds.requests) and self.endpoint.kind is EndpointKind.WRITE and holds.is_held(self.login)
+
+    def apply_holds(self) -> None:
+        """Follow a change in `ActiveHolds`. Only the general path can hold a statement."""
+        if self.endpoint.kind is EndpointKind.WRITE:
+            is_followed = self.read_router is not None and self.read_router.transaction.is_open
+            self.is_fast_path_allowed = not (self.is_held or is_followed)
+            if self.is_held:
+                self.fall_back()
+        self._mark_outdated()
+
+    def _mark_outdated(self) -> None:
+        holds = self.endpoint.databases.holds
+        if holds.result_changes and holds.may_change_results(self.login.database):
+            self.state.mark_outdated()
+
+    def has_open_transaction(self) -> bool:
+        """Return whether the session may hold locks on the primary, or may yet commit."""
+        if self.phase is SessionPhase.CLOSED or self._standby_transaction or self._lost_transaction_reason:
+            return False
+        is_recovering = self.replay is not None or self.phase is SessionPhase.RESOLVING_OUTCOME
+        return is_recovering or not self.response_queue.is_idle or self._state_check.inspection is not None
+
+    def _hold_transaction(self, message: bytes) -> MessageAction:
+        """Hold ``message`` if it begins a transaction. In a pipeline, only the pending responses can tell."""
+        queue = self.response_queue
+        if queue.head is not None and not queue.in_batch:
+            return self._stall_for([], message)
+        if not queue.is_idle:
+            return MessageAction.FORWARD
+        self.release_pooled_server()  # the command's own session may need the connection and the permit
+        action = self._relocate(self._wait_released)
+        self.on_hold_started()
+        return action
+
+    async def _wait_released(self) -> ServerConnection | None:
+        await self.endpoint.databases.holds.wait_released(self.login)
+        return self.server
 
     def on_hold_started(self) -> None:
         """Give up the admission permit, which is useless without a server and which other clients may need."""
@@ -289,6 +331,8 @@ class Session(FastPath):
         self.report_opt_out()
         apply_replay_policy(self)
         self._reset_placement()
+        if self.endpoint.databases.holds.requests or self.endpoint.databases.holds.result_changes:
+            self.apply_holds()
         if server is not None:
             self._attach_server(server)
             self.release_pooled_server()
@@ -446,8 +490,12 @@ class Session(FastPath):
         if kind == m.SYNC and self.response_queue.is_between_statements:
             self.client.write(m.ready_for_query(self.response_queue.status))
             return MessageAction.DROP
-        if self._lost_transaction_reason is not None and kind in WORK_STARTING_MESSAGES:
-            action = self._handle_lost_transaction(self._lost_transaction_reason, kind, buffer, start, end)
+        if kind in WORK_STARTING_MESSAGES:
+            action = MessageAction.FORWARD
+            if self._lost_transaction_reason is not None:
+                action = self._handle_lost_transaction(self._lost_transaction_reason, kind, buffer, start, end)
+            elif self.is_held and self.replay is None:
+                action = self._hold_transaction(buffer[start:end])
             if action is not MessageAction.FORWARD:
                 return action
         if self.read_router is not None and self.read_router.transaction.is_open and kind in WORK_STARTING_MESSAGES:
@@ -467,20 +515,27 @@ class Session(FastPath):
             if action is not MessageAction.FORWARD:
                 return action
         if kind in WORK_STARTING_MESSAGES:
-            action = MessageAction.FORWARD if server is None else self._check_placement(server, buffer, start, end)
-            if action is MessageAction.FORWARD:
-                action = self._admit(kind, buffer, start, end)
-            if action is not MessageAction.FORWARD:
-                return action
-            self._admission_control.record_statement_start(kind, buffer, start, end)
-            if must_discard_sequences(self, kind, buffer, start, end):
-                if self.response_queue.head is not None:  # earlier messages are not sent yet, and may fail
-                    return self._stall_for([], buffer[start:end])
-                self._send_to_server(discard_sequences(self))
-            if self.server is not None and (self.pool_handle is not None or self.state.stale) and kind != m.EXECUTE:
-                probes = self._preflight.verify_shape(buffer[start:end], self.server.backend_state)
-                if probes is not None:
-                    return self._stall_for(probes, buffer[start:end])
+            return self._start_work(server, kind, buffer, start, end)
+        return self._forward(kind, buffer, start, end)
+
+    def _start_work(
+        self, server: ServerConnection | None, kind: int, buffer: bytes, start: int, end: int
+    ) -> MessageAction:
+        """Forward a message once it has the right server, is admitted, and its prepared statement is verified."""
+        action = MessageAction.FORWARD if server is None else self._check_placement(server, buffer, start, end)
+        if action is MessageAction.FORWARD:
+            action = self._admit(kind, buffer, start, end)
+        if action is not MessageAction.FORWARD:
+            return action
+        self._admission_control.record_statement_start(kind, buffer, start, end)
+        if must_discard_sequences(self, kind, buffer, start, end):
+            if self.response_queue.head is not None:  # earlier messages are not sent yet, and may fail
+                return self._stall_for([], buffer[start:end])
+            self._send_to_server(discard_sequences(self))
+        if self.server is not None and (self.pool_handle is not None or self.state.stale) and kind != m.EXECUTE:
+            probes = self._preflight.verify_shape(buffer[start:end], self.server.backend_state, buffer, end)
+            if probes is not None:
+                return self._stall_for(probes, buffer[start:end])
         return self._forward(kind, buffer, start, end)
 
     def _check_placement(self, server: ServerConnection, buffer: bytes, start: int, end: int) -> MessageAction:
@@ -571,7 +626,7 @@ class Session(FastPath):
         """Return whether a new statement must wait, or move to another server, instead of using ``server``."""
         if not self.response_queue.is_idle:
             return False
-        if server.on_hold or self.endpoint.must_withhold(server):
+        if server.on_hold or self.endpoint.must_withhold(server) or (self.is_held and self.replay is None):
             return True
         is_bound = self.state.pins or (self._placement is not None and self._placement.is_bound)
         return not is_bound and self.endpoint.has_better_target(server)
@@ -1093,6 +1148,8 @@ class Session(FastPath):
             self.client.write(out)
         if self.requests.commit_flags:
             self.report_opt_out()
+        if replies.became_idle:  # the transaction's locks no longer keep the result types from changing
+            self._mark_outdated()
         self._record_commit(replies)
         if replies.abandon_reason is not None:
             if not self._forward_fatal_error(replies.fatal):

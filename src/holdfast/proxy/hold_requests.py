@@ -1,0 +1,134 @@
+"""Execution of the holds that commands request through the DCS. See docs/internals/procedures.md."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection
+from contextlib import suppress
+
+import structlog
+
+from holdfast.config.timeouts import ProcedureTimeouts
+from holdfast.dcs.interface import Dcs, DcsEntry, DcsLease, KeyDeleted, KeyPut, WatchEvent, WatchResync
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.model.hold import HoldAcknowledgement, HoldRequest
+from holdfast.proxy.endpoint.endpoint import Endpoint
+from holdfast.proxy.pool.active_holds import matches_session
+from holdfast.proxy.session.session import Session
+from holdfast.system.tasks import cancel_and_wait
+
+log = structlog.get_logger(__name__)
+
+_TIMEOUTS = ProcedureTimeouts()
+
+
+class HoldExecutor:
+    """The proxy's side of `hold_clients`. ``name`` is that of the process's read lease."""
+
+    def __init__(self, name: str, dcs: Dcs, keys: DcsKeys, endpoint: Endpoint, sessions: Collection[Session]) -> None:
+        self._name = name
+        self._dcs = dcs
+        self._keys = keys
+        self._endpoint = endpoint
+        self._sessions = sessions
+        self._holds = endpoint.databases.holds
+        self._is_withdrawn: dict[str, asyncio.Event] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def apply(self, change: WatchEvent) -> None:
+        match change:
+            case KeyPut(entry):
+                self._begin(entry)
+            case KeyDeleted(key) if key in self._is_withdrawn:
+                self._withdraw(key)
+            case WatchResync(snapshot):
+                for key in self._is_withdrawn.keys() - {entry.key for entry in snapshot.entries}:
+                    self._withdraw(key)
+                for entry in snapshot.entries:
+                    self._begin(entry)
+
+    async def close(self) -> None:
+        await cancel_and_wait(*self._tasks)
+
+    def _begin(self, entry: DcsEntry) -> None:
+        key = entry.key
+        if not key.startswith(self._keys.holds) or key in self._is_withdrawn:
+            return
+        try:
+            request = HoldRequest.from_json(entry.value)
+        except StoredStateError as error:
+            log.error("dcs.unreadable", key=key, error=str(error))
+            return
+        log.info("hold.started", reason=request.reason, database=request.database)
+        self._holds.requests[key] = request
+        if request.reprepare:
+            self._holds.result_changes[key] = request
+        self._update_sessions()
+        self._is_withdrawn[key] = asyncio.Event()
+        task = asyncio.create_task(self._serve(key, request, self._is_withdrawn[key]))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _withdraw(self, key: str) -> None:
+        self._is_withdrawn.pop(key).set()
+        self._release(key, "the command has ended it")
+
+    def _release(self, key: str, cause: str) -> None:
+        if key in self._holds.requests:
+            log.info("hold.released", reason=self._holds.requests[key].reason, cause=cause)
+            self._holds.release(key)
+            self._update_sessions()
+
+    def _update_sessions(self) -> None:
+        for session in list(self._sessions):
+            session.apply_holds()
+
+    async def _serve(self, key: str, request: HoldRequest, is_withdrawn: asyncio.Event) -> None:
+        # The timer does not depend on the DCS, which may be the reason why the command has not ended the hold.
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(request.max_duration_ms / 1000, self._release, key, "it has expired")
+        try:
+            blockers = await self._drain(key, request)
+            if blockers:
+                self._release(key, "transactions are still open")
+            lease = DcsLease(request.lease_id, 0)  # so that the acknowledgement is deleted with the request
+            with suppress(DcsUnavailableError):
+                answer = HoldAcknowledgement(tuple(sorted(set(blockers))[:5])).to_json()
+                await self._dcs.put(self._keys.hold_acknowledgements(request.lease_id) + self._name, answer, lease)
+            await is_withdrawn.wait()
+            if request.reprepare:
+                await self._wait_for_standbys()
+                self._update_sessions()
+        finally:
+            timer.cancel()
+            self._holds.result_changes.pop(key, None)
+
+    async def _drain(self, key: str, request: HoldRequest) -> list[str]:
+        """Wait for the open transactions, and describe those that remain."""
+        deadline = time.monotonic() + request.drain_timeout_ms / 1000
+        sessions = [s for s in self._sessions if s.endpoint is self._endpoint and matches_session(request, s.login)]
+        while True:
+            sessions = [session for session in sessions if session.has_open_transaction()]
+            orphans = [s for s in self._endpoint.orphans.list_servers() if request.database in (None, s.database)]
+            if not (sessions or orphans) or time.monotonic() >= deadline or key not in self._holds.requests:
+                disconnected = [f"a disconnected client (backend {server.process_id})" for server in orphans]
+                return [*map(_describe_session, sessions), *disconnected]
+            await asyncio.sleep(_TIMEOUTS.hold_poll_interval_ms / 1000)
+
+    async def _wait_for_standbys(self) -> None:
+        """Wait until the standbys that serve reads have replayed the WAL that the primary has now."""
+        replicas = self._endpoint.replicas
+        mark = replicas.mark_write()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TIMEOUTS.standby_replay_timeout_ms / 1000):
+                while not replicas.is_replayed_by_all(mark):
+                    await replicas.wait_for_sample()
+
+
+def _describe_session(session: Session) -> str:
+    login = session.login
+    application = login.parameters.get("application_name") or "an application without a name"
+    backend = "" if session.server is None else f", backend {session.server.process_id}"
+    return f"{application} (user {login.user}{backend})"
