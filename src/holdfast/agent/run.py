@@ -73,6 +73,7 @@ from holdfast.tuning.statements import service as statements
 from holdfast.tuning.workload import activity
 from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
 from holdfast.tuning.workload.service import ClassLimitEnforcer
+from holdfast.upgrade.service import FenceService
 from holdfast.web.service import ConsoleService
 from holdfast.web.site import build_site
 
@@ -120,6 +121,7 @@ async def run_node(
         PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
         CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
+        FenceService(agent, instance),
         warmer,
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
         configuration,

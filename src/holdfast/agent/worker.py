@@ -27,6 +27,7 @@ from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.tuning.advisor.fact_reader import FactReader
 from holdfast.tuning.advisor.index_builder import IndexBuilder
 from holdfast.upgrade.inspection import CopySource
+from holdfast.upgrade.queries import ReplicatedDatabases
 
 _FACT_METHODS: Final = (
     FactReader.read_server,
@@ -68,6 +69,28 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         IndexBuilder.list_invalid_indexes,
         IndexBuilder.build,
         IndexBuilder.drop_invalid,
+    ),
+    ReplicatedDatabases: (
+        ReplicatedDatabases.find_refusals,
+        ReplicatedDatabases.prepare,
+        ReplicatedDatabases.create_slots,
+        ReplicatedDatabases.set_password,
+        ReplicatedDatabases.subscribe,
+        ReplicatedDatabases.settle,
+        ReplicatedDatabases.write_markers,
+        ReplicatedDatabases.wait_for_markers,
+        ReplicatedDatabases.close_fence,
+        ReplicatedDatabases.read_sequences,
+        ReplicatedDatabases.write_sequences,
+        ReplicatedDatabases.skip_to,
+        ReplicatedDatabases.read_definitions,
+        ReplicatedDatabases.list_unprepared_tables,
+        ReplicatedDatabases.stop_at_next_marker,
+        ReplicatedDatabases.take_publisher_snapshot,
+        ReplicatedDatabases.take_subscriber_snapshot,
+        ReplicatedDatabases.digest_tables,
+        ReplicatedDatabases.unsubscribe,
+        ReplicatedDatabases.remove,
     ),
     KeyedTable: (KeyedTable.get_column_types, KeyedTable.is_unique, KeyedTable.fetch_rows),
     StoredCapture: (StoredCapture.verify,),

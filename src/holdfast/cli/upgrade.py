@@ -16,6 +16,7 @@ import click
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.cli.procedure import print_plan
+from holdfast.config.timeouts import CutoverTimeouts
 from holdfast.model.errors import ConfigurationError, HoldfastError
 
 if TYPE_CHECKING:
@@ -245,6 +246,70 @@ def status(target: Path | None, as_json: bool) -> None:
         print_json(document)
     else:
         echo(expand_commands("\n".join(lines)))
+
+
+def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
+    timeouts = CutoverTimeouts()
+    options = (
+        click.option(
+            "--max-stall", "max_stall_ms", type=click.IntRange(min=100), default=timeouts.max_stall_ms, metavar="MS",
+            show_default=True, help="Give up an attempt that has held the clients for this long.",
+        ),
+        click.option(
+            "--timeout", "timeout_s", type=click.IntRange(min=0), default=timeouts.cutover_timeout_s, metavar="SECONDS",
+            show_default=True, help="Time for which to wait for a low lag, and to make further attempts.",
+        ),
+        click.option(
+            "--force", is_flag=True,
+            help="Accept differing roles or definitions, slots without copies, and the end of pinned sessions.",
+        ),
+        _target_option, _dry_run_option, cluster_options, json_option,
+    )  # fmt: skip
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+@major.command()
+@click.option("--compare/--no-compare", "compares_rows", default=True, help="Compare all rows first (default).")
+@_switch_options
+def cutover(**options: Any) -> None:
+    """Move the clients to the target, which then replicates to the source. Clients wait briefly, and stay connected."""
+    _switch(to_target=True, **options)
+
+
+@major.command()
+@click.option("--compare/--no-compare", "compares_rows", default=False, help="Compare all rows first (not by default).")
+@_switch_options
+def rollback(**options: Any) -> None:
+    """Move the clients back to the source, with every write that the target has committed."""
+    _switch(to_target=False, **options)
+
+
+def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: bool, **choices: Any) -> None:
+    from holdfast.procedure.types import PlannedStep
+    from holdfast.upgrade.cutover import STEPS, CutoverOptions, CutoverResult, check_switch, switch_clusters
+    from holdfast.upgrade.operations import COMMAND
+
+    options, side = CutoverOptions(**choices), "target" if to_target else "source"
+
+    async def work(procedure: Procedure, context: Upgrade) -> CutoverResult | None:
+        new = context.target if to_target else context.source
+        if dry_run:
+            await check_switch(context, new, options)
+            return None
+        result = await switch_clusters(context, new, options)
+        next_command = f"{COMMAND} {'finish' if to_target else 'cutover'}"
+        await procedure.wait_for_operator(f"the {side} serves the clients", next_command)
+        return result
+
+    result = _run(work, target, dry_run, as_json)
+    names = [name for name in STEPS if name != "compare" or options.compares_rows]
+    steps = [PlannedStep(name, STEPS[name], not dry_run, False) for name in names]
+    held = "" if result is None or result.held_ms is None else f" They were held for {result.held_ms} ms."
+    choice = "`holdfast upgrade major " + ("finish` or `rollback`" if to_target else "cutover` or `abort`")
+    message = f"The {side} serves the clients.{held} Continue with {choice}."
+    _print_result(steps, message, dry_run, as_json, **(asdict(result) if result else {}))
 
 
 @major.command()

@@ -516,3 +516,28 @@ class ProcedureTimeouts:
     hold_poll_interval_ms: int = 2
     standby_replay_timeout_ms: int = 60_000
     """Longest time for which a proxy expects a change of result types to reach a standby."""
+
+
+@dataclass(frozen=True, slots=True)
+class CutoverTimeouts:
+    """Limits of the logical replication and the cutover of a major upgrade. They are not settings."""
+
+    max_stall_ms: int = 3000
+    """Default time after which an attempt to switch clusters is given up, if necessary by an agent."""
+    cutover_timeout_s: int = 60
+    """Default time for which a cutover waits for a low lag and makes further attempts."""
+    retry_interval_ms: int = 1000
+    lock_timeout_ms: int = 100
+    """Time for which clients may have to queue behind a request for a lock."""
+    lock_retry_ms: int = 200
+    lock_wait_ms: int = 60_000
+    """Time for which such a request is repeated."""
+    poll_interval_ms: int = 250
+    settle_interval_ms: int = 2000
+    """Interval at which an agent applies the DCS record to its fence and advances the idle slots."""
+    settle_timeout_ms: int = 30_000
+    primary_wait_ms: int = 30_000
+    slot_copy_wait_ms: int = 120_000
+    """Time for which `start` waits for the standbys to copy the slots, which may need their restart."""
+    stalled_ms: int = 300_000
+    """Time without progress after which a subscription counts as stopped. One large transaction makes none."""

@@ -333,6 +333,8 @@ _FAILOVER_TEMPLATES = {
     "archive.incomplete": "lacks WAL segments from {first} to {last}, which archive_command may not have archived",
     "archive.skipped": "stopped offering {file} to archive_command, which refused it twice while accepting other "
     "files: check that the archive has it",
+    "upgrade.switched": "made cluster {active} the writable one{requested_by}",
+    "upgrade.switch_ended": "ends an interrupted cutover or rollback; cluster {active} is writable",
     "slots.restart": "restarts its standby to load logical slots: {slots}",
     "slots.gap_cleared": "cleared the gap of logical slot {slot}{requested_by}",
     "cache.cold": "cannot prewarm its cache: {reason}",

@@ -146,7 +146,10 @@ async def start_upgrade(procedure: Procedure, upgrade: Upgrade, host: TargetHost
 
 
 async def is_target_active(upgrade: Upgrade) -> bool:
+    """Raise `HoldfastError` while that is being decided."""
     move = await read_move(upgrade.source)
+    if move is not None and move.is_switching:
+        raise HoldfastError("an interrupted cutover or rollback has not ended yet: wait a few seconds, or repeat it")
     return move is not None and move.active == upgrade.target.name
 
 

@@ -1,0 +1,197 @@
+"""The SQL objects that an upgrade keeps in every database, and the catalog queries about a user's objects (pure).
+
+The sequence ``fence`` holds ``2 * generation``, plus 1 while writes are refused, and never decreases. A sequence is
+used because every transaction reads its newest value, whatever its snapshot. Each writing transaction holds a lock on
+the table ``marker``, so an exclusive lock on that table waits for all of them. Its one row is replicated, and shows how
+far a subscriber has got. See docs/internals/decisions/2026-12-26-upgrade-fence.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Final
+
+NAME: Final = "holdfast_upgrade"
+"""The name of the schema, the role, the triggers, the publications and the subscriptions."""
+FENCE_VALUE: Final = f"pg_sequence_last_value('{NAME}.fence')"
+LOCK_FENCE: Final = f"LOCK {NAME}.undo IN EXCLUSIVE MODE"
+"""Serializes changes of the fence, and the statements that depend on its value."""
+SUBSCRIPTION: Final = f"""pg_subscription
+ WHERE subname = '{NAME}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+DDL_EVENTS: Final = ("ddl_command_start", "ddl_command_end", "sql_drop", "table_rewrite")
+
+INSTALL: Final = rf"""
+CREATE SCHEMA {NAME};
+CREATE SEQUENCE {NAME}.fence MINVALUE 0;
+SELECT setval('{NAME}.fence', 0);
+CREATE TABLE {NAME}.marker (number bigint PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
+INSERT INTO {NAME}.marker VALUES (0);
+CREATE TABLE {NAME}.undo (statement text PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
+CREATE PUBLICATION {NAME} FOR TABLE {NAME}.marker;
+
+CREATE FUNCTION {NAME}.check_fence() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF pg_replication_origin_session_is_setup() THEN
+        RETURN NULL;
+    END IF;
+    LOCK {NAME}.marker IN ROW SHARE MODE;
+    IF {FENCE_VALUE} % 2 = 1 THEN
+        RAISE read_only_sql_transaction USING
+            MESSAGE = format('cannot execute %s on table %s: this cluster is fenced', TG_OP, TG_RELID::regclass),
+            DETAIL = 'A major upgrade has made another cluster the writable one, or is doing so.',
+            HINT = 'Connect through the proxy. See "holdfast upgrade major status".';
+    END IF;
+    RETURN NULL;
+END $$;
+
+CREATE FUNCTION {NAME}.refuse_ddl() RETURNS event_trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    is_refused boolean;
+BEGIN
+    IF TG_TAG = 'REINDEX' THEN
+        RETURN;
+    ELSIF TG_EVENT = 'ddl_command_start' THEN  -- a later error would not roll these back, or would come too late
+        is_refused := TG_TAG ~ 'SUBSCRIPTION|REFRESH|DROP OWNED' OR current_query() ~* '\mconcurrently\M';
+    ELSIF TG_EVENT = 'table_rewrite' THEN
+        is_refused := relpersistence <> 't' FROM pg_class WHERE oid = pg_event_trigger_table_rewrite_oid();
+    ELSIF TG_EVENT = 'sql_drop' THEN
+        is_refused := EXISTS (SELECT FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary);
+    ELSE
+        is_refused := EXISTS (SELECT FROM pg_event_trigger_ddl_commands() WHERE schema_name IS DISTINCT FROM 'pg_temp');
+    END IF;
+    IF is_refused THEN
+        RAISE object_not_in_prerequisite_state USING
+            MESSAGE = format('cannot execute %s during a major upgrade', TG_TAG),
+            DETAIL = 'Logical replication would not apply it to the other cluster.',
+            HINT = 'Run it after "holdfast upgrade major finish" or "holdfast upgrade major abort".';
+    END IF;
+END $$;
+{" ".join(f"CREATE EVENT TRIGGER {NAME}_{e} ON {e} EXECUTE FUNCTION {NAME}.refuse_ddl();" for e in DDL_EVENTS)}
+
+CREATE FUNCTION {NAME}.settle(generation bigint, is_active boolean) RETURNS void LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET session_replication_role = replica AS $$
+DECLARE
+    state bigint := 2 * generation + (NOT is_active)::int;
+BEGIN
+    IF session_user NOT IN ('postgres', '{NAME}') THEN  -- default privileges may have granted EXECUTE
+        RAISE insufficient_privilege;
+    END IF;
+    {LOCK_FENCE};
+    IF {FENCE_VALUE} > state OR generation % 2 = 1 THEN
+        RETURN;
+    ELSIF is_active AND EXISTS (SELECT FROM {SUBSCRIPTION} AND subenabled) THEN
+        ALTER SUBSCRIPTION {NAME} DISABLE;
+    ELSIF NOT is_active AND EXISTS (SELECT FROM {SUBSCRIPTION} AND NOT subenabled) THEN
+        ALTER SUBSCRIPTION {NAME} ENABLE;
+    END IF;
+    PERFORM setval('{NAME}.fence', state);
+END $$;
+GRANT USAGE ON SCHEMA {NAME} TO {NAME};
+GRANT EXECUTE ON FUNCTION {NAME}.settle TO {NAME};
+
+DO $$
+DECLARE
+    routine regprocedure;
+    grantee text;
+BEGIN
+    EXECUTE format('GRANT CONNECT ON DATABASE %I TO {NAME}', current_database());
+    FOR routine, grantee IN
+        SELECT p.oid, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END
+          FROM pg_proc p, aclexplode(coalesce(proacl, acldefault('f', proowner))) a
+         WHERE pronamespace = 'pg_catalog'::regnamespace AND a.grantee <> proowner AND a.grantor = proowner
+           AND NOT a.is_grantable AND proname ~ '^(lowrite|lo_(create?|from_bytea|import|put|truncate(64)?|unlink))$'
+    LOOP
+        EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM %s', routine, grantee);
+        INSERT INTO {NAME}.undo VALUES (format('GRANT EXECUTE ON FUNCTION %s TO %s', routine, grantee));
+    END LOOP;
+END $$
+"""
+"""The statements that create the objects in one database, in one transaction. The role must exist."""
+
+_RELATIONS: Final = f"""(
+SELECT c.*, c.oid::regclass::text AS name FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+ WHERE relpersistence <> 't' AND nspname !~ '^pg_' AND nspname NOT IN ('information_schema', '{NAME}')
+   AND (current_database(), nspname) <> ('postgres', 'holdfast')) AS c"""
+_HAS_NO_KEY: Final = "pg_get_replica_identity_index(c.oid) IS NULL"
+
+TABLES: Final = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'r' ORDER BY 1"
+SEQUENCES: Final = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'S'"
+KEYLESS_TABLES: Final = f"""
+SELECT name FROM {_RELATIONS} WHERE CASE relkind WHEN 'r' THEN {_HAS_NO_KEY} END
+   AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate AND relreplident = 'f')
+"""
+"""The tables whose rows a subscriber must find by comparing all columns."""
+UNPREPARED_TABLES: Final = f"""
+SELECT name, relkind = 'r', CASE WHEN relkind = 'r' AND relreplident <> 'f' THEN CASE WHEN {_HAS_NO_KEY}
+                            THEN CASE relreplident WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END END END
+  FROM {_RELATIONS} WHERE relkind IN ('r', 'p')
+   AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = '{NAME}')
+"""
+"""Name, whether the table stores rows, and its replica identity if that must be replaced by FULL."""
+
+REFUSALS: Final = f"""
+SELECT format('table %s is unlogged, so its rows cannot be replicated', name),
+       'use ALTER TABLE ... SET LOGGED, or drop it until the upgrade has finished'
+  FROM {_RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u'
+UNION ALL
+SELECT format('the replica identity of table %s would contain the generated column %I', name, attname),
+       'add a primary key or a REPLICA IDENTITY USING INDEX without generated columns'
+  FROM {_RELATIONS} JOIN pg_attribute ON attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped
+ WHERE CASE relkind WHEN 'r' THEN relreplident = 'f' OR {_HAS_NO_KEY} OR EXISTS (
+       SELECT FROM pg_index WHERE indexrelid = pg_get_replica_identity_index(c.oid) AND attnum = ANY (indkey)) END
+UNION ALL
+SELECT format('trigger %I on table %s would also fire for replicated rows', tgname, name),
+       'use ALTER TABLE ... ENABLE TRIGGER instead of ENABLE ALWAYS or ENABLE REPLICA'
+  FROM {_RELATIONS} JOIN pg_trigger ON tgrelid = c.oid WHERE tgenabled IN ('A', 'R') AND tgname <> '{NAME}'
+UNION ALL
+SELECT format('publication %I would include the tables of the upgrade, which its subscribers lack', pubname),
+       'recreate it with a list of tables or schemas'
+  FROM pg_publication WHERE puballtables
+UNION ALL
+SELECT format('subscription %I would write to whichever cluster is fenced', subname),
+       'drop it until the upgrade has finished'
+  FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subname <> '{NAME}'
+"""
+
+_OWN_ROLES: Final = f"'^(pg_.*|holdfast_replication|{NAME}|upgrade_copy)$'"
+SHARED_DEFINITIONS: Final = f"""
+SELECT format('role %I', rolname), ROW(rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication,
+       rolbypassrls, rolconnlimit, rolvaliduntil, CASE WHEN rolname <> 'postgres' THEN rolpassword END)::text
+  FROM pg_authid WHERE rolname !~ {_OWN_ROLES}
+UNION ALL
+SELECT format('membership of %s in %s', member::regrole, roleid::regrole), bool_or(admin_option)::text
+  FROM pg_auth_members WHERE pg_get_userbyid(member) !~ {_OWN_ROLES} GROUP BY member, roleid
+UNION ALL
+SELECT format('database %I', datname), ROW(datdba::regrole, datallowconn, datconnlimit, ARRAY(
+           SELECT DISTINCT (grantee::regrole || privilege_type) COLLATE "C"
+             FROM aclexplode(coalesce(datacl, acldefault('d', datdba)))
+            WHERE pg_get_userbyid(grantee) !~ {_OWN_ROLES} ORDER BY 1))::text
+  FROM pg_database WHERE datname <> 'template0'
+UNION ALL
+SELECT format('setting %s of %s in %s', lower(split_part(setting, '=', 1)), coalesce(rolname, 'all roles'),
+              coalesce(datname, 'all databases')), substr(setting, strpos(setting, '='))
+  FROM pg_db_role_setting LEFT JOIN pg_authid r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase,
+       unnest(setconfig) AS setting WHERE coalesce(rolname, '') !~ {_OWN_ROLES}
+UNION ALL
+SELECT format('tablespace %I', spcname), spcowner::regrole::text FROM pg_tablespace
+"""
+"""Description and state of the objects for which no event trigger fires, in a form that all versions share."""
+DEFINITIONS: Final = f"""
+SELECT format('relation %s', name), ROW(relkind, relowner::regrole, ARRAY(
+           SELECT ROW(attname, format_type(atttypid, atttypmod))::text FROM pg_attribute
+            WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND relkind = 'r' ORDER BY attnum))::text
+  FROM {_RELATIONS}
+ WHERE NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+UNION ALL
+SELECT 'large objects', ROW((SELECT sum(hashtextextended(ROW(oid, lomowner::regrole)::text, 0))
+       FROM pg_largeobject_metadata), sum(hashtextextended(ROW(loid, pageno, data)::text, 0)))::text FROM pg_largeobject
+"""
+"""The same for the objects of one database, which a superuser can change in spite of the event triggers."""
+
+
+def get_slot_name(database: str) -> str:
+    """Return the name of a database's logical slot, which is the same in both clusters."""
+    readable = re.sub(r"[^a-z0-9]", "_", database.lower())[:40]
+    return f"upgrade_{readable}_{hashlib.sha256(database.encode()).hexdigest()[:8]}"

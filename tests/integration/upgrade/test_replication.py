@@ -1,0 +1,205 @@
+"""The replication, the fence and the row comparison of a major upgrade, between two servers without proxies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.model.errors import PostgresError
+from holdfast.system.tasks import cancel_and_wait
+from holdfast.upgrade.queries import ReplicatedDatabases
+from holdfast.upgrade.replication import Link, compare_definitions, find_differing_tables
+from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
+
+pytestmark = pytest.mark.live
+
+TIMEOUT_MS = 60_000
+SCHEMA = """
+CREATE ROLE app LOGIN;
+CREATE TABLE orders (id serial PRIMARY KEY, body json, twice int GENERATED ALWAYS AS (2 * id) STORED);
+CREATE TABLE "Key less%" (n int);
+CREATE TABLE parts (n int, note text) PARTITION BY LIST (n);
+CREATE TABLE part_1 PARTITION OF parts FOR VALUES IN (1);
+CREATE TABLE part_2 PARTITION OF parts FOR VALUES IN (2);
+CREATE TABLE secured (n int PRIMARY KEY DEFERRABLE);
+ALTER TABLE secured OWNER TO app, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+CREATE SEQUENCE unused;
+ALTER DATABASE postgres SET statement_timeout = '1h'
+"""
+WRITES = """
+INSERT INTO orders (body) VALUES ('{}'); UPDATE orders SET body = '[]';
+INSERT INTO "Key less%" VALUES (1), (1); UPDATE "Key less%" SET n = n + 1;
+TRUNCATE parts; INSERT INTO parts VALUES (1); UPDATE parts SET n = 2;
+INSERT INTO secured SELECT max(id) FROM orders; UPDATE secured SET n = -n
+"""
+STATE = """
+SELECT (SELECT array_agg(ROW(relname, relreplident)::text ORDER BY oid) FROM pg_class WHERE oid >= 16384),
+       (SELECT count(*) FROM pg_trigger), (SELECT count(*) FROM pg_event_trigger), (SELECT count(*) FROM pg_roles),
+       (SELECT count(*) FROM pg_publication), (SELECT count(*) FROM pg_replication_slots),
+       (SELECT count(*) FROM pg_subscription), has_function_privilege('app', 'lo_creat(int)', 'EXECUTE')
+"""
+
+
+async def start(lab: Lab, node: str, stack: AsyncExitStack) -> ReplicatedDatabases:
+    parameters = {**PARAMETERS, "wal_level": "logical"}
+    server = await lab.primary(node, parameters=parameters, hba=("host all all 127.0.0.1/32 scram-sha-256",))
+    await lab.execute(node, SCHEMA)
+    dsn = server.instance.build_superuser_conninfo()
+    return await stack.enter_async_context(ReplicatedDatabases.open(dsn, "postgres"))
+
+
+@pytest.fixture
+async def stack(lab: Lab) -> AsyncIterator[AsyncExitStack]:
+    async with AsyncExitStack() as opened:
+        yield opened
+
+
+async def connect_both(lab: Lab, link: Link) -> None:
+    """Replicate from node a to node b, and prepare the opposite direction."""
+    for side in (link.publisher, link.subscriber):
+        await side.prepare()
+        await side.set_password(PASSWORD)
+    for node, publisher, subscriber in (("a", link.publisher, link.subscriber), ("b", link.subscriber, link.publisher)):
+        address = "127.0.0.1", str(lab.settings_of(node).port)
+        await subscriber.subscribe([address], PASSWORD, False, await publisher.create_slots())
+    await link.subscriber.settle(0, is_active=False)
+
+
+async def catch_up(link: Link) -> None:
+    assert not await link.subscriber.wait_for_markers(await link.publisher.write_markers(), TIMEOUT_MS)
+
+
+async def switch(link: Link, generation: int) -> Link:
+    markers = await link.publisher.close_fence(generation, TIMEOUT_MS)
+    assert not await link.subscriber.wait_for_markers(markers, TIMEOUT_MS)
+    position = await link.subscriber.write_sequences(generation, await link.publisher.read_sequences())
+    await link.publisher.skip_to(generation, position)
+    await link.subscriber.settle(generation + 1, is_active=True)
+    await link.publisher.settle(generation + 1, is_active=False)
+    return Link(link.subscriber, link.publisher)
+
+
+async def compare(link: Link) -> dict[str, str]:
+    await catch_up(link)
+    return await find_differing_tables(link, "postgres", None, lambda _: None)
+
+
+async def assert_fenced(lab: Lab, node: str) -> None:
+    for statement in (
+        "DELETE FROM orders",
+        "INSERT INTO part_1 VALUES (1)",
+        "UPDATE parts SET n = 1",
+        "TRUNCATE parts",
+    ):
+        with pytest.raises(psycopg.errors.ReadOnlySqlTransaction, match="fenced"):
+            await lab.execute(node, f"SET session_replication_role = replica; {statement}")
+
+
+async def test_switch_and_switch_back_keep_every_write_once_and_removal_restores_the_source(
+    lab: Lab, stack: AsyncExitStack
+) -> None:
+    link = Link(*await asyncio.gather(start(lab, "a", stack), start(lab, "b", stack)))
+    before = await lab.execute("a", STATE)
+    assert await link.publisher.find_refusals() == []
+    await connect_both(lab, link)
+    await lab.execute("a", f"SELECT setval('unused', 7, false); {WRITES}")
+    await assert_fenced(lab, "b")
+
+    old_snapshot = await lab.connect("a")
+    await old_snapshot.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE secured")
+    link = await switch(link, 1)
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        await old_snapshot.execute("DELETE FROM orders")
+    await old_snapshot.close()
+    await link.subscriber.settle(0, is_active=True)  # a process that has not seen the switch
+    await assert_fenced(lab, "a")
+    await lab.execute("b", WRITES)
+    assert await lab.execute("b", "SELECT nextval('unused')") == [(7,)]
+    assert await compare(link) == {}
+
+    link = await switch(link, 3)
+    await lab.execute("a", WRITES)
+    with pytest.raises(PostgresError, match="took too long"):
+        await link.publisher.close_fence(1, TIMEOUT_MS)
+    with pytest.raises(PostgresError, match="took too long"):
+        await link.subscriber.write_sequences(1, {"postgres": {"public.unused": (1, True)}})
+    assert await compare(link) == {}
+    assert await lab.execute("b", "SELECT id, twice FROM orders ORDER BY 1") == [(1, 2), (2, 4), (3, 6)]
+    assert await lab.execute("b", 'SELECT count(*) FROM "Key less%"') == [(6,)]
+
+    for side in (link.publisher, link.subscriber):
+        await side.unsubscribe()
+    for _ in range(2):
+        await link.publisher.remove(keeps_fence=False)
+        await link.subscriber.remove(keeps_fence=True)
+    assert await lab.execute("a", STATE) == before
+    await assert_fenced(lab, "b")
+
+
+async def test_comparison_under_writes_reports_only_real_differences(lab: Lab, stack: AsyncExitStack) -> None:
+    link = Link(*await asyncio.gather(start(lab, "a", stack), start(lab, "b", stack)))
+    await connect_both(lab, link)
+
+    async def write(session: psycopg.AsyncConnection[Any]) -> None:
+        while True:
+            await session.execute("INSERT INTO orders DEFAULT VALUES; SELECT pg_sleep(0.002)")
+
+    writer = asyncio.create_task(write(await lab.connect("a")))
+    try:
+        for _ in range(3):
+            assert await compare(link) == {}
+        assert await compare_definitions(link) == []
+        bypass = "SET session_replication_role = replica; ALTER TABLE part_1 DISABLE TRIGGER ALL"
+        await lab.execute("b", f"{bypass}; INSERT INTO part_1 VALUES (1)")
+        assert await compare(link) == {"public.part_1": "0 rows and 1 rows"}
+    finally:
+        await cancel_and_wait(writer)
+    await lab.execute("a", "ALTER ROLE app PASSWORD 'new'; ALTER ROLE app SET work_mem = 64; SELECT lo_creat(0)")
+    await lab.execute("a", "SET session_replication_role = replica; CREATE TABLE hidden ()")
+    assert await compare_definitions(link) == [
+        "large objects in database postgres",
+        "relation public.hidden in database postgres",
+        "role app",
+        "setting work_mem of app in all databases",
+        "table public.hidden in database postgres, which is not replicated",
+    ]
+
+
+async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: AsyncExitStack) -> None:
+    source = await start(lab, "a", stack)
+    await lab.execute(
+        "a",
+        "CREATE UNLOGGED TABLE cache (n int PRIMARY KEY); CREATE TABLE documents (body json[]); CREATE TABLE bare (); "
+        "CREATE TABLE derived (n int, m int GENERATED ALWAYS AS (n) STORED); CREATE PUBLICATION whole FOR ALL TABLES",
+    )
+    problems = [refusal.problem for refusal in await source.find_refusals()]
+    names = ("public.cache", "public.derived", "whole", "public.documents")
+    assert [name in problem for name, problem in zip(names, problems, strict=True)] == [True] * 4
+    await lab.execute("a", "DROP TABLE cache, documents, derived; DROP PUBLICATION whole")
+    await source.prepare()
+
+    for statement in (
+        *("CREATE TABLE new ()", "DROP TABLE parts", "ALTER TABLE orders ALTER body TYPE text"),
+        *("GRANT SELECT ON orders TO app", "CREATE INDEX CONCURRENTLY new ON orders (id)"),
+    ):
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="upgrade major finish"):
+            await lab.execute("a", statement)
+    assert await lab.execute("a", "SELECT to_regclass('new')") == [(None,)]
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        await lab.execute("a", "SET ROLE app; SELECT lo_creat(0)")
+    await lab.execute(
+        "a",
+        "SET ROLE app; CREATE TEMP TABLE t (id serial PRIMARY KEY, n int); CREATE INDEX ON t (n); "
+        "ALTER TABLE t ALTER n TYPE bigint; DROP TABLE t; RESET ROLE; CREATE TABLE IF NOT EXISTS orders ()",
+    )
+
+    direct = await lab.connect("a")
+    await direct.execute("BEGIN; DELETE FROM orders")
+    with pytest.raises(PostgresError, match=f"writes are in progress by process {direct.info.backend_pid}"):
+        await source.close_fence(1, 10)
+    await direct.execute("DELETE FROM parts; COMMIT")
