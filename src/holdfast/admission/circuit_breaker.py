@@ -29,7 +29,7 @@ class AttemptOutcome(StrEnum):
     FAILED = "failed"
     """The attempt timed out, or the connection failed."""
     UNKNOWN = "unknown"
-    """The attempt was abandoned."""
+    """The caller gave up on the connection attempt, which says nothing about the server."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -140,7 +140,7 @@ def _format_role(node: NodeStatus) -> str:
 
 
 def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
-    """Yield (text, style) for each abnormal condition, with the most urgent last."""
+    """Yield the notices below the node table as (text, Rich style), with the most urgent last."""
     for node in snapshot.nodes:
         if node.progress:
             yield f"{node.name}: {node.progress}", ""

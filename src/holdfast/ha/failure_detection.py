@@ -128,7 +128,7 @@ def any_standby_has_free_space(
 
 
 def list_detection_rules() -> tuple[DetectionRule, ...]:
-    """Return each rule once, in order of evaluation."""
+    """Return the failure detection rules of peers and of the primary's agent, in order and without duplicates."""
     return tuple({rule.id: rule for rule in (*PEER_RULES, *LOCAL_RULES)}.values())
 
 

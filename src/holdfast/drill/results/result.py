@@ -120,7 +120,7 @@ class PeakServerLoad(_ResultModel):
     """Highest load on any server, as reported by the server."""
 
     active: int
-    """Concurrent statements of the drill's clients."""
+    """Largest number of statements that the drill's clients were running on one server at once."""
     connections: int
     max_connections: int
     """Connection limit for roles other than superusers."""
