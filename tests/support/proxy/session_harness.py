@@ -410,9 +410,9 @@ class SessionHarness:
             "counters": self._counted(),
             "flags": (
                 session.phase,
-                session._is_discarding,
+                session.is_discarding,
                 session._withheld_data,
-                session._lost_transaction_reason,
+                session._recovery.unreported_loss,
                 session.rejection,
             ),
             "waits": waits,

@@ -299,7 +299,7 @@ async def test_unexpected_exception_ends_the_session() -> None:
     errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context["exception"]))
     async with open_harness("transaction") as harness:
-        harness.session._start_wait_task(fail())
+        harness.session.start_wait_task(fail())
         await yield_to_loop()
         assert harness.sink.calls == ["close"]
     async with open_harness("transaction") as harness:

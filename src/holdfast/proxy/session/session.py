@@ -1,4 +1,4 @@
-"""The general path of a session: tracking of every message in both directions, and recovery from server loss.
+"""The general path of a session: tracking of every message in both directions.
 
 Messages are processed one by one, so the pending responses are always known. While there is no server, or during a
 switchover, the first message of a statement is held and later input is buffered behind it.
@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Coroutine, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
-from typing import Final
 
 import structlog
 
@@ -20,7 +19,6 @@ from holdfast.admission.deadlines import SessionWait
 from holdfast.config.policy import ReadRoute
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.node_report import ProxyContactResult
-from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import CONTINUED
 from holdfast.pgwire.startup import StartupMessage
@@ -28,7 +26,6 @@ from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRe
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
 from holdfast.proxy.errors import (
-    build_loss_response,
     build_pinned_session_error,
     build_transaction_lost_error,
 )
@@ -36,8 +33,8 @@ from holdfast.proxy.net.limits import HELD_BYTES_MAX
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
-from holdfast.proxy.protocol.commit_tracking import OutgoingMessages, build_committed_response
-from holdfast.proxy.protocol.connection_loss import ConnectionLoss, classify_connection_loss, is_session_error
+from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
+from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.message_actions import (
     IGNORED_WHEN_IDLE,
@@ -48,7 +45,7 @@ from holdfast.proxy.protocol.message_actions import (
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.request_timer import HELD, QUEUED
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
+from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.reads.stale_cache import ResultRecorder
@@ -56,24 +53,21 @@ from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import (
     CommitTracking,
-    apply_synthesized,
-    build_lost_state_error,
     is_committing,
-    may_have_untracked_effects,
-    send_outcome,
 )
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
-from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
+from holdfast.proxy.session.listen import RESTORED_NOTICE
+from holdfast.proxy.session.loss_recovery import LossRecovery
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
 from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction, Relocation
-from holdfast.proxy.session.read_retry import ReadRetry, is_retryable, record_request, record_response
+from holdfast.proxy.session.read_retry import record_request, record_response
 from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.sequences import discard_sequences, must_discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.session.throttling import SessionThrottling
-from holdfast.proxy.session.transaction_replay import TransactionReplay, apply_replay_policy, prepare_replay
+from holdfast.proxy.session.transaction_replay import TransactionReplay, apply_replay_policy
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.sql.exclusive_database_access import find_exclusive_database
@@ -83,9 +77,6 @@ from holdfast.sql.script import classify_controls
 
 log = structlog.get_logger(__name__)
 
-_IDLE_SESSION_TIMEOUT: Final = "57P05"
-_RECOVERY_CONFLICT: Final = "40001"
-
 
 class Session(FastPath):
     """An authenticated client's session, which outlives its server connections.
@@ -94,10 +85,10 @@ class Session(FastPath):
     """
 
     __slots__ = (
-        *("_admission_control", "_commit_tracking", "_placement", "_preflight", "_retry", "_stale_results"),
-        *("_state_check", "_fatal_error", "_is_discarding", "_is_forwarding", "_lost_transaction_reason"),
+        *("_admission_control", "_commit_tracking", "_placement", "_preflight", "_recovery", "_stale_results"),
+        *("_state_check", "_fatal_error", "_is_forwarding"),
         *("_replacement_bytes", "_verifying_server", "_wait_started_s", "_wait_task", "_withheld_data"),
-        *("cancel_key", "process_id", "replay"),
+        *("cancel_key", "is_discarding", "process_id", "replay"),
     )
 
     read_router: ReadRouter | None
@@ -114,16 +105,15 @@ class Session(FastPath):
         self._placement = Placement(self, self) if endpoint.kind is EndpointKind.READ else None
         self._commit_tracking: CommitTracking | None = None
         self._stale_results: StaleResults | None = None
-        self._retry: ReadRetry | None = None
+        self._recovery = LossRecovery(self, self, self._admission_control)
         self.replay: TransactionReplay | None = None
         self._wait_task: asyncio.Task[None] | None = None
         self._wait_started_s = 0.0
-        self._is_discarding = False  # after an error, client messages are ignored up to Sync
+        self.is_discarding = False  # after an error, client messages are ignored up to Sync
         self._is_forwarding = False  # the rest of a partly received message goes to the server
         self._replacement_bytes = b""  # sent instead of the current client message
         self._withheld_data = b""  # from a server that may no longer be the primary
         self._verifying_server: ServerConnection | None = None  # its response is withheld until its commit is verified
-        self._lost_transaction_reason: str | None = None  # not yet reported to the client
         self._fatal_error: m.ErrorReport | None = None  # sent on `MessageAction.END`
 
     def is_unblocked(self) -> bool:
@@ -131,8 +121,8 @@ class Session(FastPath):
             self.phase is SessionPhase.READY
             and self.rejection is None
             and self._state_check.inspection is None
-            and self._lost_transaction_reason is None
-            and not (self._is_discarding or self._withheld_data or self.replay)
+            and self._recovery.unreported_loss is None
+            and not (self.is_discarding or self._withheld_data or self.replay)
         )
 
     def _is_client_waiting(self) -> bool:
@@ -167,7 +157,12 @@ class Session(FastPath):
         return self.permit.traffic_class
 
     @property
-    def _standby_transaction(self) -> ReadOnlyTransaction | None:
+    def is_waiting(self) -> bool:
+        """True while a task waits on behalf of a statement."""
+        return self._wait_task is not None
+
+    @property
+    def standby_transaction(self) -> ReadOnlyTransaction | None:
         """The read-only transaction, while it runs on a standby for the read-write port."""
         router = self.read_router
         return router.transaction if router is not None and router.transaction.is_on_standby else None
@@ -203,7 +198,7 @@ class Session(FastPath):
 
     def has_open_transaction(self) -> bool:
         """Return whether the session may hold locks on the primary, or may yet commit."""
-        if self.phase is SessionPhase.CLOSED or self._standby_transaction or self._lost_transaction_reason:
+        if self.phase is SessionPhase.CLOSED or self.standby_transaction or self._recovery.unreported_loss:
             return False
         is_recovering = self.replay is not None or self.phase is SessionPhase.RESOLVING_OUTCOME
         return is_recovering or not self.response_queue.is_idle or self._state_check.inspection is not None
@@ -310,8 +305,10 @@ class Session(FastPath):
         Unlike `is_transferable`, this accepts a session whose next statement is waiting, and ignores pins.
         """
         self.fall_back()
-        is_reading = self.read_router is not None and (self.read_router.is_active or self._standby_transaction)
-        is_unfinished = self._is_discarding or self._lost_transaction_reason or self._retry or self._preflight.stall
+        is_reading = self.read_router is not None and (self.read_router.is_active or self.standby_transaction)
+        is_unfinished = (
+            self.is_discarding or self._recovery.unreported_loss or self._recovery.retry or self._preflight.stall
+        )
         is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
         if is_reading or is_unfinished or is_partial or self.replay or self.rejection or self.is_client_backlogged:
             return None
@@ -429,7 +426,7 @@ class Session(FastPath):
     def _restore_listen(self) -> None:
         """Acquire a server for an idle listener that has lost its own, because the client may send nothing."""
         if self.server is None and self.state.channels and self.response_queue.is_idle and self.is_unblocked():
-            self._start_wait_task(self._acquire_server())
+            self.wait_for_server()
 
     def _forward_client_messages(self, data: bytes) -> None:
         buffer, frames = rewrite_messages(*self.client_parser.feed(data))
@@ -461,7 +458,7 @@ class Session(FastPath):
                 if action is MessageAction.WAIT:
                     if self.pool_handle is None or not self.endpoint.can_serve():
                         self.endpoint.admission.defer(self.permit)  # a permit is of no use without a server
-                    self._start_wait_task(self._acquire_server())
+                    self.start_wait_task(self._acquire_server())
                 return
         if begin < end:
             self._send_to_server(buffer[begin:end])
@@ -478,7 +475,7 @@ class Session(FastPath):
             return MessageAction.DROP
         if kind == m.TERMINATE:
             return MessageAction.END
-        if self._is_discarding:
+        if self.is_discarding:
             return self._discard(kind, buffer, start, end)
         if kind in WORK_STARTING_MESSAGES and not (self.timer.request or self.replay or self.response_queue.head):
             self.timer.request = buffer[start:]
@@ -492,8 +489,8 @@ class Session(FastPath):
             return MessageAction.DROP
         if kind in WORK_STARTING_MESSAGES:
             action = MessageAction.FORWARD
-            if self._lost_transaction_reason is not None:
-                action = self._handle_lost_transaction(self._lost_transaction_reason, kind, buffer, start, end)
+            if self._recovery.unreported_loss is not None:
+                action = self._handle_lost_transaction(self._recovery.unreported_loss, kind, buffer, start, end)
             elif self.is_held and self.replay is None:
                 action = self._hold_transaction(buffer[start:end])
             if action is not MessageAction.FORWARD:
@@ -506,7 +503,7 @@ class Session(FastPath):
         if kind in WORK_STARTING_MESSAGES and not self.permit.is_admitted:
             self._admission_control.classify(kind, buffer, start, end)
         if self.endpoint.throttle.is_enforcing and self.get_throttling().must_wait(kind, buffer, start):
-            self._start_wait_task(self._await_throttling())
+            self.start_wait_task(self._await_throttling())
             return MessageAction.QUEUE
         if server is None and self.pool_handle is not None and kind in WORK_STARTING_MESSAGES:
             server = self._try_acquire_pooled(self.pool_handle)
@@ -548,7 +545,7 @@ class Session(FastPath):
         return self._relocate(partial(placement.relocate, server, placement.claim_snapshot(unmet)))
 
     def _relocate(self, relocation: Relocation) -> MessageAction:
-        self._start_wait_task(self._await_relocation(relocation))
+        self.start_wait_task(self._await_relocation(relocation))
         return MessageAction.QUEUE
 
     def _reset_placement(self) -> None:
@@ -565,7 +562,7 @@ class Session(FastPath):
         if self.endpoint.quarantine.is_enabled:
             decision = self._admission_control.check_quarantine(kind, buffer, start, end)
         is_quarantined = decision is not None
-        if decision is None and not self.permit.is_admitted and self._standby_transaction is None:
+        if decision is None and not self.permit.is_admitted and self.standby_transaction is None:
             decision = self._admission_control.request()
         if decision is None:
             return MessageAction.FORWARD
@@ -575,7 +572,7 @@ class Session(FastPath):
             return reject(kind, decision, buffer[start:])
         if is_quarantined:
             self.release_pooled_server()
-        self._start_wait_task(self._await_admission(decision))
+        self.start_wait_task(self._await_admission(decision))
         return MessageAction.QUEUE
 
     def _stall_for(self, injected: OutgoingMessages, message: bytes) -> MessageAction:
@@ -588,10 +585,10 @@ class Session(FastPath):
             self.timer.on_sent(self.server, time.monotonic())
         self.record_for_replay(buffer[start:end])
         injected = None
-        if self._retry is not None:
-            injected = self._retry.force_read_only(kind, buffer, start)
-            if self._retry.is_finished:
-                self._retry = None
+        if self._recovery.retry is not None:
+            injected = self._recovery.retry.force_read_only(kind, buffer, start)
+            if self._recovery.retry.is_finished:
+                self._recovery.retry = None
         response = self.requests.track(kind, buffer, start, end)
         self._state_check.record_activity(kind, response, buffer, start)
         if response is not None and response.sql is not None and self.pool_handle is not None:
@@ -673,11 +670,11 @@ class Session(FastPath):
         """Answer a statement with ``report``, or with a stale result for ``batch``. The session continues."""
         if self.replay is not None and self.replay.interrupt(is_rejection=True):
             return MessageAction.QUEUE
-        self._lost_transaction_reason = None  # any error tells the client that its transaction has failed
+        self._recovery.unreported_loss = None  # any error tells the client that its transaction has failed
         may_be_cached = batch and self.endpoint.stale_cache.is_enabled
         stale_result = self._get_stale_results().find_fallback(report, batch) if may_be_cached else None
-        if self._retry is not None:
-            report, self._retry = self._retry.adjust_error(report), None
+        if self._recovery.retry is not None:
+            report, self._recovery.retry = self._recovery.retry.adjust_error(report), None
         if self.permit.is_admitted and self.response_queue.is_idle:
             self.endpoint.admission.release_unused(self.permit)
         self._admission_control.release_query_permits()  # the statement will not run
@@ -688,7 +685,7 @@ class Session(FastPath):
         if kind in SELF_CONTAINED_MESSAGES:
             self.client.write(m.ready_for_query(self.response_queue.status))
         else:
-            self._is_discarding = True
+            self.is_discarding = True
         return MessageAction.DROP
 
     def _handle_lost_transaction(self, reason: str, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
@@ -703,7 +700,7 @@ class Session(FastPath):
         control = next(iter(classify_controls(sql or b"")), TransactionControl.OTHER)
         if control is TransactionControl.ROLLBACK or kind == m.CLOSE or self.response_queue.is_skipping:
             if kind in (m.QUERY, m.EXECUTE):
-                self._lost_transaction_reason = None
+                self._recovery.unreported_loss = None
             return MessageAction.FORWARD
         if self.response_queue.head is not None:
             return self._stall_for([], buffer[start:end])
@@ -715,13 +712,13 @@ class Session(FastPath):
         is_commit = kind == m.QUERY and control is TransactionControl.COMMIT
         self.replies.queue = ResponseQueue(m.IDLE if is_commit else m.IN_FAILED_TRANSACTION)
         action = self._fail_statement(kind, build_transaction_lost_error(reason))
-        if self._is_discarding:
+        if self.is_discarding:
             self._discard(kind, buffer, start, end)
         return action
 
     def _discard(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
         if kind == m.SYNC:
-            self._is_discarding = False
+            self.is_discarding = False
             if self.response_queue.status == m.IDLE:
                 self.requests.clear_portals()
             self.client.write(m.ready_for_query(self.response_queue.status))
@@ -735,7 +732,7 @@ class Session(FastPath):
             self.response_queue.status = m.IDLE
         return MessageAction.DROP
 
-    def _start_wait_task(self, wait: Coroutine[None, None, None], phase: SessionPhase = SessionPhase.WAITING) -> None:
+    def start_wait_task(self, wait: Coroutine[None, None, None], phase: SessionPhase = SessionPhase.WAITING) -> None:
         if self.phase is not SessionPhase.CLOSED:
             self.phase = phase
         self._wait_started_s = time.monotonic()
@@ -743,7 +740,7 @@ class Session(FastPath):
         self._wait_task = asyncio.get_running_loop().create_task(wait)
         self._wait_task.add_done_callback(self._on_wait_done)
 
-    def _end_wait(self) -> None:
+    def end_wait(self) -> None:
         self._wait_task = None
         if self.phase is not SessionPhase.CLOSED:
             self.phase = SessionPhase.READY
@@ -763,7 +760,7 @@ class Session(FastPath):
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         record_request(self, data)
         self.client_parser.append(data)
-        self._start_wait_task(self._acquire_server(waiter))
+        self.start_wait_task(self._acquire_server(waiter))
         self._begin_wait(HELD if waiter.is_held else QUEUED)
         pool = self.pool
         if self._wait_task is not None and pool is not None:
@@ -776,7 +773,7 @@ class Session(FastPath):
     def _wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
         record_request(self, data)
         self.client_parser.append(data)
-        self._start_wait_task(self._await_admission(future))
+        self.start_wait_task(self._await_admission(future))
 
     async def _await_throttling(self) -> None:
         await self._await_admission(self.get_throttling().wait())
@@ -821,13 +818,13 @@ class Session(FastPath):
         self._resume_after_wait(new_server)
 
     def _terminate_refused(self, error: ServerRefusedError | HoldFailedError) -> None:
-        self._end_wait()
+        self.end_wait()
         self.terminate(replace(error.report, severity="FATAL"))
 
     def _resume_after_wait(self, server: ServerConnection | None) -> None:
         if server is not None and self.read_router is not None:
             self.read_router.restore_unnamed_before_resume(server)
-        self._end_wait()
+        self.end_wait()
         if server is not None and server is not self.server:
             if self.server is not None and self.state.pins:
                 server.close()
@@ -859,7 +856,7 @@ class Session(FastPath):
         """End any wait, and forget the exchange in progress. The server connection must have been dropped."""
         if self._wait_task is not None:
             self._cancel_wait(self._wait_task)
-            self._end_wait()
+            self.end_wait()
         self._admission_control.release_query_permits()
         self._preflight, self._commit_tracking, self._state_check.inspection = Preflight(self), None, None
         self._withheld_data = self._state_check.deferred_response = b""
@@ -893,7 +890,7 @@ class Session(FastPath):
         server, pool_handle = self.server, self.pool_handle
         if server is None or pool_handle is None or self.fast_batch.data or self._state_check.inspection is not None:
             return
-        if (transaction := self._standby_transaction) is not None:
+        if (transaction := self.standby_transaction) is not None:
             transaction.release_if_ended(self.terminate)
             return
         if not self.response_queue.is_idle or self._withheld_data or not server.is_settled:
@@ -1132,10 +1129,10 @@ class Session(FastPath):
         if out:
             if self.retryable_batch:
                 record_response(self, out)
-            if self._retry is not None:
-                out = self._retry.filter_response(out)
-                if self._retry.is_finished:
-                    self._retry = None
+            if self._recovery.retry is not None:
+                out = self._recovery.retry.filter_response(out)
+                if self._recovery.retry.is_finished:
+                    self._recovery.retry = None
         out = self.delay_output(out, bool(replies.withheld))
         if self.record is not None and replies.became_idle:
             self.record.clear()
@@ -1152,7 +1149,7 @@ class Session(FastPath):
             self._mark_outdated()
         self._record_commit(replies)
         if replies.abandon_reason is not None:
-            if not self._forward_fatal_error(replies.fatal):
+            if not self._recovery.forward_fatal_error(replies.fatal):
                 self._handle_server_loss(replies.abandon_reason, commit_unconfirmed=replies.is_commit_unconfirmed)
             return
         if (replies.became_idle or replies.completed_count) and not is_deferred:
@@ -1179,20 +1176,6 @@ class Session(FastPath):
         if self._is_client_waiting() and (running := self.get_running_statement()) is not None:
             self.timer.request, self.timer.server = m.query(running[0]), self.server
 
-    def _forward_fatal_error(self, report: m.ErrorReport | None) -> bool:
-        """End the session with the server's own error if that was meant for it; return whether it was."""
-        server = self.server
-        if report is None or server is None or not is_session_error(report):
-            return False
-        if report.sqlstate == _IDLE_SESSION_TIMEOUT and self.pool_handle is not None and not self.state.pins:
-            return False  # the connection had been idle in the pool
-        if report.sqlstate == _RECOVERY_CONFLICT and (self._may_retry(server) or self._standby_transaction):
-            return False
-        self.server = None
-        server.drop()
-        self.terminate(report)
-        return True
-
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         if server is self.server:
             self.fall_back()
@@ -1200,126 +1183,33 @@ class Session(FastPath):
             self._handle_server_loss(reason)
 
     def _handle_server_loss(self, reason: str, *, commit_unconfirmed: bool = False) -> None:
-        stall, retry = self._preflight.stall, self._retry
+        stall, retry = self._preflight.stall, self._recovery.retry
         if stall is not None:
             self._preflight.abandon_stall(stall)
-        self._report_loss(reason, commit_unconfirmed=commit_unconfirmed)
+        self._recovery.recover(reason, commit_unconfirmed=commit_unconfirmed)
         if stall is not None:
             if retry is not None and not retry.is_sent:
-                self._retry = retry  # the retry must still be read-only
+                self._recovery.retry = retry  # the retry must still be read-only
             self._resume()
         self._restore_listen()
 
-    def _report_loss(self, reason: str, *, commit_unconfirmed: bool) -> None:
+    def detach_lost_server(self) -> ServerConnection | None:
+        """Drop the server connection and its withheld data, and return it; return None if there is none."""
         server, self.server = self.server, None
         self._withheld_data = b""
-        if server is None:
-            return
-        server.drop()
-        self.timer.enter(HELD, time.monotonic())
+        if server is not None:
+            server.drop()
+        return server
+
+    def abandon_state_check(self, lost_server: ServerConnection) -> None:
         if self._state_check.inspection is not None and not self.client_parser.is_empty:
             asyncio.get_running_loop().call_soon(self._process_client_data, b"")
-        is_abort_final = not may_have_untracked_effects(self)
-        self._state_check.on_server_lost(server)
-        if (transaction := self._standby_transaction) is not None:
-            transaction.on_server_lost()
-        self.endpoint.record_lost_statement(server, self.permit)
-        may_retry = self._may_retry(server) and not commit_unconfirmed
-        if self._wait_task is None:  # otherwise the permits belong to the waiting statement
-            self._admission_control.release_query_permits()
-            self.endpoint.admission.release_lost(self.permit)
-        self.endpoint.counters.servers_lost += 1
-        if self.replay is not None and self.replay.interrupt():
-            return
-        if self.replies.inside_frame:
-            log.warning("client.aborted", reason="the server was lost in the middle of a partly forwarded message")
-            self.client.abort()
-            return
-        response_queue = self.response_queue
-        idle_in_transaction = response_queue.is_between_statements and response_queue.status == m.IN_TRANSACTION
-        loss = classify_connection_loss(response_queue, commit_unconfirmed=commit_unconfirmed)
-        self.requests.clear_portals()
-        if transaction is not None:
-            loss = replace(loss, is_outcome_unknown=False)
+        self._state_check.on_server_lost(lost_server)
+
+    def forget_sent_messages(self) -> None:
         if self._commit_tracking is not None:
             self._commit_tracking.on_server_lost()
         self._is_forwarding = False
-        replay = prepare_replay(self, self, server, loss)
-        if may_retry:
-            self._retry_read(server, reason)
-            return
-        self._retry, self.replay = None, None if self._is_discarding else replay
-        if loss.token is not None and self._wait_task is None and not self.state.pins:
-            self.replies.queue = ResponseQueue(loss.status)
-            resolution = self._resolve_outcome(server, reason, loss, tuple(response_queue.pending()), is_abort_final)
-            self._start_wait_task(resolution, SessionPhase.RESOLVING_OUTCOME)
-            return
-        self.replies.queue = ResponseQueue(loss.status)
-        announce = partial(self._announce_loss, server, reason, loss, idle_in_transaction)
-        if self.replay is None or not self.replay.try_start(announce):
-            announce()
 
-    def _announce_loss(
-        self, server: ServerConnection, reason: str, loss: ConnectionLoss, idle_in_transaction: bool
-    ) -> None:
-        self.client.write(self.delay_output(b"", False))
-        self.state.on_connection_lost()
-        self.endpoint.record_server_loss(
-            self.client.build_identity(self.login),
-            self.traffic_class,
-            server.target,
-            loss,
-            idle_in_transaction=idle_in_transaction,
-        )
-        if pins := list_fatal_pins(self):
-            self.terminate(build_pinned_session_error(loss, reason, pins))
-            return
-        if idle_in_transaction or loss.responses:  # otherwise an earlier loss may still be unreported
-            self._lost_transaction_reason = reason if idle_in_transaction else None
-        self._is_discarding = loss.awaits_sync
-        self.client.write(build_loss_response(loss, reason))
-        self.client.pause_reading(False)
-
-    def _may_retry(self, lost_server: ServerConnection) -> bool:
-        if self.read_router is not None and self.retryable_batch is self.read_router.lost_batch:
-            return False
-        return self._wait_task is None and is_retryable(self, lost_server, self._retry)
-
-    def _retry_read(self, lost_server: ServerConnection, reason: str) -> None:
-        """Retry in a task, so that other connections to the same server are known to be lost by then."""
-        self._retry = ReadRetry(self, lost_server, reason, self._retry)
-        self.replies.queue = ResponseQueue(m.IDLE)
-        self.state.on_connection_lost()
-        self.endpoint.counters.reads_retried += 1
-        self.client_parser.append(self._retry.data)
-        self._start_wait_task(self._acquire_server())
-
-    async def _resolve_outcome(
-        self,
-        server: ServerConnection,
-        reason: str,
-        loss: ConnectionLoss,
-        pending: tuple[PendingResponse, ...],
-        is_abort_final: bool,
-    ) -> None:
-        assert loss.token is not None
-        success_response = build_committed_response(pending, self.replies.withheld)
-        timeout_ms = self.endpoint.settings.timeouts.hold_timeout_ms
-        outcome = await self.endpoint.commit_tracker.resolve_outcome(loss.token, timeout_ms)
-        if outcome is TransactionOutcome.ABORTED and not is_abort_final:
-            outcome = TransactionOutcome.UNKNOWN
-        elif outcome is TransactionOutcome.COMMITTED and success_response is not None:
-            apply_synthesized(self, pending)
-            self.endpoint.commit_tracker.record_commit(time.monotonic())
-        self.replies.has_written = False
-
-        def announce() -> None:
-            self.client.write(self.delay_output(b"", False))
-            self._is_discarding = send_outcome(self, server, reason, loss, outcome, success_response)
-            if (error := build_lost_state_error(self, reason, loss)) is not None:
-                self.terminate(error)
-
-        self._end_wait()
-        if self.replay is None or not self.replay.try_start(announce, outcome):
-            announce()
-            self._resume()
+    def wait_for_server(self) -> None:
+        self.start_wait_task(self._acquire_server())
