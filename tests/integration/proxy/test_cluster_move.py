@@ -10,6 +10,7 @@ from typing import Any
 
 import psycopg
 import pytest
+import trustme
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.cluster_move import (
@@ -29,11 +30,13 @@ from holdfast.dcs.interface import Dcs
 from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, LeaderConfiguration, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
+from holdfast.procedure.hold import hold_clients
 from holdfast.proxy import cluster_move
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.online_restart import TakeoverClient
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
+from tests.integration.proxy.test_encryption import write_certificate
 from tests.integration.proxy.test_online_restart import both_pool_modes, connect_to_predecessor
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until, wait_until_active
@@ -172,6 +175,22 @@ async def test_sessions_keep_their_state_and_held_statements_run_in_the_other_cl
             with pytest.raises(psycopg.errors.QueryCanceled):
                 await sleeping
     assert not any(h.failed_service for h in proxy.endpoints[EndpointKind.WRITE].latency.values())
+
+
+@both_pool_modes
+async def test_encrypted_session_with_only_a_scram_secret_moves_during_a_hold(move: Move, pooling: str) -> None:
+    ((secret,),) = move.old.query(f"select rolpassword from pg_authid where rolname = '{USER}'")
+    (move.cluster.tmp_path / "users").write_text(f"{USER} {secret}\n")
+    certificate, key = write_certificate(trustme.CA(), move.cluster.tmp_path, "proxy")
+    proxy = await move.start(pool_mode=pooling, tls_cert_file=certificate, tls_key_file=key)
+    await move.prepare()
+    async with await move.cluster.connect(sslmode="require") as connection:
+        for active, name, server in ((move.source, "next", move.new), (move.target, "main", move.old)):
+            async with hold_clients(active, "cutover", drain_timeout_ms=30_000, max_duration_ms=60_000):
+                held = asyncio.create_task(fetch(connection, PORT))
+                await until(lambda: count_held(proxy) == 1)
+                await move.switch_to(name)
+                assert await held == server.port
 
 
 async def test_logins_that_wait_during_the_switch_complete_in_the_other_cluster(move: Move) -> None:

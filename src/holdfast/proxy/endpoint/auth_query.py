@@ -26,6 +26,7 @@ from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.endpoint.role_lookup import RoleLookupClient, RoleLookupError
 from holdfast.proxy.errors import build_auth_query_error
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX
+from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.pool import Pool, PoolKey
 from holdfast.proxy.pool.registry import PoolManager
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
@@ -49,6 +50,7 @@ class ConnectionProvider(Protocol):
     settings: ProxySettings
     users: UserRegistry
     pools: PoolManager
+    databases: DatabaseRegistry
     routing: Routing
 
     @property
@@ -120,7 +122,8 @@ class AuthQueryRunner:
             return
         routing = self._endpoint.routing
         users.seed_mock_auth(proxy.auth_user or "", routing.auth_token)
-        can_ask = self._endpoint.can_serve() if routing.auth_token is None else routing.get_primary() is not None
+        can_query = self._endpoint.can_serve() and not self._endpoint.databases.is_switching
+        can_ask = can_query if routing.auth_token is None else routing.get_primary() is not None
         if name in users or (self._is_cached(name) and not can_ask):
             return
         query = self._unsent.get(name)
