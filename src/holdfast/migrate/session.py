@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -54,6 +55,9 @@ class Blocker:
 
 class MigrationSession:
     """A connection as the user's role. Errors that no retry can resolve are raised as `psycopg.Error`."""
+
+    application_name: Final = f"holdfast migrate {secrets.token_hex(4)}"
+    """The name of all sessions of this process, by which a hold exempts them."""
 
     def __init__(self, dsn: str, limits: MigrationLimits, report: Callable[[str], None]) -> None:
         self.dsn = dsn
@@ -182,7 +186,7 @@ class MigrationSession:
                 prepare_threshold=None,
                 client_encoding="UTF8",
                 connect_timeout=MIGRATION_CONNECT_TIMEOUT_S,
-                fallback_application_name="holdfast migrate",
+                application_name=self.application_name,
             )
             for setting in ("SET statement_timeout = 0; SET lock_timeout = 0", *self._settings):
                 await self._connection.execute(setting.encode())

@@ -86,7 +86,7 @@ class Statement:
         return any(token.kind is TokenKind.WORD and token.text in words for token in self.tokens)
 
 
-def _tokenize(sql: str) -> Iterator[tuple[SqlToken | None, int, int]]:
+def tokenize(sql: str) -> Iterator[tuple[SqlToken | None, int, int]]:
     """Yield each token with its start and end. White space and comments yield None."""
     position = 0
     while position < len(sql):
@@ -141,7 +141,7 @@ def find_comment_end(sql: str, position: int) -> int:
 def get_text_after(sql: bytes, word: str) -> bytes:
     """Return the text after the first unquoted occurrence of a lower-case keyword; empty if there is none."""
     return next(
-        (sql[end:] for token, _, end in _tokenize(sql.decode("latin-1")) if token == (TokenKind.WORD, word)), b""
+        (sql[end:] for token, _, end in tokenize(sql.decode("latin-1")) if token == (TokenKind.WORD, word)), b""
     )
 
 
@@ -153,7 +153,7 @@ def remove_literals(sql: str) -> str:
     text = re.split(r"\\(?:'|\Z)", sql, maxsplit=1)[0].rstrip("\\").encode(errors="replace").decode("latin-1")
     parts = (
         " " if token is None else "?" if token.kind in (TokenKind.STRING, TokenKind.NUMBER) else text[start:end]
-        for token, start, end in _tokenize(text)
+        for token, start, end in tokenize(text)
     )
     return " ".join("".join(parts).encode("latin-1").decode(errors="replace").split())
 
@@ -168,7 +168,7 @@ def _split(sql: bytes) -> tuple[Statement, ...]:
     statements: list[Statement] = []
     tokens: list[SqlToken] = []
     begin, depth, atomic = 0, 0, 0
-    for token, start, end in _tokenize(text):
+    for token, start, end in tokenize(text):
         if token is None:
             continue
         if token == (TokenKind.SYMBOL, ";") and depth <= 0 and not atomic:
