@@ -2,15 +2,33 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.output import (
+    CommandT,
+    StepPrinter,
+    cluster_options,
+    echo,
+    expand_commands,
+    format_timestamp,
+    json_option,
+    print_json,
+)
+from holdfast.migrate.types import Method, MigrationLimits, MigrationPlan, MigrationResult, MigrationState
 from holdfast.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
+    from holdfast.migrate.operations import Migration
+    from holdfast.migrate.types import FinishedMigration
+    from holdfast.procedure.types import ProcedureStatus
 
 file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
 dbname_option = click.option(
@@ -19,6 +37,30 @@ dbname_option = click.option(
     default="",
     help="Database name or libpq connection string. The PG* variables apply, and the default host is a proxy.",
 )
+_restore_point_option = click.option(
+    "--restore-point/--no-restore-point",
+    default=True,
+    help="Create a restore point before the contract phase, if the cluster has a backup.  [default: create it]",
+)
+_DEFAULTS = MigrationLimits()
+_LIMITS = {
+    "lock_timeout_ms": (1, "Longest wait for a lock, and thus the longest delay of clients by one attempt."),
+    "lock_wait_s": (0, "Time after which the attempts to get a lock end."),
+    "large_table_bytes": (0, "Size above which a table is changed online."),
+    "max_lag_bytes": (1, "Replay lag of a standby above which batches wait."),
+    "max_p99_ms": (1, "Client latency (p99) above which batches slow down."),
+}
+
+
+def _common_options(command: CommandT) -> CommandT:
+    """Add the options that `_execute` takes."""
+    command = cluster_options(json_option(command))
+    for name, (minimum, text) in reversed(_LIMITS.items()):
+        option, default = f"--{name.replace('_', '-')}", getattr(_DEFAULTS, name)
+        command = click.option(option, type=click.IntRange(minimum), default=default, show_default=True, help=text)(
+            command
+        )
+    return dbname_option(click.option("--dry-run", is_flag=True, help="Show the steps, and change nothing.")(command))
 
 
 @click.group()
@@ -41,3 +83,139 @@ def build_dsn(cluster: ClusterClient, dbname: str) -> str:
     from holdfast.migrate.connection import complete_dsn
 
     return complete_dsn(dbname, cluster.topology.proxies, getattr(cluster, "write_dsn", ""))
+
+
+@migrate.command()
+@file_argument
+@click.option("--contract", is_flag=True, help="Also run the contract phase, and keep the order of the statements.")
+@click.option("--name", help="Name under which the migration is recorded.  [default: the file's name]")
+@click.option("--again", is_flag=True, help="Run SQL that has been applied before.")
+@_restore_point_option
+@_common_options
+def run(file: Path, contract: bool, name: str | None, again: bool, restore_point: bool, **options: Any) -> None:
+    """Apply the SQL in FILE, or on the standard input for -, without blocking clients.
+
+    Statements that cannot be undone wait for `holdfast migrate contract`. After an interruption, run the command again
+    to continue. A file that has been applied is not applied again.
+    """
+    script = read_script(file)
+    if not script.strip():
+        raise ConfigurationError(f"could not read {file}: it is empty. Check the command that generates it")
+    name = name or file.name
+    _execute(lambda m: m.run(name, script, contract=contract, again=again, restore_point=restore_point), **options)
+
+
+@migrate.command()
+@_restore_point_option
+@_common_options
+def contract(restore_point: bool, **options: Any) -> None:
+    """Run the statements that cannot be undone, and end the migration. It succeeds if there are none."""
+    _execute(lambda migration: migration.contract(restore_point=restore_point), **options)
+
+
+@migrate.command()
+@click.option("--finished", metavar="NAME", help="Undo the latest migration, which had nothing to contract.")
+@click.option("--keep-changes", is_flag=True, help="Give up the remaining steps, and keep the completed ones.")
+@_common_options
+def abort(finished: str | None, keep_changes: bool, **options: Any) -> None:
+    """Undo the unfinished migration of a database."""
+    if finished and keep_changes:
+        raise click.UsageError("--finished and --keep-changes are mutually exclusive.")
+    _execute(lambda migration: migration.abort(finished=finished, keep_changes=keep_changes), is_undo=True, **options)
+
+
+@migrate.command()
+@click.option("--dbname", "-d", help="Show only the migrations of the database of this name.")
+@cluster_options
+@json_option
+def status(dbname: str | None, as_json: bool) -> None:
+    """Show the unfinished migrations and the latest finished ones."""
+    from holdfast.migrate.connection import complete_dsn, get_database
+    from holdfast.migrate.operations import list_finished
+    from holdfast.procedure.rules import describe_status
+    from holdfast.procedure.runner import list_procedures
+    from holdfast.procedure.types import ProcedureKind
+
+    async def read(cluster: ClusterClient) -> tuple[list[ProcedureStatus], list[FinishedMigration]]:
+        return await list_procedures(cluster, ProcedureKind.MIGRATION), await list_finished(cluster)
+
+    procedures, finished = run_with_cluster(read)
+    if dbname and (database := get_database(complete_dsn(dbname, ()))):
+        procedures = [procedure for procedure in procedures if procedure.name == database]
+        finished = [migration for migration in finished if migration.database == database]
+    if as_json:
+        records = [{**asdict(migration), "undo": bool(migration.undo)} for migration in finished]
+        print_json({"procedures": [asdict(procedure) for procedure in procedures], "finished": records})
+        return
+    for migration in finished[-10:]:
+        echo(f"{format_timestamp(1000 * migration.finished_at_s)}  {migration.database}  {migration.name} finished")
+    echo(expand_commands("\n".join(map(describe_status, procedures))) or "no migration is unfinished")
+
+
+def _execute(
+    action: Callable[[Migration], Awaitable[MigrationResult]],
+    *,
+    dbname: str,
+    dry_run: bool,
+    as_json: bool,
+    is_undo: bool = False,
+    **limits: Any,
+) -> None:
+    from holdfast.migrate.operations import MigrationTarget, open_migration
+    from holdfast.migrate.rules import describe_operation
+
+    async def execute(cluster: ClusterClient) -> MigrationResult:
+        progress = StepPrinter(err=as_json)
+        target = MigrationTarget(cluster, build_dsn(cluster, dbname), MigrationLimits(**limits), progress, dry_run)
+        async with open_migration(target) as migration:
+            return await action(migration)
+
+    try:
+        result = run_with_cluster(execute)
+    except KeyboardInterrupt as interrupt:
+        interrupt.add_note("run the same command again to continue")
+        raise
+    plan, option = result.plan, f"--dbname {shlex.quote(result.database)}"
+    if as_json:
+        print_json({"ok": True, "dry_run": dry_run, **asdict(result)})
+    elif plan is None:
+        echo(f"database {result.database} has nothing to contract")
+    elif result.state is MigrationState.PLANNED and is_undo:
+        echo("\n".join(f"undo {describe_operation(operation)}" for operation in plan.operations) or "nothing to undo")
+    elif result.state is MigrationState.PLANNED:
+        print_migration_plan(plan, result.done)
+    elif result.state is MigrationState.AWAITING_CONTRACT:
+        print_migration_plan(plan, result.done, only_contract=True)
+        hint = (
+            f"Run `holdfast migrate contract {option}` to complete it, or `holdfast migrate abort {option}` to undo it"
+        )
+        echo(expand_commands(f"{plan.name} waits for contract. {hint}"))
+    else:
+        echo(f"{plan.name} is {result.state.replace('_', ' ')}")
+
+
+def print_migration_plan(plan: MigrationPlan, done: Collection[str] = (), *, only_contract: bool = False) -> None:
+    """Print the steps with their notes, and the point of no return."""
+    from holdfast.migrate.rules import describe_operation
+
+    def print_steps(is_deferred: bool) -> None:
+        for operation in plan.operations:
+            if operation.is_deferred == is_deferred:
+                echo(f"{operation.key}. {describe_operation(operation)}{' (done)' * (operation.key in done)}")
+                reason = [f"cannot be undone: {operation.irreversible}"] if operation.irreversible else []
+                for note in (*reason, *operation.notes):
+                    echo(f"   {note}")
+
+    if not only_contract:
+        print_steps(False)
+    if plan.needs_contract:
+        echo("contract (the point of no return):")
+        for table in dict.fromkeys(
+            o.table for o in plan.operations if o.method is Method.REWRITE and not o.is_deferred
+        ):
+            echo(f"   drop the former version of {table}")
+        print_steps(True)
+    else:
+        echo("nothing to contract")
+    for note in () if only_contract else plan.notes:
+        echo(f"note: {note}")

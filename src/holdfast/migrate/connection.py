@@ -38,3 +38,7 @@ def complete_dsn(dbname: str, proxies: Sequence[ProxyRecord], local_dsn: str = "
         defaults = {"host": ",".join(a[0].strip("[]") for a in addresses), "port": ",".join(a[2] for a in addresses)}
     merged = {name: value for name, value in defaults.items() if not is_given(name)} | given
     return make_conninfo("", **merged)
+
+
+def get_database(dsn: str) -> str:
+    return str(conninfo_to_dict(dsn).get("dbname", ""))

@@ -52,13 +52,17 @@ class ProgressTable:
     async def delete(self, key: str) -> None:
         await self._session.execute(f"DELETE FROM {_TABLE} WHERE key = %s", [key])
 
+    async def delete_below(self, *keys: str) -> None:
+        """Delete ``keys``, and the keys that consist of one of them, a period and a suffix."""
+        await self._session.execute(f"DELETE FROM {_TABLE} WHERE split_part(key, '.', 1) = ANY (%s)", [list(keys)])
+
     async def read(self, key: str) -> Any:
         """Return the value of ``key`` or None, in a transaction of its own."""
         return await self._session.transaction(lambda: self.get(key), exclusive=False, commit=False)
 
     async def read_all(self) -> dict[str, Any]:
         rows = await self._session.read(f"SELECT key, value FROM {_TABLE} WHERE value <> 'null'")
-        return {key: value for key, value in rows}
+        return {row[0]: row[1] for row in rows}
 
     async def once(self, key: str, work: Callable[[], Awaitable[Any]], *, exclusive: bool = True) -> Any:
         """Commit ``work`` exactly once, and return its JSON result (True for None), also to later calls."""

@@ -53,6 +53,17 @@ class Blocker:
         return f"{target} is held by process {self.pid}" + (f" ({self.details})" if self.details else "")
 
 
+def _is_connection_lost(error: psycopg.Error) -> bool:
+    if error.sqlstate is None:
+        return isinstance(error, psycopg.OperationalError)
+    return error.sqlstate.startswith(_CONNECTION_STATES)
+
+
+def is_transient(error: psycopg.Error) -> bool:
+    """Return whether `MigrationSession.transaction` retries after an error, so that its work must not catch it."""
+    return error.sqlstate in _LOCK_STATES or _is_connection_lost(error)
+
+
 class MigrationSession:
     """A connection as the user's role. Errors that no retry can resolve are raised as `psycopg.Error`."""
 
@@ -92,7 +103,7 @@ class MigrationSession:
     async def fetch(self, query: str, parameters: Sequence[Any] | None = None) -> list[tuple[Any, ...]]:
         """Run a statement once and return its rows, if any. Call it in the work of `transaction` or `retry`."""
         cursor = await (await self._connect()).execute(query.encode(), parameters)
-        return await cursor.fetchall() if cursor.description else []
+        return await cursor.fetchall() if cursor.rownumber is not None else []
 
     async def execute(self, query: str, parameters: Sequence[Any] | None = None) -> int:
         """Run a statement like `fetch`, and return the number of affected rows."""
@@ -153,8 +164,7 @@ class MigrationSession:
             try:
                 return await work()
             except psycopg.Error as error:
-                is_lost = isinstance(error, psycopg.OperationalError) and error.sqlstate is None
-                if not is_lost and not (error.sqlstate or "").startswith(_CONNECTION_STATES):
+                if not _is_connection_lost(error):
                     await self._roll_back()
                     raise
                 await self.close()
@@ -188,7 +198,7 @@ class MigrationSession:
                 connect_timeout=MIGRATION_CONNECT_TIMEOUT_S,
                 application_name=self.application_name,
             )
-            for setting in ("SET statement_timeout = 0; SET lock_timeout = 0", *self._settings):
+            for setting in (*self._settings, "SET statement_timeout = 0; SET lock_timeout = 0"):
                 await self._connection.execute(setting.encode())
         return self._connection
 

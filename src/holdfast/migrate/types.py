@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final
 
 from holdfast.model.errors import HoldfastError
 from holdfast.model.json_record import JsonRecord
@@ -15,6 +15,10 @@ SCHEMA: Final = "holdfast_migrate"
 
 class MigrationError(HoldfastError):
     """Failure of a step of a migration."""
+
+
+class StatementError(MigrationError):
+    """An error of the server that no retry resolves."""
 
 
 class MigrationRefusedError(MigrationError):
@@ -81,3 +85,38 @@ class MigrationLimits:
     """Size from which a table is changed online. A smaller one is scanned or rewritten within the lock timeout."""
     max_lag_bytes: int = 16 * 1024**2
     max_p99_ms: float = 100
+
+
+class MigrationState(StrEnum):
+    """The state in which a command leaves a migration."""
+
+    PLANNED = "planned"
+    AWAITING_CONTRACT = "awaiting_contract"
+    FINISHED = "finished"
+    ALREADY_APPLIED = "already_applied"
+    NOTHING_TO_DO = "nothing_to_do"
+    ABORTED = "aborted"
+    ABANDONED = "abandoned"
+
+
+@dataclass(frozen=True, slots=True)
+class MigrationResult:
+    """The result of a command. ``done`` has the keys of the completed operations."""
+
+    database: str
+    state: MigrationState
+    plan: MigrationPlan | None = None
+    done: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedMigration(JsonRecord):
+    """The DCS record of a file that has been applied."""
+
+    database: str
+    database_oid: int
+    name: str
+    checksum: str
+    finished_at_s: float
+    undo: dict[str, Any] = field(default_factory=dict)
+    """The values of the progress table that ``abort`` needs; empty after ``contract`` or a later migration."""

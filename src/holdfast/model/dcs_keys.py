@@ -29,6 +29,7 @@ class DcsKeys:
         self.config = f"{self.prefix}config"
         self.procedures = f"{self.prefix}procedures/"
         self.procedure_runners = f"{self.prefix}procedure-runners/"
+        self.migrations = f"{self.prefix}migrations/"
         self.holds = f"{self.prefix}holds/"
         self.logical_slots = f"{self.prefix}logical-slots"
         self.lease = f"{self.prefix}leader-lease"

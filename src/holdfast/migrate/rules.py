@@ -1,0 +1,132 @@
+"""The order of a migration's operations: which statements share a transaction, and which wait for ``contract``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from holdfast.migrate.statements import FileStatement, Sql, abbreviate
+from holdfast.migrate.types import Method, Operation
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A statement, or one action of ALTER TABLE, with the planner's findings."""
+
+    statement: FileStatement
+    sql: str
+    method: Method = Method.TRANSACTION
+    table: str = ""
+    irreversible: str = ""
+    dropped: tuple[frozenset[str], ...] = ()
+    """If it only drops objects: a later statement depends on it if it has all names of one of these sets."""
+    is_additive: bool = False
+    """True if its effect depends only on the objects that it names."""
+    is_slow: bool = False
+    """True if it reads a large table in one statement."""
+    blocks_clients: bool = False
+    notes: tuple[str, ...] = ()
+    is_deferred: bool = False
+
+
+def defer_changes(changes: Sequence[Change]) -> list[Change]:
+    """Return the changes in the order of execution, with the irreversible ones deferred.
+
+    A later change overtakes deferred ones only if those are all drops and it is certainly independent of them.
+    """
+    early: list[Change] = []
+    deferred: list[Change] = []
+    for change in changes:
+        names = Sql.parse(change.sql).names if deferred else frozenset()
+        conflicts = (
+            d for d in deferred if not (change.is_additive and d.dropped) or any(n <= names for n in d.dropped)
+        )
+        if change.irreversible:
+            deferred.append(replace(change, is_deferred=True))
+        elif (earlier := next(conflicts, None)) is not None:
+            note = f"it may depend on line {earlier.statement.line}, which waits for contract"
+            deferred.append(replace(change, is_deferred=True, dropped=(), notes=(*change.notes, note)))
+        else:
+            early.append(change)
+    return early + deferred
+
+
+def _can_join(group: Sequence[Change], change: Change) -> bool:
+    """Return whether ``change`` can share a transaction without prolonging a lock that blocks clients."""
+    first = group[0]
+    return (
+        0 != first.statement.block == change.statement.block
+        and first.method is change.method is Method.TRANSACTION
+        and first.is_deferred == change.is_deferred
+        and not (change.is_slow and any(other.blocks_clients for other in group))
+        and not (change.blocks_clients and any(other.is_slow for other in group))
+    )
+
+
+def build_operations(changes: Sequence[Change], prefix: str, *, contract: bool) -> tuple[list[Operation], list[str]]:
+    """Return the operations, and a note for each transaction that is split. Raises `MigrationRefusedError`.
+
+    With ``contract``, the file's order is kept, and the contract phase starts at the first irreversible operation.
+    """
+    groups: list[list[Change]] = []
+    for change in changes if contract else defer_changes(changes):
+        if groups and _can_join(groups[-1], change):
+            groups[-1].append(change)
+        elif not (change.statement.sql.starts("set constraints") and change.statement.sql.has("immediate")):
+            groups.append([change])  # that statement would have no pending checks to run
+    operations: list[Operation] = []
+    steps: dict[int, list[int]] = {}
+    for number, group in enumerate(groups, 1):
+        first, reasons = group[0], [change.irreversible for change in group if change.irreversible]
+        statements, settings = list[str](), first.statement.settings
+        for change in group:
+            statements += [*change.statement.settings[len(settings) :], change.sql]
+            settings = change.statement.settings
+        operations.append(
+            Operation(
+                key=f"{prefix}{number}",
+                method=first.method,
+                statements=tuple(statements),
+                line=first.statement.line,
+                table=first.table,
+                settings=first.statement.settings,
+                irreversible=next(iter(reasons), ""),
+                is_deferred=first.is_deferred or bool(reasons) or (number > 1 and operations[-1].is_deferred),
+                notes=tuple(dict.fromkeys(note for change in group for note in change.notes)),
+            )
+        )
+        steps.setdefault(first.statement.block or first.statement.line, []).append(number)
+    _check_session_state(groups, steps)
+    notes = [
+        f"the transaction on line {line} is not atomic: it is split into steps {', '.join(map(str, numbers))}"
+        for line, numbers in steps.items()
+        if len(numbers) > 1
+    ]
+    return operations, notes
+
+
+def _check_session_state(groups: Sequence[Sequence[Change]], steps: dict[int, list[int]]) -> None:
+    """Refuse a statement whose effect would end before the statements that rely on it."""
+    for number, group in enumerate(groups, 1):
+        for statement in (change.statement for change in group):
+            sql, is_split = statement.sql, len(steps.get(statement.block, ())) > 1
+            if is_split and (sql.starts("lock") or (sql.starts("set constraints") and sql.has("deferred"))):
+                raise statement.refuse(
+                    "its transaction must be split, which would end its effect early. Remove it, or move the "
+                    "statements that need it to a transaction of their own and use --contract"
+                )
+            if (rest := sql.skip("create", "global|local")).starts("temp|temporary"):
+                name = rest[2:].skip("if not exists").take_name()[0][-1]
+                if any(name in change.statement.sql.names for later in groups[number:] for change in later):
+                    raise statement.refuse(
+                        "a temporary object would not survive until later steps. Use an ordinary one"
+                    )
+
+
+def describe_operation(operation: Operation) -> str:
+    """Return one line with an operation's first statement and its method."""
+    more = len(operation.statements) - 1
+    method = f" and {more} more in one transaction" if more else ""
+    if operation.method not in (Method.TRANSACTION, Method.STANDALONE):
+        method = f" [{operation.method}]"
+    return f"line {operation.line}: {abbreviate(operation.statements[0])}{method}"

@@ -1,0 +1,93 @@
+"""`holdfast migrate` through the proxy of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from holdfast.postgres.installation import Installation
+from holdfast.sandbox.cluster import LocalCluster
+from tests.support.cli import runner
+from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
+from tests.support.migrate.schemas import APPS, apply_django_migrations, dump_schema
+
+pytestmark = pytest.mark.live
+
+_ROWS = {
+    "contenttypes_0001_initial": "django_content_type (name, app_label, model) SELECT 'n', 'app', n",
+    "auth_0001_initial": """auth_permission (name, content_type_id, codename) SELECT 'n', n, n FROM numbers;
+        INSERT INTO auth_user (password, last_login, is_superuser, username, first_name, last_name, email, is_staff,
+                               is_active, date_joined) SELECT '', now(), false, n, '', '', '', false, true, now()
+        FROM numbers; INSERT INTO auth_group (name) SELECT n""",
+    "sites_0001_initial": "django_site (domain, name) SELECT n, n",
+    "admin_0001_initial": """django_admin_log (action_time, object_repr, action_flag, change_message, user_id)
+        SELECT now(), '', 1, '', n""",
+    "redirects_0001_initial": "django_redirect (site_id, old_path, new_path) SELECT n, n, n",
+}
+
+
+async def _migrate(cluster: LocalCluster, *arguments: object) -> Any:
+    done = await asyncio.to_thread(runner.holdfast, "migrate", *arguments, "--dir", cluster.layout.root, "--json")
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+async def _create_databases(cluster: LocalCluster, *names: str) -> list[str]:
+    async with await connect(cluster.superuser_dsn(await current_leader(cluster), "postgres")) as connection:
+        for name in names:
+            await connection.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)".encode())
+            await connection.execute(f"CREATE DATABASE {name} OWNER app".encode())
+    return [make_conninfo(await cluster.direct_dsn(await current_leader(cluster)), dbname=name) for name in names]
+
+
+@pytest.mark.parametrize("is_populated", [False, pytest.param(True, marks=pytest.mark.extended)])
+async def test_django_contrib_migrations_give_the_schema_of_a_direct_run(
+    cluster: LocalCluster, installation: Installation, tmp_path: Path, is_populated: bool
+) -> None:
+    direct, migrated = await _create_databases(cluster, "django_direct", "django_online")
+    scripts = await asyncio.to_thread(apply_django_migrations, direct)
+    assert {name.partition("_")[0] for name in scripts} == set(APPS)
+    methods, option = set(), "--dbname=django_online"
+    for name, script in (scripts if is_populated else {"all": "\n".join(scripts.values())}).items():
+        (file := tmp_path / f"{name}.sql").write_text(script)
+        result = await _migrate(cluster, "run", file, option, "--large-table-bytes=0")
+        methods |= {operation["method"] for operation in result["plan"]["operations"]}
+        if result["state"] == "awaiting_contract":
+            assert (await _migrate(cluster, "contract", option))["state"] == "finished"
+        if name in _ROWS:
+            async with await connect(migrated) as connection:
+                rows = f"INSERT INTO {_ROWS[name]} FROM numbers".replace("numbers", "generate_series(1, 3000) n")
+                await connection.execute(rows.encode())
+    assert methods == ({"transaction", "concurrent index"} if is_populated else {"transaction"})
+    assert (await _migrate(cluster, "run", file, option))["state"] == "already_applied"
+    assert dump_schema(installation.bin_dir, migrated) == dump_schema(installation.bin_dir, direct)
+    async with await connect(cluster.superuser_dsn(await current_leader(cluster), "postgres")) as connection:
+        await connection.execute("DROP DATABASE django_direct WITH (FORCE)")
+        await connection.execute("DROP DATABASE django_online WITH (FORCE)")
+
+
+@pytest.mark.extended
+async def test_backfill_changes_each_row_once_across_a_failover(cluster: LocalCluster, tmp_path: Path) -> None:
+    (file := tmp_path / "count.sql").write_text("UPDATE counted SET n = n + 1; CREATE INDEX ON counted (n)")
+    async with await connect(cluster.write_dsn) as connection:
+        await connection.execute("CREATE TABLE counted AS SELECT generate_series(1, 50000) AS id, 0 AS n")
+        await connection.execute("ALTER TABLE counted ADD PRIMARY KEY (id)")
+    leader = await current_leader(cluster)
+    blocker = await connect(cluster.superuser_dsn(leader, "app"))
+    await blocker.execute("BEGIN; SELECT FROM counted WHERE id = 25000 FOR UPDATE")
+    command = asyncio.create_task(_migrate(cluster, "run", file, "--contract"))
+    while await (await blocker.execute("SELECT FROM counted WHERE n > 0 LIMIT 1")).fetchone() is None:
+        assert not command.done()
+        await asyncio.sleep(0.05)
+    assert (await _migrate(cluster, "status"))["procedures"][0]["state"] == "running"
+    await cluster.kill_postgres(leader)
+    await blocker.close()
+    assert (await command)["state"] == "finished"
+    async with await connect(cluster.write_dsn) as connection:
+        assert await (await connection.execute("SELECT n, count(*) FROM counted GROUP BY n")).fetchall() == [(1, 50000)]
+    await wait_until_healthy(cluster)
