@@ -76,6 +76,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ReplicatedDatabases.create_slots,
         ReplicatedDatabases.set_password,
         ReplicatedDatabases.subscribe,
+        ReplicatedDatabases.set_synchronous,
         ReplicatedDatabases.settle,
         ReplicatedDatabases.write_markers,
         ReplicatedDatabases.wait_for_markers,

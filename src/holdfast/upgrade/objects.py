@@ -39,7 +39,7 @@ BEGIN
     LOCK {NAME}.marker IN ROW SHARE MODE;
     IF {FENCE_VALUE} % 2 = 1 THEN
         RAISE read_only_sql_transaction USING
-            MESSAGE = format('cannot execute %s on table %s: this cluster is fenced', TG_OP, TG_RELID::regclass),
+            MESSAGE = format('cannot run %s on table %s: this cluster is fenced', TG_OP, TG_RELID::regclass),
             DETAIL = 'A major upgrade has made another cluster the writable one, or is doing so.',
             HINT = 'Connect through the proxy. See "holdfast upgrade major status".';
     END IF;
@@ -63,7 +63,7 @@ BEGIN
     END IF;
     IF is_refused THEN
         RAISE object_not_in_prerequisite_state USING
-            MESSAGE = format('cannot execute %s during a major upgrade', TG_TAG),
+            MESSAGE = format('cannot run %s during a major upgrade', TG_TAG),
             DETAIL = 'Logical replication would not apply it to the other cluster.',
             HINT = 'Run it after "holdfast upgrade major finish" or "holdfast upgrade major abort".';
     END IF;
@@ -108,7 +108,10 @@ BEGIN
     END LOOP;
 END $$
 """
-"""The statements that create the objects in one database, in one transaction. The role must exist."""
+"""The statements that create the objects in one database, in one transaction. The role must exist.
+
+The trigger functions avoid the word EXECUTE, after which the proxy would check the session's state at every write.
+"""
 
 _RELATIONS: Final = f"""(
 SELECT c.*, c.oid::regclass::text AS name FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace

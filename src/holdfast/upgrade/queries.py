@@ -261,6 +261,11 @@ class ReplicatedDatabases:
                 f"synchronous_commit = on{as_superuser or ''}); {_build_origin_advance(start)}"
             )
 
+    async def set_synchronous(self, is_synchronous: bool) -> None:
+        """Choose whether each applied transaction waits for the standbys. If not, a failover can lose some."""
+        statement = f"ALTER SUBSCRIPTION {NAME} SET (synchronous_commit = {'on' if is_synchronous else 'off'})"
+        await self._for_each(lambda session: session.fetch(statement))
+
     async def settle(self, generation: int, is_active: bool) -> None:
         """Open the fence and stop the subscriptions, or do the opposite, unless a later generation has been applied."""
         await self._for_each(lambda session: session.fetch(f"SELECT {NAME}.settle({generation:d}, {is_active})"))

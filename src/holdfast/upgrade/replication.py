@@ -21,6 +21,7 @@ from holdfast.cdc.operations import read_slots
 from holdfast.cdc.types import SlotStatus
 from holdfast.config.timeouts import CutoverTimeouts
 from holdfast.model.errors import HoldfastError
+from holdfast.model.formatting import format_bytes
 from holdfast.model.lsn import Lsn
 from holdfast.ops.cluster_config import change_config, read_config
 from holdfast.postgres.session import DATABASE
@@ -111,7 +112,10 @@ async def subscribe(upgrade: Upgrade, lsn: Lsn) -> None:
         await link.subscriber.settle(0, is_active=False)
         start = await link.subscriber.create_slots()
         await link.publisher.subscribe(await _list_proxies(target), password, target.settings.tls is not None, start)
-        await catch_up(upgrade, link, source)
+        # The backlog is applied many times faster without commit waits. The comparison that follows detects any loss.
+        for is_synchronous in (False, True):
+            await link.subscriber.set_synchronous(is_synchronous)
+            await catch_up(upgrade, link, source)
     deadline_s = time.monotonic() + _TIMEOUTS.slot_copy_wait_ms / 1000
     for cluster in (source, target):
         upgrade.report(f"waiting for the standbys of {cluster.name} to copy the slots")
@@ -167,7 +171,7 @@ async def catch_up(upgrade: Upgrade, link: Link, publisher: ClusterClient, deadl
                 )
             if database not in advanced or advanced[database][0] != slot.confirmed_lsn:
                 advanced[database] = slot.confirmed_lsn, now_s
-            lag = f"database {database} is {slot.lag_bytes:,} bytes of WAL behind"
+            lag = f"database {database} is {format_bytes(slot.lag_bytes)} of WAL behind"
             if now_s - advanced[database][1] > _TIMEOUTS.stalled_ms / 1000:
                 raise HoldfastError(f"replication has stopped, and {lag}: see the server log of the subscriber")
             if deadline_s is not None and now_s > deadline_s:

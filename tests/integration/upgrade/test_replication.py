@@ -68,6 +68,7 @@ async def connect_both(lab: Lab, link: Link) -> None:
         address = "127.0.0.1", str(lab.settings_of(node).port)
         await subscriber.subscribe([address], PASSWORD, False, await publisher.create_slots())
     await link.subscriber.settle(0, is_active=False)
+    await link.subscriber.set_synchronous(True)
 
 
 async def catch_up(link: Link) -> None:
