@@ -56,12 +56,14 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
     from holdfast.drill.cdc.scenario import CDC_FAILOVER
     from holdfast.drill.game_day import GAME_DAY
+    from holdfast.drill.major_upgrade import MAJOR_UPGRADE
     from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
     from holdfast.drill.response.disk_filling import DISK_FILLING
     from holdfast.drill.response.lag_rising import LAG_RISING
 
     single = (
         CDC_FAILOVER,
+        MAJOR_UPGRADE,
         TRANSACTION_REPLAY,
         DISK_FILLING,
         LAG_RISING,

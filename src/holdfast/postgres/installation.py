@@ -87,6 +87,13 @@ def find_default_installation(major: int | None = None) -> Installation:
     )
 
 
+def list_installations() -> list[Installation]:
+    """Return the supported system installations, and the downloaded one."""
+    found = [inspect_bin_dir(directory, "system") for directory in _list_system_directories()]
+    found.append(inspect_bin_dir(FETCHED_BIN_DIR.resolve(), "fetched"))
+    return [i for i in found if isinstance(i, Installation) and i.major >= MIN_MAJOR_VERSION]
+
+
 def ensure_readable(user: OsUser | None, installation: Installation, private_copy_dir: Path | None) -> Installation:
     """Return the installation, or a copy that `user` can execute. Raises `HostEnvironmentError`."""
     if user is None or _can_run_as(installation, user):

@@ -157,6 +157,7 @@ async def temporary_cluster(
     tls: bool = False,
     backup: Mapping[str, JsonValue] | None = None,
     with_proxy: bool = True,
+    major: int | None = None,
 ) -> AsyncIterator[LocalCluster]:
     """Yield a running cluster, then remove its processes and files unless `LocalCluster.detach` was called.
 
@@ -167,7 +168,9 @@ async def temporary_cluster(
     root = directory or prerequisites.make_temporary_root(nodes, os_user)
     layout = ClusterLayout.from_directory(root)
     try:
-        cluster = LocalCluster.create(root, nodes=nodes, temporary=True, parameters=parameters, tls=tls, backup=backup)
+        cluster = LocalCluster.create(
+            root, nodes=nodes, temporary=True, parameters=parameters, tls=tls, backup=backup, major=major
+        )
     except BaseException:
         if directory is None:
             remove_cluster(layout)
