@@ -99,8 +99,6 @@ def run(file: Path, contract: bool, name: str | None, again: bool, restore_point
     to continue. A file that has been applied is not applied again.
     """
     script = read_script(file)
-    if not script.strip():
-        raise ConfigurationError(f"could not read {file}: it is empty. Check the command that generates it")
     name = name or file.name
     _execute(lambda m: m.run(name, script, contract=contract, again=again, restore_point=restore_point), **options)
 
@@ -180,6 +178,8 @@ def _execute(
         print_json({"ok": True, "dry_run": dry_run, **asdict(result)})
     elif plan is None:
         echo(f"database {result.database} has nothing to contract")
+    elif result.state is MigrationState.NOTHING_TO_DO:
+        echo(f"{plan.name} has no statements")
     elif result.state is MigrationState.PLANNED and is_undo:
         echo("\n".join(f"undo {describe_operation(operation)}" for operation in plan.operations) or "nothing to undo")
     elif result.state is MigrationState.PLANNED:

@@ -52,14 +52,17 @@ _CLOCK_TYPES: Final = {
 }
 
 
-async def find_batch_key(session: MigrationSession, table: str, sql: Sql) -> list[str]:
+async def find_batch_key(
+    session: MigrationSession, table: str, sql: Sql, *, sets_new_columns: bool = False
+) -> list[str]:
     """Return the columns that divide a statement into batches.
 
     Raises `MigrationRefusedError` if the batches could have another result than the single statement.
     """
     dml, pairs = DmlStatement.parse(sql), list(itertools.pairwise((*sql.tokens, sql.tokens[0])))
     functions = {token.text for token, following in pairs if following[:2] == (TokenKind.SYMBOL, "(")}
-    arrays = [f"ARRAY[{', '.join(map(quote_literal, names))}]::name[]" for names in (sql.names, functions, dml.columns)]
+    checked = () if sets_new_columns else dml.columns  # a new column has no former values to collide with
+    arrays = [f"ARRAY[{', '.join(map(quote_literal, names))}]::name[]" for names in (sql.names, functions, checked)]
     event = _TRIGGER_ON_DELETE if sql.starts("delete") else _TRIGGER_ON_UPDATE
     values = [quote_literal(table), arrays[0], arrays[1], str(event), arrays[2]]
     reasons = [
@@ -107,7 +110,8 @@ async def run_backfill(context: MigrationContext, operation: Operation) -> None:
         return list(rows[0]) if rows else None
 
     async def prepare() -> dict[str, Any]:
-        names = [quote_identifier(name) for name in await find_batch_key(session, table, sql)]
+        key = await find_batch_key(session, table, sql, sets_new_columns=not operation.irreversible)
+        names = [quote_identifier(name) for name in key]
         ((now,),) = await session.fetch("SELECT to_json(now())")
         return {"names": names, "last": await find_key(names, ["true"], "DESC"), "now": now}
 

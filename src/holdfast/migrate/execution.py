@@ -71,6 +71,8 @@ async def run_operation(context: MigrationContext, operation: Operation) -> None
         await session.use_settings(operation.settings)
         if operation.method is Method.TRANSACTION:
             await context.progress.once(operation.key, lambda: _run_transaction(context, operation))
+            if any(text.lower().startswith(("set ", "reset ", "select set_config")) for text in operation.statements):
+                await session.close()  # ends the settings, which may have been local to the file's transaction
             return
         if await context.progress.read(operation.key):
             return

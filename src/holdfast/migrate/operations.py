@@ -129,6 +129,8 @@ class Migration:
                     f"cannot run {name}: the same SQL has been applied as {earlier[-1]}. Use --again to repeat it"
                 )
             plan = await plan_migration(self._context, name, script, contract=contract)
+        if not plan.operations:
+            return MigrationResult(self._database, MigrationState.NOTHING_TO_DO, plan)
         if procedure.dry_run:
             return self._build_result(MigrationState.PLANNED, plan)
         await procedure.update(
@@ -136,7 +138,7 @@ class Migration:
         )
         if self._plan is None:
             await execution.store_plan(self._context, plan)
-        for note in (*plan.notes, *(f"line {op.line}: {note}" for op in plan.operations for note in op.notes)):
+        for note in (*plan.notes, *(f"step {op.key}: {note}" for op in plan.operations for note in op.notes)):
             procedure.progress(f"note: {note}")
         return await self._advance(plan, contract=contract, restore_point=restore_point)
 

@@ -217,7 +217,7 @@ class _Planner:
 
     async def _plan_data(self, change: Change) -> Change:
         statement, sql, catalog = change.statement, change.statement.sql, self._catalog
-        named = catalog.list_named(sql.names)
+        named = catalog.list_named(sql.names - {VERSION_TABLE})
         is_slow = not (sql.starts("insert") and "select" not in sql.names) and await self._is_slow(str(sql), named)
         change = replace(change, is_slow=is_slow, irreversible="it may change existing data")
         dml = DmlStatement.parse(sql) if sql.starts("update|delete") else None

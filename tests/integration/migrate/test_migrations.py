@@ -53,7 +53,6 @@ INSERT INTO event SELECT i, 'a' FROM generate_series(1, 500) i;
 INSERT INTO alembic_version VALUES ('a');
 ANALYZE parent, item, pair, keyless;
 """
-_NUMBERS = itertools.count()
 
 
 @dataclass
@@ -79,7 +78,7 @@ class Database:
         self.query(schemas + _TABLES + extra)
 
     def dump(self) -> str:
-        return dump_schema(self.server.bin_dir, self.dsn + " options=-cjit=off")
+        return dump_schema(self.server.bin_dir, self.dsn)
 
     async def call(self, action: Callable[[Migration], Awaitable[MigrationResult]], **options: Any) -> MigrationResult:
         target = MigrationTarget(self.cluster, self.dsn, self.limits, self.messages.append, **options)
@@ -100,7 +99,7 @@ class Database:
 
 @pytest.fixture(scope="module")
 def server(template: Server) -> Iterator[Server]:
-    started = Server(template.home, f"migrate{next(_NUMBERS)}", template.bin_dir)
+    started = Server(template.home, "migrate", template.bin_dir)
     started.copy(template)
     started.start()
     started.query(f"ALTER SCHEMA public OWNER TO {USER}; GRANT other TO {USER}", "app")
@@ -192,12 +191,14 @@ async def test_run_gives_the_schema_of_a_direct_run_and_abort_the_former_one(
         await db.run(script, contract=True)
         assert db.dump() == direct
         return
-    assert (result.state, db.dump()) == (MigrationState.FINISHED, direct)
+    assert result.state is MigrationState.FINISHED
+    assert db.dump() == direct
     assert (await db.run(script)).state is MigrationState.ALREADY_APPLIED
     with pytest.raises(MigrationRefusedError, match=r"abort --finished file\.sql"):
         await db.abort()
     await db.abort(finished="file.sql")
-    assert (db.dump(), db.query("TABLE alembic_version")) == (original, [("a",)])
+    assert db.dump() == original
+    assert db.query("TABLE alembic_version") == [("a",)]
     assert (await operations.list_finished(db.cluster), await list_procedures(db.cluster)) == ([], [])
 
 
