@@ -83,6 +83,8 @@ class NodeConfigStatus(JsonRecord):
     error: str | None = None
     """The reason why the agent does not use the version in the DCS."""
     overrides: tuple[ParameterOverride, ...] = ()
+    own_parameters: tuple[str, ...] = ()
+    """The names that ``postgres.parameters`` or ``ALTER SYSTEM`` sets on this node."""
     started_at: str | None = None
     """Start time of the postmaster. None if the server does not respond; the remaining fields are then empty."""
     server_version: str | None = None
@@ -92,3 +94,7 @@ class NodeConfigStatus(JsonRecord):
     """The pending parameters that a standby must have at least as high as the primary, if the restart raises them."""
     pending_decreases: tuple[str, ...] = ()
     """The same, if the restart lowers them."""
+    running_values: dict[str, str] = field(default_factory=dict)
+    """The values in effect of the parameters in ``pending_restart``."""
+    previous_bin_dir: str | None = None
+    """The directory of the running binaries, if the next start would use others and they still exist."""

@@ -76,6 +76,7 @@ from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.proxy.routing.health_reporter import HealthReporter
 from holdfast.proxy.routing.read_lease import ReadLease
 from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.session.canary import CanaryController
 from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
@@ -140,8 +141,7 @@ class Proxy:
         self.breakers = CircuitBreakers(
             settings.timeouts.server_connect_timeout_ms, self._record_breaker_event, self._refresh_routing
         )
-        self._quarantine_records = QuarantineRecords(dcs, keys, settings.timeouts)
-        self.databases = DatabaseRegistry()
+        self._quarantine_records, self.databases = QuarantineRecords(dcs, keys, settings.timeouts), DatabaseRegistry()
         self._create_endpoints(settings, health_reporter)
         self._create_monitors(dcs, keys)
         self.dcs = dcs
@@ -159,12 +159,13 @@ class Proxy:
         self._read_lease_task: asyncio.Task[None] | None = None
         self._service_tasks: list[asyncio.Task[None]] = []
         self._close_idle_task: asyncio.Task[None] | None = None
-        self._switchover_announcement_key = keys.announced_switchover
-        self._ramp_request_key = keys.ramp_request
+        self._switchover_announcement_key, self._ramp_request_key = keys.announced_switchover, keys.ramp_request
         self.dcs_synced = asyncio.Event()
         self._read_settings: Callable[[], ProxySettings] = read_settings or (lambda: self.settings)
         self._create_frontend(home, name)
         self.admin_console = AdminConsole(self._build_view())
+        reconnect = self.admin_console.commands.reconnect_matching
+        self._canary = CanaryController(keys, self.replicas, self.observer, self._sessions.values(), reconnect)
 
     def _create_frontend(self, home: Proxy | None, name: str) -> None:
         """Create the parts that do not depend on the cluster, or use those of ``home``."""
@@ -293,6 +294,7 @@ class Proxy:
             partial(poll_activity, self.endpoints[EndpointKind.WRITE].throttle, write_admission, self.routing),
             timeout_enforcer.run,
             self.replicas.run,
+            self._canary.run,
             self.admin_console.commands.run,
             self.admin_console.averages.run,
             *more_services,
@@ -416,6 +418,7 @@ class Proxy:
         was_switchover_pending, epoch = self.routing.is_switchover_pending(), self.routing.epoch
         self._quarantine_records.apply_dcs_change(change, self.quarantine)
         self._holds.apply(change)
+        self._canary.apply_dcs_change(change)
         if self.routing.apply(change):
             self._apply_policy()
             self._reroute()
@@ -719,6 +722,7 @@ class Proxy:
             "breakers_opened": self.breakers.opened_count,
             "replication": self.replication.status(),
             "reads": self.replicas.status(),
+            "canary": None if self.replicas.canary is None else self.replicas.canary.status(),
             "stale_results": {kind.value: endpoint.stale_cache.status() for kind, endpoint in self.endpoints.items()},
             "durability_opt_outs": self._collect_opt_outs(),
             "commit_tracking": self.endpoints[EndpointKind.WRITE].commit_tracker.status(),

@@ -123,7 +123,10 @@ class AdminCommands:
 
     def reconnect(self, name: str | None) -> None:
         """Mark the current server connections to be closed as soon as they are idle."""
-        for server in filter(self._build_filter(name), self._get_servers()):
+        self.reconnect_matching(self._build_filter(name))
+
+    def reconnect_matching(self, matches: _ServerFilter) -> None:
+        for server in filter(matches, self._get_servers()):
             server.is_outdated = True
             server.opened_s = -math.inf  # makes the pool close it on release
         self._drain_servers(lambda server: server.is_outdated)

@@ -207,7 +207,8 @@ class Endpoint:
         return can_use_primary or any(map(self._is_healthy, self.routing.list_standbys()))
 
     def _is_healthy(self, target: ServerTarget) -> bool:
-        return self.breakers.is_closed(target) and not self.replicas.is_behind(target)
+        is_avoided = self.replicas.is_behind(target) or self.replicas.exceeds_canary_share(target)
+        return self.breakers.is_closed(target) and not is_avoided
 
     def has_target(self) -> bool:
         """Return whether the cluster state provides a server for this port."""

@@ -36,6 +36,7 @@ from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.session_state import SessionState
 from holdfast.proxy.protocol.standby_read import StandbyResponse
 from holdfast.proxy.reads import standby_selection
+from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
 from holdfast.proxy.reads.standby_pool import StandbyPools
 from holdfast.proxy.routing.router import Routing, ServerTarget
@@ -240,6 +241,7 @@ class ReadReplicaSet:
     """Logical clock that orders connections and samples."""
     parked: WeakSet[ServerConnection] = field(default_factory=WeakSet)
     """Connections to the primary that sessions have set aside for a transaction on a standby. Some may be closed."""
+    canary: CanaryTraffic | None = None
     _members: list[ReadReplica] = field(default_factory=list)
     _primary_sampler: _LsnSampler | None = None
     _login: dict[str, str] = field(default_factory=dict)
@@ -396,9 +398,11 @@ class ReadReplicaSet:
             standby_selection.ReadCandidate(len(r.active_reads), r.lag_state.lag_ms or 0.0, now_ms - r.since_ms)
             for r in members
         ]
-        return [
-            members[index] for index in standby_selection.rank_standbys(choices, self.bounds, self._round_robin_index)
-        ]
+        ranked = [members[i] for i in standby_selection.rank_standbys(choices, self.bounds, self._round_robin_index)]
+        if self.canary is None:
+            return ranked
+        others = [r for r in ranked if r.target.node != self.canary.route.node]
+        return [r for r in ranked if r not in others] + others if self.canary.takes_read() else others
 
     def has_replayed_all(self, replica: ReadReplica, required_positions: Iterable[standby_selection.EpochLsn]) -> bool:
         """Return whether a standby is known to have replayed all the positions; if not, start fast polling."""
@@ -440,7 +444,23 @@ class ReadReplicaSet:
         choices = [
             standby_selection.ReadCandidate(self._count_connections(t), *known.get(t.node, (0.0,))) for t in targets
         ]
-        return [targets[index] for index in standby_selection.rank_standbys(choices, self.bounds, round_robin_index)]
+        ranked = [targets[index] for index in standby_selection.rank_standbys(choices, self.bounds, round_robin_index)]
+        canary = self.canary
+        return ranked if canary is None else sorted(ranked, key=lambda target: target.node != canary.route.node)
+
+    def exceeds_canary_share(self, target: ServerTarget) -> bool:
+        """Return whether ``target`` is a canary that has its share of the read-only port's connections."""
+        if self.canary is None or target.node != self.canary.route.node:
+            return False
+        return not self.canary.takes_connection(self.list_port_connections())
+
+    def list_port_connections(self) -> list[ServerConnection]:
+        """Return the read-only port's connections to standbys, except those that are about to be closed."""
+        servers = itertools.chain.from_iterable(self._connections_by_node.values())
+        return [s for s in servers if s.is_open and not (s.target.is_primary or s.is_outdated)]
+
+    def is_eligible(self, node: str) -> bool:
+        return any(r.target.node == node and r.lag_state.is_eligible for r in self._members)
 
     def has_replayed(self, target: ServerTarget, position: standby_selection.EpochLsn, after_tick: int = 0) -> bool:
         """Return whether a server is known to have a position; if not, ask it again.

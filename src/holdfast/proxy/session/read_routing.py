@@ -438,7 +438,11 @@ class ReadRouter:
         if response.sqlstate:
             log.debug("read.retried_on_primary", node=replica.target.node, sqlstate=response.sqlstate)
         self._replicas.counters.retried_on_primary += not response.forwards_errors
-        self._eligibility_cache.record_failure(self._batch.text, response.sqlstate)
+        canary = self._replicas.canary
+        if canary is not None and (response.sqlstate or response.setting_sqlstate):  # the client will see no error
+            canary.record(server, lambda: self._batch.text, None)
+        if canary is None or not canary.is_on_canary(server):  # its errors say nothing about the other standbys
+            self._eligibility_cache.record_failure(self._batch.text, response.sqlstate)
         self._eligibility_cache.record_settings_failure(
             self.key, self._session.state.settings_key, response.setting_sqlstate
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from itertools import filterfalse
 from typing import Final
 
@@ -13,6 +14,7 @@ from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_upcoming
 from holdfast.proxy.protocol.request_timer import RequestObserver, RequestTimer
+from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.sql.fingerprint import READ_BYTES_MAX, fingerprint
 from holdfast.sql.sqlcommenter import TraceParent, parse_traceparent
@@ -34,11 +36,17 @@ class StatementObserver(RequestObserver):
         self.rate_limited_count = 0
         """Statements that got no span because of ``proxy.max_traced_statements_per_s``."""
         self._log_limit = LogRateLimiter()
-        self._spans_per_s = 0
+        self._spans_per_s, self._slow_query_s = 0, math.inf
+        self._canary: CanaryTraffic | None = None
         self._window_ends_s, self._window_count = -math.inf, 0
 
     def configure(self, slow_query_ms: int, spans_per_s: int) -> None:
-        self.slow_s, self._spans_per_s = slow_query_ms / 1000 or math.inf, spans_per_s
+        self._slow_query_s, self._spans_per_s = slow_query_ms / 1000 or math.inf, spans_per_s
+        self.set_canary(self._canary)
+
+    def set_canary(self, canary: CanaryTraffic | None) -> None:
+        """Receive every request while a canary runs. This needs no further check in the compiled timer."""
+        self._canary, self.slow_s = canary, self._slow_query_s if canary is None else 0.0
 
     async def close(self) -> None:
         spans, self._spans, self.is_tracing = self._spans, None, False
@@ -46,11 +54,13 @@ class StatementObserver(RequestObserver):
             await spans.close()
 
     def observe(self, timer: RequestTimer, now_s: float) -> None:
-        is_slow = timer.hold_s + timer.queue_s + timer.execution_s >= self.slow_s
+        if self._canary is not None and timer.server is not None and not timer.server.target.is_primary:
+            self._canary.record(timer.server, partial(find_text, timer), None if timer.sqlstate else timer.execution_s)
+        is_slow = timer.hold_s + timer.queue_s + timer.execution_s >= self._slow_query_s
         is_logged = is_slow and self._log_limit.try_acquire(_SLOW_EVENT)
         if not (is_logged or self.is_tracing):
             return
-        sql = _find_text(timer)
+        sql = find_text(timer)
         parent = parse_traceparent(sql)
         is_traced = self.is_tracing and self._try_sample(parent, is_slow, now_s)
         if not (is_logged or is_traced):
@@ -75,7 +85,7 @@ class StatementObserver(RequestObserver):
         return self._window_count <= self._spans_per_s
 
 
-def _find_text(timer: RequestTimer) -> bytes:
+def find_text(timer: RequestTimer) -> bytes:
     """Return the request's first statement, apart from a BEGIN that a driver has sent with it."""
     texts = list_upcoming(timer.request, 0, timer.session.requests.texts, one_batch=True)
     if not texts and timer.request[:1] == bytes((m.PARSE,)):  # the statement is only being prepared
