@@ -37,6 +37,7 @@ nav:
       - admin/adoption.md
       - admin/operations.md
       - admin/configuration.md
+      - admin/canary.md
       - admin/switchover.md
       - admin/membership.md
       - admin/major-upgrade.md

@@ -8,6 +8,7 @@ from typing import Any, Final
 from holdfast.api.openapi import Operation
 from holdfast.backup.summary import BackupListing
 from holdfast.backup.types import JobStatus
+from holdfast.canary.types import TrialRequest, TrialStatus
 from holdfast.cdc.types import SlotsReport
 from holdfast.config.policy import Policy
 from holdfast.doctor.types import HostFacts
@@ -116,6 +117,9 @@ OPERATIONS: Final = {
     ),
     "GET /config": Operation("Return the node's configuration and pending restart.", response=NodeConfigStatus),
     "POST /config/check": _describe_request("Check cluster-wide `parameters` and `hba` without storing them."),
+    "POST /canary": Operation(
+        "Begin, renew, keep or roll back a change on this standby.", request=TrialRequest, response=TrialStatus
+    ),
     "POST /restart": _describe_request("Restart the server if it has `role`, or only check that with `dry_run`."),
     "POST /restart-agent": _describe_request("Re-execute the process, or only check that if `dry_run` is true."),
     "POST /approve": _describe_request("Approve the pending promotion."),

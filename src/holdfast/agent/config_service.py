@@ -27,7 +27,7 @@ from holdfast.model.errors import (
 )
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.postgres.config_check import check_configuration
-from holdfast.postgres.config_status import add_server_status, find_overrides
+from holdfast.postgres.config_status import add_server_status, find_overrides, read_own_parameters
 from holdfast.postgres.installation import Installation, find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.system.clock import monotonic_ms
@@ -97,6 +97,7 @@ class ConfigService:
         entry = self._agent.dcs_cache.config_entry  # the rejection of a previous value is obsolete
         error = self._error if entry is None or self._rejected[0] in (entry.value, b"") else None
         status = NodeConfigStatus(self._config, not self._needs_reload, error)
+        status = replace(status, own_parameters=tuple(await asyncio.to_thread(read_own_parameters, instance)))
         if status.config.parameters:
             overrides = await asyncio.to_thread(find_overrides, instance)
             status = replace(status, overrides=overrides)

@@ -41,6 +41,7 @@ from holdfast.backup.archiver import Archiver
 from holdfast.backup.rescue import service as rescue
 from holdfast.backup.seeding import Seeder
 from holdfast.backup.segments import build_segment_route
+from holdfast.canary import service as canary
 from holdfast.cdc import service as cdc
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
@@ -109,10 +110,10 @@ async def run_node(
     backups = _create_backup_services(agent, instance, token)
     server.seed = Seeder(agent, instance, backups.archiver).seed
     slots = _create_slot_service(agent, instance, token, configuration)
-    statistics = StatisticsService(instance)
+    statistics, trials = StatisticsService(instance), _create_trial_service(agent, instance, configuration)
     responder = _create_responder(agent, instance, backups.service, warmer)
     services = (
-        *(responder, slots, statistics, *backups),
+        *(responder, slots, statistics, trials, *backups),
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
         (statement_monitor := statements.StatementMonitor(instance)),
@@ -133,7 +134,7 @@ async def run_node(
     )
     routes = build_service_routes(
         settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots,
-        statistics=statement_monitor, responder=responder,
+        statistics=statement_monitor, responder=responder, trials=trials,
     )  # fmt: skip
     try:
         metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
@@ -198,6 +199,14 @@ def _create_slot_service(
     return service
 
 
+def _create_trial_service(
+    agent: Agent, instance: Instance, configuration: config_service.ConfigService
+) -> canary.TrialService:
+    restart = partial(configuration.restarts.request, "standby")
+    controls = canary.AgentControls(configuration.check, configuration.read_status, restart, agent.control.set_policy)
+    return canary.TrialService(agent, instance, controls)
+
+
 def _create_game_day_service(agent: Agent, server: Server) -> GameDayService:
     service = GameDayService(
         agent,
@@ -243,6 +252,7 @@ def build_service_routes(
     *,
     statistics: statements.StatementMonitor | None = None,
     responder: response.FirstResponder | None = None,
+    trials: canary.TrialService | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     name = settings.node.name if isinstance(settings, NodeSettings) else settings.witness.name
@@ -274,6 +284,7 @@ def build_service_routes(
         *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),
         *config_service.build_routes(configuration),
+        canary.build_route(trials),
         *outcome.build_routes(outcomes),
         *jobs.build_routes(None if backups is None else backups.job_runner),
         *rescue.build_routes(None if backups is None else backups.rescuer),

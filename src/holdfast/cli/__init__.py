@@ -19,6 +19,7 @@ _COMMANDS = {
     "agent": "holdfast.cli.daemons:agent",
     "approve": "holdfast.cli.policy:approve",
     "backup": "holdfast.cli.backup:backup",
+    "canary": "holdfast.cli.canary:canary",
     "capture": "holdfast.cli.capture:capture",
     "certificates": "holdfast.cli.certificates:certificates",
     "check": "holdfast.cli.check:check",

@@ -5,11 +5,13 @@ from __future__ import annotations
 import tomllib
 from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from holdfast.cli.canary import canary_options, get_observation_s, print_report
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.import_pgbouncer import import_pgbouncer
@@ -27,6 +29,7 @@ from holdfast.model.hba import normalize_rule
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
+    from holdfast.canary.operations import CanaryReport
     from holdfast.model.cluster_config import ClusterConfig
     from holdfast.ops.cluster_config import ConfigChangeResult, ConfigSnapshot, NodeStatuses
 
@@ -65,13 +68,21 @@ def show(as_json: bool) -> None:
 @config.command("set")
 @click.argument("assignments", nargs=-1, metavar="[NAME=VALUE]...")
 @click.option("--hba", "rules", multiple=True, metavar="RULE", help="Append a pg_hba.conf line. Can be repeated.")
+@canary_options
 @_dry_run_option
 @cluster_options
 @json_option
-def set_values(assignments: tuple[str, ...], rules: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
+def set_values(
+    assignments: tuple[str, ...],
+    rules: tuple[str, ...],
+    canary: bool,
+    observe: int | None,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
     """Set PostgreSQL parameters on all nodes, as in `work_mem=64MB`, and reload the servers.
 
-    Every node first checks the result with its own PostgreSQL programs. No server is restarted.
+    Every node first checks the result with its own PostgreSQL programs. Only a canary is ever restarted.
     """
     if not assignments and not rules:
         raise click.UsageError("Give NAME=VALUE or --hba RULE.")
@@ -89,16 +100,19 @@ def set_values(assignments: tuple[str, ...], rules: tuple[str, ...], dry_run: bo
                 hba.append(rule.strip())
         return current.parameters | values, hba
 
-    _change(edit, dry_run, as_json)
+    _change(edit, get_observation_s(canary, observe), dry_run, as_json)
 
 
 @config.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @click.option("--hba", "rules", multiple=True, metavar="RULE", help="Remove a pg_hba.conf line. Can be repeated.")
+@canary_options
 @_dry_run_option
 @cluster_options
 @json_option
-def unset(names: tuple[str, ...], rules: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
+def unset(
+    names: tuple[str, ...], rules: tuple[str, ...], canary: bool, observe: int | None, dry_run: bool, as_json: bool
+) -> None:
     """Remove parameters or HBA rules from the cluster-wide configuration."""
     if not names and not rules:
         raise click.UsageError("Give NAME or --hba RULE.")
@@ -111,19 +125,20 @@ def unset(names: tuple[str, ...], rules: tuple[str, ...], dry_run: bool, as_json
         kept = {name: value for name, value in current.parameters.items() if name not in removed_names}
         return kept, [rule for rule in current.hba if normalize_rule(rule) not in removed_rules]
 
-    _change(edit, dry_run, as_json)
+    _change(edit, get_observation_s(canary, observe), dry_run, as_json)
 
 
 @config.command("edit")
 @click.option("--file", type=click.Path(path_type=Path), help="Take the whole configuration from this TOML file.")
+@canary_options
 @_dry_run_option
 @cluster_options
 @json_option
-def edit_values(file: Path | None, dry_run: bool, as_json: bool) -> None:
+def edit_values(file: Path | None, canary: bool, observe: int | None, dry_run: bool, as_json: bool) -> None:
     """Edit the parameters and HBA rules in $EDITOR. The change is refused if another one was made meanwhile."""
     if file is not None:
         values = parse_document(read_config(file, "--file"))
-        _change(lambda current: values, dry_run, as_json)
+        _change(lambda current: values, get_observation_s(canary, observe), dry_run, as_json)
         return
     import tempfile
 
@@ -134,7 +149,7 @@ def edit_values(file: Path | None, dry_run: bool, as_json: bool) -> None:
     try:
         click.edit(filename=draft.name)
         edited = parse_document(read_config(path, "the edited file"))
-        _change(lambda current: edited, dry_run, as_json, base)
+        _change(lambda current: edited, get_observation_s(canary, observe), dry_run, as_json, base)
         is_used = not dry_run
     finally:
         if is_used:
@@ -203,20 +218,34 @@ def _read_snapshot() -> ConfigSnapshot:
 
 
 def _change(
-    edit: Callable[[ClusterConfig], _Values], dry_run: bool, as_json: bool, base: ConfigSnapshot | None = None
+    edit: Callable[[ClusterConfig], _Values],
+    observation_s: int | None,
+    dry_run: bool,
+    as_json: bool,
+    base: ConfigSnapshot | None = None,
 ) -> None:
     from holdfast.ops import cluster_config
 
-    async def change(cluster: ClusterClient) -> ConfigChangeResult:
+    async def change(cluster: ClusterClient) -> ConfigChangeResult | CanaryReport:
         snapshot, progress = base or await cluster_config.read_config(cluster), StepPrinter(quiet=as_json)
-        return await cluster_config.change_config(
-            cluster, snapshot, *edit(snapshot.config), dry_run=dry_run, progress=progress
-        )
+        parameters, hba = edit(snapshot.config)
+        if observation_s is None or (parameters, tuple(hba)) == (snapshot.config.parameters, snapshot.config.hba):
+            return await cluster_config.change_config(
+                cluster, snapshot, parameters, hba, dry_run=dry_run, progress=progress
+            )
+        from holdfast.canary import operations, preflight
 
-    result = run_with_cluster(change)
+        make_plan = partial(preflight.plan_config_change, cluster, snapshot, parameters, hba)
+        return await operations.run_canary(cluster, make_plan, progress, observation_s=observation_s, dry_run=dry_run)
+
+    result, fields = run_with_cluster(change), {}
+    if not isinstance(result, cluster_config.ConfigChangeResult):
+        fields = print_report(result, as_json)
+        assert result.config is not None
+        result = result.config
     if as_json:
         nodes = {"nodes": _to_dict(result.nodes), "pending_nodes": result.pending_nodes}
-        print_json({"ok": result.ok, "dry_run": dry_run, **asdict(result), **nodes})
+        print_json({"ok": result.ok, "dry_run": dry_run, **asdict(result), **nodes, **fields})
     else:
         for difference in result.differences or ("the configuration already has these values",):
             echo(difference)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from holdfast.cli.canary import canary_options, get_observation_s, print_report
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
 
@@ -23,11 +24,22 @@ _force_option = click.option("--force", is_flag=True, help="Restart a standby ev
 @click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
 @click.option("--agents", is_flag=True, help="Restart the agents and witnesses instead, to upgrade Holdfast.")
 @click.option("--abort", is_flag=True, help="Forget an interrupted rolling restart. No node is restarted.")
+@canary_options
 @_dry_run_option
 @_force_option
 @cluster_options
 @json_option
-def restart(rolling: bool, pending: bool, agents: bool, abort: bool, dry_run: bool, force: bool, as_json: bool) -> None:
+def restart(
+    rolling: bool,
+    pending: bool,
+    agents: bool,
+    abort: bool,
+    canary: bool,
+    observe: int | None,
+    dry_run: bool,
+    force: bool,
+    as_json: bool,
+) -> None:
     """Restart PostgreSQL on all nodes, to apply parameters or a minor upgrade.
 
     The standbys restart first, and the primary through one switchover. To lower a limit such as max_connections, the
@@ -41,7 +53,16 @@ def restart(rolling: bool, pending: bool, agents: bool, abort: bool, dry_run: bo
         raise click.UsageError("--pending and --force apply to PostgreSQL: omit them with --agents.")
     if abort and (agents or pending or force):
         raise click.UsageError("--abort restarts nothing: omit --agents, --pending and --force.")
-    progress = StepPrinter(quiet=as_json)
+    if canary and (agents or abort or force):
+        raise click.UsageError("--canary tests a pending restart of PostgreSQL: omit --agents, --abort and --force.")
+    progress, fields = StepPrinter(quiet=as_json), {}
+    if (observation_s := get_observation_s(canary, observe)) is not None:
+        from holdfast.canary.operations import run_canary
+        from holdfast.canary.preflight import plan_pending_restart
+
+        test = partial(run_canary, progress=progress, observation_s=observation_s, dry_run=dry_run)
+        report = run_with_cluster(lambda cluster: test(cluster, partial(plan_pending_restart, cluster)))
+        fields, pending = print_report(report, as_json), True
     if abort:
         run_with_cluster(lambda cluster: abort_rolling_restart(cluster, progress, dry_run=dry_run))
         if as_json:
@@ -53,9 +74,10 @@ def restart(rolling: bool, pending: bool, agents: bool, abort: bool, dry_run: bo
     try:
         steps = run_with_cluster(lambda cluster: restart_all(cluster, progress, dry_run=dry_run))
     except KeyboardInterrupt as interrupt:
-        interrupt.add_note("the agents finish a step that has begun; run the same command again to continue")
+        again = "the command with --pending instead of --canary" if canary else "the same command again"
+        interrupt.add_note(f"the agents finish a step that has begun; run {again} to continue")
         raise
-    _print_steps(steps, dry_run, as_json)
+    _print_steps(steps, dry_run, as_json, **fields)
 
 
 @click.command("restart")
@@ -77,9 +99,9 @@ def restart_one(name: str, agent: bool, dry_run: bool, force: bool, as_json: boo
     _print_steps(steps, dry_run, as_json)
 
 
-def _print_steps(steps: list[RestartStep], dry_run: bool, as_json: bool) -> None:
+def _print_steps(steps: list[RestartStep], dry_run: bool, as_json: bool, **fields: object) -> None:
     if as_json:
-        print_json({"ok": True, "dry_run": dry_run, "steps": [asdict(step) for step in steps]})
+        print_json({"ok": True, "dry_run": dry_run, "steps": [asdict(step) for step in steps], **fields})
     elif not steps:
         echo("no node needs a restart")
     elif dry_run:

@@ -159,6 +159,8 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
         {text for node in snapshot.nodes if node.cache is not None for text in node.cache.missing_extensions}
     ):
         yield f"cache prewarming is unavailable: {text}", "yellow"
+    if snapshot.last_canary is not None:
+        yield f"last canary: {snapshot.last_canary}", ""
     for procedure in snapshot.procedures:
         yield describe_status(procedure), "" if procedure.state is ProcedureState.RUNNING else "yellow"
     for text in snapshot.proxy_restrictions:

@@ -25,6 +25,7 @@ from holdfast.ha.zone_forecast import ZoneLossForecast, forecast_zone_losses
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.archive import DelayedStandbyReport
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Member, NodeRecord, Quorum
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.lease import LeaseRecord
@@ -137,6 +138,8 @@ class ClusterStatus:
     """None while the DCS is unavailable."""
     procedures: tuple[ProcedureStatus, ...] = ()
     """Unfinished migrations, upgrades, canaries and rolling restarts."""
+    last_canary: str | None = None
+    """The result of a recent canary, with its reason."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -166,6 +169,13 @@ async def _read_procedures(cluster: ClusterClient) -> tuple[ProcedureStatus, ...
     with suppress(DcsUnavailableError, StoredStateError):
         return tuple(await list_procedures(cluster))
     return ()
+
+
+async def _read_last_canary(cluster: ClusterClient) -> str | None:
+    with suppress(DcsUnavailableError):
+        if (entry := await cluster.dcs().get(DcsKeys(cluster.name).canary_result)) is not None:
+            return entry.value.decode(errors="replace")
+    return None
 
 
 async def read_status(cluster: ClusterClient) -> ClusterStatus:
@@ -223,6 +233,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         if cluster_state and reachable
         else None,
         procedures=await _read_procedures(cluster) if running and reachable else (),
+        last_canary=await _read_last_canary(cluster) if running and reachable else None,
         metrics=_build_metrics_urls(topology) if running else {},
         consoles=topology.list_console_urls() if running else (),
     )

@@ -172,6 +172,7 @@ class ConfigWriter:
         """False while free space is low, so that checkpoints return WAL segments to the file system."""
         self.is_dumping = False
         """True while pg_dump runs, whose snapshot the primary must not remove rows from."""
+        self._trial_parameters: dict[str, str] | None = None
         self.configure(settings, ClusterConfig())
         if ignored := sorted(self._parameters.keys() & self.tls.parameters.keys()):
             _log.warning("[tls] overrides settings in postgres.parameters", names=ignored, node=node)
@@ -190,12 +191,18 @@ class ConfigWriter:
             if not rule.isprintable() or rule.endswith("\\") or rule.startswith("include"):
                 raise ConfigurationError(f"invalid HBA rule {rule!r}: write one complete rule, separated by spaces")
         self.node_parameters = _validate_parameters(settings.parameters, "postgres.parameters")
+        shared = shared if self._trial_parameters is None else self._trial_parameters
         self._settings, self.cluster_config, self._parameters = settings, cluster_config, shared | self.node_parameters
+
+    def set_trial_parameters(self, parameters: Mapping[str, str] | None) -> None:
+        """Use a canary's parameters instead of the cluster-wide ones from the next write on; with None, stop that."""
+        self._trial_parameters = None if parameters is None else _validate_parameters(parameters, "the canary")
+        self.configure(self._settings, self.cluster_config)
 
     def preview(self, settings: PostgresSettings, cluster_config: ClusterConfig) -> ConfigWriter:
         """Return a writer for rendering the files of another configuration, without isolation. See `configure`."""
         writer = copy.copy(self)
-        writer.isolation_hba = None
+        writer.isolation_hba = writer._trial_parameters = None
         writer.configure(settings, cluster_config)
         return writer
 

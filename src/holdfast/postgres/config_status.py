@@ -33,10 +33,15 @@ SELECT pg_postmaster_start_time()::text, current_setting('server_version_num')::
 """
 
 
+def read_own_parameters(instance: Instance) -> dict[str, tuple[str, str]]:
+    """Return the value and the source of each parameter that is set on this node only."""
+    own = {name: (value, "postgres.parameters") for name, value in instance.configuration.node_parameters.items()}
+    return own | {n: (value, "ALTER SYSTEM") for n, value in read_settings(instance.layout.data_dir / AUTO_CONF_FILE)}
+
+
 def find_overrides(instance: Instance) -> tuple[ParameterOverride, ...]:
     """Return the cluster-wide parameters for which this node has a different value of its own."""
-    own = {name: (value, "postgres.parameters") for name, value in instance.configuration.node_parameters.items()}
-    own |= {name: (value, "ALTER SYSTEM") for name, value in read_settings(instance.layout.data_dir / AUTO_CONF_FILE)}
+    own = read_own_parameters(instance)
     return tuple(
         ParameterOverride(name, *own[name])
         for name, value in instance.configuration.cluster_config.parameters.items()
@@ -64,7 +69,17 @@ async def add_server_status(instance: Instance, status: NodeConfigStatus) -> Nod
         pending_restart=(*pending, *([NEW_BINARIES] if is_outdated else [])),
         pending_increases=tuple(name for name, change in changes.items() if change > 0),
         pending_decreases=tuple(name for name, change in changes.items() if change < 0),
+        running_values={name: current for name, current, _ in rows},
+        previous_bin_dir=await asyncio.to_thread(_find_previous_bin_dir, process, instance) if is_outdated else None,
     )
+
+
+def _find_previous_bin_dir(postmaster: psutil.Process, instance: Instance) -> str | None:
+    with contextlib.suppress(OSError, psutil.Error):
+        program = Path(postmaster.exe())  # unlike the command line, it does not follow a link that has been changed
+        if program.is_file() and not program.samefile(instance.installation.get_program_path("postgres")):
+            return str(program.parent)
+    return None
 
 
 def _find_changed_options(instance: Instance, postmaster: psutil.Process) -> list[str]:

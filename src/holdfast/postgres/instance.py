@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal, Protocol, TypeVar
 
 import structlog
 from psycopg.conninfo import make_conninfo
@@ -59,6 +59,16 @@ SELECT extract(epoch FROM pg_conf_load_time())::text,
 """
 
 
+class ChangeTrial(Protocol):
+    """A change that is tested on a standby, and that a primary must never have."""
+
+    async def prepare_start(self, *, standby: bool) -> Installation:
+        """Remove the change unless this is the start that tests it, and return the binaries to start."""
+
+    async def prepare_promotion(self) -> bool:
+        """Remove the change; return False if the HA loop must first restart the server. Raises `PostgresError`."""
+
+
 class Instance:
     """One PostgreSQL instance. The HA loop uses it through `Server`."""
 
@@ -101,9 +111,9 @@ class Instance:
         """Blocking function that changes the data directory while the server is stopped."""
         self.before_promotion: Callable[[], Awaitable[None]] | None = None
         """Coroutine function that limits its own duration and raises nothing."""
-        self.promoted_externally = False
-        self.is_rewound = False
-        """Like `promoted_externally`, as of the last `inspect_data_dir`."""
+        self.change_trial: ChangeTrial | None = None
+        self.promoted_externally = self.is_rewound = False
+        """Both as of the last `inspect_data_dir`."""
         self.log_cursor: ServerLogCursor | None = None
         self.checkpoints, self.disk = CheckpointTracker(), DiskExecutor()
         self.system_identifier = self.layout.read_system_identifier() if self.layout.is_complete() else None
@@ -145,14 +155,21 @@ class Instance:
         await self.kill_orphans()
         await self._remove_unreached_histories()
         runtime = RuntimeConfig()
+        binaries = None if self.change_trial is None else await self.change_trial.prepare_start(standby=standby)
         options = self.configuration.build_pinned_options()
-        self.postmaster = await self.spawn(runtime, self.exited, standby=standby, options=options)
+        self.postmaster = await self.spawn(runtime, self.exited, standby=standby, options=options, binaries=binaries)
         self._reset_postmaster_state(runtime, adopted=False)
         self.promoted_externally = False
         await self._wait_for_sockets()
 
     async def spawn(
-        self, runtime: RuntimeConfig, exited: asyncio.Event, *, standby: bool, options: Sequence[str] = ()
+        self,
+        runtime: RuntimeConfig,
+        exited: asyncio.Event,
+        *,
+        standby: bool,
+        options: Sequence[str] = (),
+        binaries: Installation | None = None,
     ) -> Postmaster:
         """Write the configuration and start a postmaster. Raises `HostEnvironmentError` or `ConfigurationError`."""
         try:
@@ -162,7 +179,12 @@ class Instance:
             raise HostEnvironmentError(f"cannot prepare {self.layout.data_dir} to start PostgreSQL: {error}") from error
         if standby:
             options = (*options, *await build_recovery_options(self.installation, self.layout.data_dir, self.user))
-        command = [self.installation.get_program_path("postgres"), "-D", str(self.layout.data_dir), *options]
+        command = [
+            (binaries or self.installation).get_program_path("postgres"),
+            "-D",
+            str(self.layout.data_dir),
+            *options,
+        ]
         return Postmaster.spawn(command, self.layout.startup_log, self.user, self.layout.data_dir, exited)
 
     async def adopt(self) -> bool:

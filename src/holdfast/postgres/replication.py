@@ -213,6 +213,8 @@ async def promote(instance: Instance, epoch: int) -> None:
         raise PostgresError(
             f"cannot promote: synchronous_standby_names is {poll.synchronous_names!r}, which is not the barrier"
         )
+    if instance.change_trial is not None and not await instance.change_trial.prepare_promotion():
+        return
     if instance.before_promotion is not None:
         await instance.before_promotion()
     ((archiving,),) = await session.fetch("SELECT current_setting('archive_mode') <> 'off'")

@@ -68,6 +68,7 @@ CONFIGURATION = (
     ("restart --rolling", "restarted (pg-prod-0\\d(, )?){3}"),
     ("config show", "max_connections = '150'(\\n.*: up to date){3}\\n$"),
     ("config history", "version 3"),
+    ("canary abort", "no canary is unfinished"),
 )
 
 ADDED_HOST = (

@@ -1,0 +1,1 @@
+"""Canaries: a change is tested on one standby before it reaches the other nodes."""
