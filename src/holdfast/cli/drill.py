@@ -54,6 +54,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     """Return the drills that build their own servers."""
     from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
     from holdfast.drill.backup.catalogue import BACKUP_DRILLS
+    from holdfast.drill.canary import CANARY
     from holdfast.drill.cdc.scenario import CDC_FAILOVER
     from holdfast.drill.game_day import GAME_DAY
     from holdfast.drill.major_upgrade import MAJOR_UPGRADE
@@ -68,6 +69,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         DISK_FILLING,
         LAG_RISING,
         GAME_DAY,
+        CANARY,
     )
     return {**ADOPTION_DRILLS, **BACKUP_DRILLS, **{drill.name: drill for drill in single}}
 
