@@ -40,6 +40,7 @@ nav:
       - admin/canary.md
       - admin/switchover.md
       - admin/membership.md
+      - admin/migrations.md
       - admin/major-upgrade.md
       - admin/cdc.md
       - admin/backup.md
