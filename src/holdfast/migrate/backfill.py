@@ -21,7 +21,7 @@ WHERE i.indrelid = %s::regclass AND a.attrelid = i.indrelid AND k.n <= i.indnkey
 GROUP BY i.indexrelid, i.indisprimary HAVING bool_and(a.attnotnull AND a.attgenerated = '')
 ORDER BY i.indisprimary DESC, i.indexrelid
 """
-_OBSTACLES: Final = f"""
+_REFUSALS: Final = f"""
 WITH RECURSIVE t AS (SELECT oid, relname FROM pg_class WHERE oid = $1::regclass), reader (oid) AS (
     SELECT oid FROM t UNION SELECT r.ev_class FROM reader JOIN pg_depend d ON d.refobjid = reader.oid
     JOIN pg_rewrite r ON r.oid = d.objid AND d.classid = 'pg_rewrite'::regclass
@@ -66,7 +66,7 @@ async def find_batch_key(
     event = _TRIGGER_ON_DELETE if sql.starts("delete") else _TRIGGER_ON_UPDATE
     values = [quote_literal(table), arrays[0], arrays[1], str(event), arrays[2]]
     reasons = [
-        reason for (reason,) in await session.fetch(re.sub(r"\$(\d)", lambda m: values[int(m[1]) - 1], _OBSTACLES))
+        reason for (reason,) in await session.fetch(re.sub(r"\$(\d)", lambda m: values[int(m[1]) - 1], _REFUSALS))
     ]
     if sum(t.kind is not TokenKind.STRING and t.text == dml.table[-1] and f.text not in ".=" for t, f in pairs) > 1:
         reasons.append("it reads the table that it changes, so later batches would see the results of earlier ones")

@@ -130,6 +130,8 @@ class Migration:
                 )
             plan = await plan_migration(self._context, name, script, contract=contract)
         if not plan.operations:
+            for note in plan.notes:
+                procedure.progress(f"note: {note}")
             return MigrationResult(self._database, MigrationState.NOTHING_TO_DO, plan)
         if procedure.dry_run:
             return self._build_result(MigrationState.PLANNED, plan)
@@ -225,6 +227,7 @@ class Migration:
         await procedure.undo(steps, is_aborting=True)
         if keep_changes:
             await self._contract_rewrites(plan)
+            await self._discard_undo()
         await self._context.session.use_settings(())
         await self._context.progress.drop()
         await procedure.abort(())

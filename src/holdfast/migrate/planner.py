@@ -29,6 +29,8 @@ from holdfast.migrate.undo import VERSION_TABLE
 from holdfast.postgres.session import format_error
 
 _CREATE_MODIFIERS: Final = ("create", "or replace", "global|local", "temp|temporary|unlogged", "materialized|foreign")
+_OTHER_GRANTS: Final = "on all|schema|function|procedure|routine|type|domain|database|language|foreign|tablespace"
+_DJANGO_OMISSION: Final = "CANNOT BE WRITTEN AS SQL"
 _BYTES_PER_COST_UNIT: Final = 4096
 """A sequential scan costs about two units per page."""
 _TRIGGERS: Final = """
@@ -59,6 +61,8 @@ async def plan_migration(
     planner = await session.transaction(simulate, exclusive=False, commit=False)
     changes = await _check_rewrites(context, planner, contract=contract)
     operations, notes = build_operations(changes, key_prefix, contract=contract)
+    if _DJANGO_OMISSION in script:
+        notes.append("the file omits a Django operation that has no SQL, such as RunPython; apply that separately")
     return MigrationPlan(name, compute_checksum(script), tuple(operations), tuple(notes))
 
 
@@ -137,7 +141,7 @@ class _Planner:
         target = sql[sql.find("on") + 1 :]
         is_recorded = (
             (sql.starts("comment") and target.starts("table|column|index|view|sequence"))
-            or (sql.starts("grant|revoke") and named and not sql.has("(", "on all|schema|function|type", "cascade"))
+            or (sql.starts("grant|revoke") and named and target and not sql.has("(", _OTHER_GRANTS, "cascade"))
             or (sql.starts("alter sequence") and not sql.has("restart|owned|set"))
         )
         if is_recorded or (sql.starts("alter sequence", "truncate") and named and not change.blocks_clients):

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from holdfast.migrate.session import MigrationSession
-from holdfast.migrate.types import SCHEMA
+from holdfast.migrate.types import SCHEMA, MigrationRefusedError
 
 _TABLE: Final = f"{SCHEMA}.progress"
 
@@ -19,7 +19,17 @@ class ProgressTable:
         self._session = session
 
     async def exists(self) -> bool:
-        return bool(await self._session.read("SELECT FROM pg_tables WHERE schemaname = %s LIMIT 1", [SCHEMA]))
+        """Raise `MigrationRefusedError` if a role with fewer privileges could have written the stored statements."""
+        rows = await self._session.read(
+            "SELECT pg_get_userbyid(nspowner), pg_has_role(nspowner, current_user, 'USAGE') FROM pg_namespace "
+            "WHERE nspname = %s",
+            [SCHEMA],
+        )
+        if rows and not rows[0][1]:
+            raise MigrationRefusedError(
+                f"cannot use the schema {SCHEMA}: it belongs to the role {rows[0][0]}. Run the command as that role"
+            )
+        return bool(rows)
 
     async def create(self) -> None:
         """Create the schema in the current transaction, unless it exists."""

@@ -19,7 +19,7 @@ WITH rel AS MATERIALIZED (
            c.relnamespace::regnamespace::text AS nsp, c.oid::regclass::text AS name,
            'ALTER TABLE IF EXISTS ' || c.oid::regclass || ' ' AS alter,
            CASE c.relkind WHEN 'v' THEN 'VIEW ' WHEN 'm' THEN 'MATERIALIZED VIEW ' WHEN 'S' THEN 'SEQUENCE '
-                WHEN 'f' THEN 'FOREIGN TABLE ' ELSE 'TABLE ' END || c.oid::regclass AS object
+                WHEN 'f' THEN 'FOREIGN TABLE ' ELSE 'TABLE ' END AS kind
     FROM pg_class c
     WHERE c.oid IN (SELECT coalesce(i.indrelid, n.oid) FROM pg_class n LEFT JOIN pg_index i ON i.indexrelid = n.oid
                     WHERE n.relname = ANY ($1))
@@ -31,9 +31,10 @@ WITH rel AS MATERIALIZED (
            format_type(a.atttypid, a.atttypmod) || CASE WHEN a.attcollation <> t.typcollation
                THEN ' COLLATE ' || a.attcollation::regcollation ELSE '' END AS type
     FROM rel JOIN pg_attribute a ON a.attrelid = rel.oid JOIN pg_type t ON t.oid = a.atttypid
-    WHERE a.attnum > 0 AND NOT a.attisdropped AND rel.relkind IN ('r', 'p')
+    WHERE a.attnum > 0 AND NOT a.attisdropped
 ), fact (key, rank, owner, value, drop, restore, name, rename) AS (
-    SELECT oid::text, {_OBJECT}, '', '', 'DROP ' || object, '', relname::text, 'ALTER TABLE ' || nsp || '.' FROM rel
+    SELECT oid::text, {_OBJECT}, '', '', 'DROP ' || kind || 'IF EXISTS ' || name, '', relname::text,
+           'ALTER TABLE ' || nsp || '.' FROM rel
     UNION ALL SELECT oid::text, {_OBJECT}, '', '', format('DROP SCHEMA %I', nspname), '', '', ''
     FROM pg_namespace WHERE nspname = ANY ($1)
     UNION ALL SELECT oid::text, {_OBJECT}, '', '', format('DROP EXTENSION %I', extname), '', '', ''
@@ -82,7 +83,7 @@ WITH rel AS MATERIALIZED (
            '', '', '' FROM rel JOIN pg_policy p ON polrelid = rel.oid
     UNION ALL SELECT concat('comment ', objoid, '.', objsubid, description), 9, o.owner, '',
            format('COMMENT ON %s IS NULL', target), format('COMMENT ON %s IS %L', target, description), '', ''
-    FROM (SELECT oid, 0, oid::text, object FROM rel
+    FROM (SELECT oid, 0, oid::text, kind || name FROM rel
           UNION ALL SELECT oid, attnum, id, format('COLUMN %s.%I', name, attname) FROM col
           UNION ALL SELECT indexrelid, 0, oid::text, 'INDEX ' || indexrelid::regclass
           FROM rel JOIN pg_index ON indrelid = oid) AS o (oid, sub, owner, target)
@@ -114,7 +115,9 @@ async def read_facts(session: MigrationSession, names: Collection[str]) -> list[
     ((path,),) = await session.fetch("SHOW search_path")
     await session.execute("SET LOCAL search_path = ''; SET LOCAL jit = off")  # the first qualifies all names
     facts = [Fact(*row) for row in await session.fetch(_FACTS.replace("$1", array))]
-    for table in [fact.drop.removeprefix("DROP TABLE ") for fact in facts if fact[1:7:5] == (_OBJECT, VERSION_TABLE)]:
+    for table in [
+        fact.drop.removeprefix("DROP TABLE IF EXISTS ") for fact in facts if fact[1:7:5] == (_OBJECT, VERSION_TABLE)
+    ]:
         for (version,) in await session.fetch(f"SELECT quote_literal(version_num) FROM {table}"):
             drop, restore = (
                 f"DELETE FROM {table} WHERE version_num = {version}",

@@ -42,7 +42,7 @@ async def _create_databases(cluster: LocalCluster, *names: str) -> list[str]:
         for name in names:
             await connection.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)".encode())
             await connection.execute(f"CREATE DATABASE {name} OWNER app".encode())
-    return [make_conninfo(await cluster.direct_dsn(await current_leader(cluster)), dbname=name) for name in names]
+        return [make_conninfo(cluster.write_dsn, port=connection.info.port, dbname=name) for name in names]
 
 
 @pytest.mark.parametrize("is_populated", [False, pytest.param(True, marks=pytest.mark.extended)])

@@ -63,10 +63,11 @@ class Database:
     cluster: ClusterClient
     limits: MigrationLimits
     messages: list[str] = field(default_factory=list)
+    user: str = USER
 
     @property
     def dsn(self) -> str:
-        return f"host={self.server.home} port={self.server.port} user={USER} dbname=app"
+        return f"host={self.server.home} port={self.server.port} user={self.user} dbname=app"
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         with psycopg.connect(self.dsn, autocommit=True) as connection:
@@ -153,6 +154,8 @@ ALTER TABLE small RENAME TO tiny;
 CREATE VIEW small AS SELECT * FROM tiny;
 COMMENT ON COLUMN item.n IS 'count';
 GRANT SELECT ON item TO other;
+CREATE SEQUENCE counter;
+ALTER TABLE item ADD counted bigint; ALTER TABLE item ALTER counted SET DEFAULT nextval('counter');
 ALTER TABLE item ENABLE ROW LEVEL SECURITY;
 CREATE POLICY own ON item USING (n > 0);
 COMMIT;
@@ -215,6 +218,8 @@ async def test_drops_and_what_depends_on_them_wait_for_contract(db: Database) ->
     assert "note: the transaction on line 1 is not atomic: it is split into steps 1, 2" in db.messages
     with pytest.raises(MigrationRefusedError, match="has changed since"):
         await db.run(script + " ")
+    with pytest.raises(MigrationRefusedError, match=f"belongs to the role {USER}"):
+        await replace(db, user="postgres").call(Migration.contract)
     assert (await db.call(Migration.contract)).state is MigrationState.FINISHED
     assert db.query(columns) == [({"old": None, "new": None}, "b")]
     assert (await db.call(Migration.contract)).state is MigrationState.NOTHING_TO_DO
@@ -278,6 +283,32 @@ async def test_invalid_index_is_rebuilt_despite_if_not_exists_and_the_files_lock
             await asyncio.sleep(0.02)
     await task
     assert db.query("SELECT indisvalid FROM pg_index WHERE indexrelid = 'u'::regclass") == [(True,)]
+
+
+@pytest.mark.extended
+async def test_interrupted_build_of_an_unnamed_index_leaves_one_valid_index(db: Database) -> None:
+    script, indexes = (
+        "CREATE INDEX ON keyless (k)",
+        "SELECT indisvalid FROM pg_index WHERE indrelid = 'keyless'::regclass",
+    )
+    with psycopg.connect(db.dsn) as writer:
+        writer.execute("INSERT INTO keyless VALUES (0)")
+        task = asyncio.create_task(db.run(script))
+        while not task.done() and not db.query(indexes):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        task.cancel()
+        await asyncio.wait([task])
+    assert db.query(indexes) == [(False,)]
+    await db.run(script)
+    assert db.query(indexes) == [(True,)]
+
+
+@pytest.mark.extended
+async def test_file_may_set_the_role(db: Database) -> None:
+    db.query("GRANT ALL ON SCHEMA public TO other")
+    await db.run("SET ROLE other; CREATE TABLE owned (id int); CREATE INDEX CONCURRENTLY ON owned (id)")
+    assert db.query("SELECT tableowner, hasindexes FROM pg_tables WHERE tablename = 'owned'") == [("other", True)]
+    assert (await db.abort(finished="file.sql")).state is MigrationState.ABORTED
 
 
 async def test_backfill_changes_each_row_once_despite_locks_interruption_and_lost_commits(
