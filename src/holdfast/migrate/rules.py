@@ -44,7 +44,7 @@ def defer_changes(changes: Sequence[Change]) -> list[Change]:
         if change.irreversible:
             deferred.append(replace(change, is_deferred=True))
         elif (earlier := next(conflicts, None)) is not None:
-            note = f"line {change.statement.line} waits for contract, because it may depend on line {earlier.statement.line}"
+            note = f"line {change.statement.line} waits for contract: it may depend on line {earlier.statement.line}"
             deferred.append(replace(change, is_deferred=True, dropped=(), notes=(*change.notes, note)))
         else:
             early.append(change)
