@@ -29,12 +29,10 @@ def test_documented_steps_move_the_data_and_the_clients() -> None:
     with install_holdfast({**addresses, WORKSTATION: "10.0.9.10"}) as machines:
         workstation = Workstation(machines)
         create, install, wait, connect = STEPS[:4]
-        setting = f'bin_dir = "{readable(VERSIONS[0]).bin_dir}"'
+        setting = f'bin_dir = "{readable(VERSIONS[0]).bin_dir}"\\nparameters.wal_level = "logical"'
         old_version = f"sed -i '/^\\[postgres]/a {setting}' cluster/hosts/*/config/agent.toml\n"
         machines.run(WORKSTATION, create + old_version + install + wait + connect)
         workstation.run(f"{PSQL} 'alter table greetings add primary key (text)'")
-        workstation.run("holdfast config set wal_level=logical; holdfast restart --rolling")
-        workstation.wait_until_healthy()
         *preparation, cutover = re.findall(r"```sh\n(.*?)```", SECTION, re.DOTALL)
 
         for step in preparation:
