@@ -36,6 +36,7 @@ ALL = "all"
 LOOPBACK_DRILL = "primary-crash"
 """The only drill of the catalogue that runs without network namespaces."""
 REPLAY_DRILL = "transaction-replay"
+MIGRATION_DRILL = "online-migration"
 HISTORY_FILE = "history.jsonl"
 
 
@@ -58,6 +59,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast.drill.cdc.scenario import CDC_FAILOVER
     from holdfast.drill.game_day import GAME_DAY
     from holdfast.drill.major_upgrade import MAJOR_UPGRADE
+    from holdfast.drill.migration.scenario import ONLINE_MIGRATION
     from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
     from holdfast.drill.response.disk_filling import DISK_FILLING
     from holdfast.drill.response.lag_rising import LAG_RISING
@@ -65,6 +67,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     single = (
         CDC_FAILOVER,
         MAJOR_UPGRADE,
+        ONLINE_MIGRATION,
         TRANSACTION_REPLAY,
         DISK_FILLING,
         LAG_RISING,
@@ -162,6 +165,12 @@ def list_drills(as_json: bool) -> None:
     help="Number of crashes in transaction-replay.  [default: 30]",
 )
 @click.option(
+    "--rows",
+    type=click.IntRange(100_000, 1_000_000_000),
+    default=None,
+    help="Size of the table in online-migration.  [default: 5000000]",
+)
+@click.option(
     "--trial",
     type=click.Choice(("on-1", "on-10", "off-1", "off-10")),
     default=None,
@@ -182,6 +191,7 @@ def run_drill(
     offender: str | None,
     no_control: bool,
     crashes: int | None,
+    rows: int | None,
     trial: str | None,
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes.
@@ -194,6 +204,8 @@ def run_drill(
         raise click.UsageError(f"--repository is for the backup drills: {', '.join(BACKUP_DRILLS)}.")
     if crashes is not None and name != REPLAY_DRILL:
         raise click.UsageError(f"--crashes is for {REPLAY_DRILL}.")
+    if rows is not None and name != MIGRATION_DRILL:
+        raise click.UsageError(f"--rows is for {MIGRATION_DRILL}.")
     if trial is not None and not _is_shop(name):
         raise click.UsageError("--trial is for the drills of the shop.")
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
@@ -202,7 +214,7 @@ def run_drill(
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
-        ctx.exit(run_standalone(_find_standalone(name), drill_args, repository, crashes, trial))
+        ctx.exit(run_standalone(_find_standalone(name), drill_args, repository, crashes, trial, rows))
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")

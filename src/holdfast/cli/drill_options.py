@@ -96,6 +96,7 @@ def run_standalone(
     repository: RepositoryKind | None = None,
     crashes: int | None = None,
     trial: str | None = None,
+    rows: int | None = None,
 ) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.drill.hosts.namespaces import enter_namespace
@@ -107,7 +108,7 @@ def run_standalone(
         enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
-    options = StandaloneOptions(steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial)
+    options = StandaloneOptions(steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows)
     result = run_async(drill.execute(options))
     for problem in result.problems:
         steps(f"PROBLEM: {problem}")
