@@ -62,7 +62,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         CopySource.mark_wal,
         CopySource.end_copy,
     ),
-    FactReader: _FACT_METHODS,
+    FactReader: (*_FACT_METHODS, FactReader.read_statement_texts),
     IndexBuilder: (
         IndexBuilder.list_databases,
         IndexBuilder.describe_table,

@@ -5,12 +5,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import (
     CommandT,
     StepPrinter,
@@ -26,6 +28,7 @@ from holdfast.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
+    from holdfast.migrate.check.types import CheckReport
     from holdfast.migrate.operations import Migration
     from holdfast.migrate.types import FinishedMigration
     from holdfast.procedure.types import ProcedureStatus
@@ -83,6 +86,62 @@ def build_dsn(cluster: ClusterClient, dbname: str) -> str:
     from holdfast.migrate.connection import complete_dsn
 
     return complete_dsn(dbname, cluster.topology.proxies, getattr(cluster, "write_dsn", ""))
+
+
+@migrate.command()
+@file_argument
+@click.option("--rehearse", is_flag=True, help="Also run the file on a backup that is restored on this host.")
+@click.option("--from", "source", metavar="SOURCE", help="Repository, as in `restore`.  [default: the cluster's]")
+@click.option("--key-file", type=click.Path(dir_okay=False, path_type=Path), help="File with its passphrase.")
+@click.option(
+    "--work-dir",
+    type=click.Path(file_okay=False, exists=True, path_type=Path),
+    help="Directory in which the backup is restored.  [default: $TMPDIR]",
+)
+@click.option("--strict", is_flag=True, help="Also fail for findings that run does not handle, and costlier plans.")
+@click.option("--contract", is_flag=True, help="Show the plan of `run --contract`.")
+@dbname_option
+@cluster_options
+@json_option
+def check(
+    file: Path, rehearse: bool, source: str | None, key_file: Path | None, work_dir: Path | None, strict: bool,
+    contract: bool, dbname: str, as_json: bool,
+) -> None:  # fmt: skip
+    """Lint the SQL in FILE, and show its plan. Nothing is changed.
+
+    The exit status is 1 if the preflight refuses the file, or if the rehearsal finds a statement that fails.
+    """
+    from holdfast.cli.migrate_check import Rehearser, format_advice, format_rehearsal
+    from holdfast.migrate.check.operations import check_migration
+    from holdfast.migrate.check.rules import list_failures
+    from holdfast.migrate.operations import MigrationTarget
+
+    if not rehearse and (source or key_file or work_dir):
+        raise click.UsageError("--from, --key-file and --work-dir need --rehearse.")
+    script = read_script(file)
+    rehearser = Rehearser(source, key_file, work_dir, as_json=as_json) if rehearse else None
+
+    async def execute(cluster: ClusterClient) -> CheckReport:
+        target = MigrationTarget(cluster, build_dsn(cluster, dbname), _DEFAULTS, StepPrinter(err=True))
+        run_rehearsal = None if rehearser is None else partial(rehearser.run, cluster)
+        return await check_migration(target, file.name, script, contract=contract, rehearse=run_rehearsal)
+
+    report = run_with_cluster(execute)
+    failures = list_failures(report, strict=strict)
+    if as_json:
+        print_json({"ok": not failures, "failures": failures, **asdict(report)})
+    elif report.is_applied:
+        echo(f"{file.name} is already applied")
+    else:
+        echo("\n".join((*format_advice(report), "", "Plan:")))
+        if report.plan is None:
+            echo(expand_commands(f"refused: {report.refusal}"))
+        else:
+            print_migration_plan(report.plan)
+        if report.rehearsal is not None:
+            echo("\n".join(("", *format_rehearsal(report.rehearsal))))
+        echo(f"\nFAILED: {'; '.join(failures)}" if failures else "\npassed")
+    click.get_current_context().exit(EXIT_FAILED if failures else 0)
 
 
 @migrate.command()

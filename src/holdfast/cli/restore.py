@@ -150,7 +150,7 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
         check_destination(request)
     elif options.directory is not None:
         _check_directory(options.directory)
-    with _make_scratch_dir(None) as scratch_dir, _show_progress(options) as progress:
+    with make_scratch_dir(None) as scratch_dir, show_progress(hidden=options.as_json) as progress:
         repository = await _open_source(options, scratch_dir)
         if options.dry_run:
             bin_dir = None if request is None else request.settings.postgres.bin_dir
@@ -224,7 +224,8 @@ async def _create_local_cluster(options: _Options, repository: Repository) -> As
     layout.restore_marker.unlink()
 
 
-def _read_backup_settings(options: _Options) -> BackupSettings:
+def read_backup_settings(source: str | None, config: Path | None, key_file: Path | None) -> BackupSettings:
+    """Return the repository that ``--from``, ``--config`` and ``--key-file`` describe."""
     from pydantic import create_model
 
     from holdfast.config.settings import BackupSettings, parse_settings
@@ -236,7 +237,7 @@ def _read_backup_settings(options: _Options) -> BackupSettings:
         section: BackupSettings = dict(parse_settings(read_config(path, "--from"), model, str(path)))["backup"]
         return section
 
-    settings, source = read_section(options.config) if options.config else BackupSettings(), options.source
+    settings = read_section(config) if config else BackupSettings()
     layout = ClusterLayout.from_directory(source or "")
     if source is None:
         if settings.repository is None:
@@ -252,16 +253,14 @@ def _read_backup_settings(options: _Options) -> BackupSettings:
         settings = build_node_settings(layout, file, file.nodes[0]).backup
     else:
         settings = settings.model_copy(update={"repository": str(layout.root)})
-    return (
-        settings.model_copy(update={"key_file": options.key_file, "key_command": ()}) if options.key_file else settings
-    )
+    return settings.model_copy(update={"key_file": key_file, "key_command": ()}) if key_file else settings
 
 
 async def _open_source(options: _Options, work_dir: Path) -> Repository:
     from holdfast.backup.catalog import choose_cluster
     from holdfast.backup.repository import open_repository
 
-    settings = _read_backup_settings(options)
+    settings = read_backup_settings(options.source, options.config, options.key_file)
     cluster = await choose_cluster(settings, None, options.cluster_id)
     return await open_repository(settings, cluster.name, cluster.cluster_id, work_dir / "engine")
 
@@ -272,7 +271,7 @@ async def _serve_capture(options: _Options, directory: Path) -> None:
     from holdfast.system.account import resolve_os_user
     from holdfast.system.threads import run_in_thread
 
-    with _make_scratch_dir(options.directory) as scratch_dir:
+    with make_scratch_dir(options.directory) as scratch_dir:
         capture, source = await run_in_thread(unpack_capture, directory, options.identity, scratch_dir)
         repository = await _open_source(options, scratch_dir) if options.source or options.config else None
         installation = _find_installation(None, scratch_dir, InstanceLayout(source, source, None).read_major_version())
@@ -296,12 +295,14 @@ async def _serve_capture(options: _Options, directory: Path) -> None:
 
 
 @contextmanager
-def _make_scratch_dir(parent: Path | None) -> Iterator[Path]:
+def make_scratch_dir(parent: Path | None) -> Iterator[Path]:
     """Yield a temporary directory that the server's user can enter."""
     try:
         path = Path(tempfile.mkdtemp(prefix="holdfast-scratch-", dir=parent)).absolute()
     except OSError as error:
-        raise HostEnvironmentError(f"could not create {error.filename}: {error.strerror}. Check --dir") from error
+        raise HostEnvironmentError(
+            f"could not create {error.filename}: {error.strerror}. Choose another directory"
+        ) from error
     try:
         path.chmod(0o711)
         yield path
@@ -310,8 +311,8 @@ def _make_scratch_dir(parent: Path | None) -> Iterator[Path]:
 
 
 @contextmanager
-def _show_progress(options: _Options) -> Iterator[StageCallback]:
-    bars = ProgressBars(hidden=options.as_json)
+def show_progress(*, hidden: bool) -> Iterator[StageCallback]:
+    bars = ProgressBars(hidden=hidden)
     try:
         yield _adapt_bars(bars)
     finally:

@@ -77,6 +77,8 @@ ADVICE_SAMPLE_INTERVAL_S = 0.1
 STATEMENT_SNAPSHOT_INTERVAL_S = 300
 STATEMENT_CACHE_S = 5
 """Time for which an agent answers requests from the same reading of pg_stat_statements."""
+REHEARSAL_PLANNING_TIMEOUT_MS = 60_000
+"""Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
 STATEMENTS_REQUEST_TIMEOUT_MS = 3000
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""

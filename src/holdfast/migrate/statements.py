@@ -142,7 +142,8 @@ def abbreviate(sql: str, width: int = 100) -> str:
     return text if len(text) <= width else f"{text[: width - 3]}..."
 
 
-def _split_script(script: str) -> list[FileStatement]:
+def split_script(script: str) -> list[FileStatement]:
+    """Return all statements as written, without their transaction blocks and settings."""
     masked, statements, position, line = _NON_ASCII.sub("_", script), [], 0, 1
     for statement in split_statements(f"{masked}\n;".encode()):
         start = masked.index(statement.text.rstrip("\n;"), position)
@@ -159,7 +160,7 @@ def read_statements(script: str) -> list[FileStatement]:
     """Return the statements other than BEGIN, COMMIT and SET. Raises `MigrationRefusedError`."""
     statements, block = [], 0
     settings: list[tuple[str, bool]] = []
-    for statement in _split_script(script):
+    for statement in split_script(script):
         sql = statement.sql
         _check_supported(statement)
         if sql.starts("begin", "start transaction"):

@@ -32,6 +32,9 @@ _ISOLATION_SETTINGS = {
     "session_preload_libraries": "", "local_preload_libraries": "", "restart_after_crash": "off",
 }  # fmt: skip
 """These override the copied configuration files, which describe another server."""
+NO_CONNECTIONS_PATH = "/dev/null/connections-are-disabled"
+_NO_CONNECTIONS = {"PGSERVICE": "none", "PGSERVICEFILE": NO_CONNECTIONS_PATH}
+"""libpq refuses every connection if it cannot read the service file (manual, "The Connection Service File")."""
 _POLL_S = 0.02
 _SEVERITIES = ("FATAL: ", "PANIC: ")
 _REFUSED_LOGIN = "FATAL:  the database system is"
@@ -51,6 +54,8 @@ class IsolatedServer:
         self.data_dir, self.work_dir, self.socket_dir, self.port = data_dir, work_dir, socket_dir, port
         self.log_file = work_dir / "startup.log"
         self.postmaster: Postmaster | None = None
+        self.may_connect = True
+        """If false at `spawn`, subscription commands, postgres_fdw and dblink cannot reach another server."""
         self._purpose = purpose
         self._sessions: dict[tuple[str, str], Connection] = {}
 
@@ -67,7 +72,10 @@ class IsolatedServer:
         merged = {**_ISOLATION_SETTINGS, **own, **address, **by_version, **settings}
         command = [self.installation.get_program_path("postgres"), "-D", str(self.data_dir)]
         command += [*(f"--{name}={value}" for name, value in merged.items()), *options]
-        self.postmaster = Postmaster.spawn(command, self.log_file, self.user, self.data_dir, asyncio.Event())
+        variables = {} if self.may_connect else _NO_CONNECTIONS
+        self.postmaster = Postmaster.spawn(
+            command, self.log_file, self.user, self.data_dir, asyncio.Event(), **variables
+        )
         return self.postmaster
 
     async def wait_until_ready(self) -> None:

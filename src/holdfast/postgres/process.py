@@ -75,9 +75,10 @@ class Postmaster:
 
     @classmethod
     def spawn(
-        cls, arguments: Sequence[str], log_file: Path, user: OsUser | None, working_dir: Path, exited: asyncio.Event
-    ) -> Postmaster:
-        """Start a postmaster in a new process session. Raises `HostEnvironmentError`."""
+        cls, arguments: Sequence[str], log_file: Path, user: OsUser | None, working_dir: Path, exited: asyncio.Event,
+        **variables: str,
+    ) -> Postmaster:  # fmt: skip
+        """Start a postmaster in a new process session, with ``variables``. Raises `HostEnvironmentError`."""
         try:
             descriptor = os.open(log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
             try:
@@ -87,7 +88,7 @@ class Postmaster:
                     stdout=descriptor,
                     stderr=descriptor,
                     cwd=working_dir,
-                    env=build_environment(),
+                    env=build_environment(**variables),
                     start_new_session=True,
                     **build_user_arguments(user),
                 )

@@ -54,6 +54,7 @@ ROUTINE = (
     ("! backup mark release", "no backup repository is configured"),
     ("! backup fetch label --to dumps", "use an agent's file"),
     ("! rescue orders --dbname postgres", "not archived before the first backup"),
+    ("migrate check - <<< 'create table notes ()' -d 'user=app dbname=app password=change-me'", "\\npassed"),
     ("migrate run - <<< 'create table notes ()' -d 'user=app dbname=app password=change-me'", "is finished"),
     ("migrate status", "app  - finished"),
     ("migrate abort --finished - -d 'user=app dbname=app password=change-me'", "is aborted"),

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from holdfast.model.errors import PostgresError
-from holdfast.postgres.session import SuperuserSession
+from holdfast.postgres.session import SuperuserSession, is_rejection
 from holdfast.sql.lexer import split_statements
 
 NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
@@ -80,6 +80,9 @@ _WRITE_KEYWORDS: Final = frozenset(("insert", "update", "delete"))
 class PlanUnavailableError(PostgresError):
     """Failure to plan a statement. The message never quotes the statement."""
 
+    server_message: str | None = None
+    """The server's reason for rejecting the statement, which may quote it."""
+
 
 def build_prepare_statement(text: str) -> str:
     """Wrap a single plannable statement in PREPARE. Raises `PlanUnavailableError` for any other input.
@@ -125,7 +128,9 @@ async def make_plan(
     except PostgresError as error:
         # The server's message may quote the statement.
         code = getattr(error.__cause__, "sqlstate", None)
-        raise PlanUnavailableError(f"could not plan the statement (SQLSTATE {code})") from None
+        failure = PlanUnavailableError(f"could not plan the statement (SQLSTATE {code})")
+        failure.server_message = str(error).removeprefix("PostgreSQL: ") if is_rejection(error) else None
+        raise failure from None
     finally:
         await session.close()
     if explained is None:
