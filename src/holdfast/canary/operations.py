@@ -20,7 +20,7 @@ from holdfast.canary.types import TRIAL_PATH, Assessment, CanaryResult, Period, 
 from holdfast.config.timeouts import CanaryTimeouts, Timeouts
 from holdfast.model.cluster_config import NEW_BINARIES
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.ops.cluster_config import ConfigChangeResult, change_config, read_config
 from holdfast.ops.restart import restart_node
 from holdfast.procedure.runner import Procedure, open_procedure
@@ -222,7 +222,7 @@ class _Canary:
         self.traffic.set_share(round(100 / (await self._find_standbys() or (0, 2))[1]))
         before = [await self.traffic.measure(Stage.WARM_UP) for _ in range(_PERIODS_BEFORE)]
         if not any(period.statements for period in before):
-            raise HoldfastError(
+            raise ConfigurationError(
                 "cannot run a canary: no proxy reports reads on the standbys. Send reads to the read-only port or with "
                 "holdfast.route=auto, and check that `holdfast status` reaches the proxies; or omit --canary"
             )
@@ -245,7 +245,7 @@ class _Canary:
         # A standby keeps the primary's higher limits, so a restart would not lower them.
         if set(plan.names) & set(status.pending_restart) - set(status.pending_decreases):
             if others := sorted(set(status.pending_restart) - set(plan.names)):
-                raise HoldfastError(
+                raise ConfigurationError(
                     f"cannot run a canary: restarting {plan.node} would also apply {', '.join(others)}. "
                     "Run `holdfast restart --rolling --canary` first"
                 )

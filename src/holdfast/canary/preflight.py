@@ -55,15 +55,17 @@ async def plan_pending_restart(cluster: ClusterClient) -> CanaryPlan:
     node, primary, standbys = await _choose_node(cluster, base)
     names, warnings = primary.pending_restart, _warn_about_unexercised(primary.pending_restart)
     if differing := [name for name, status in standbys.items() if status.pending_restart != names]:
-        raise HoldfastError(
+        raise ConfigurationError(
             f"cannot run a canary: the pending restart of {differing[0]} differs from the primary's. "
             "Compare the nodes with `holdfast config show`, and prepare them all alike or omit --canary"
         )
     if not names:
-        raise HoldfastError("cannot run a canary: no restart is pending, so there is nothing to test. Omit --canary")
+        raise ConfigurationError(
+            "cannot run a canary: no restart is pending, so there is nothing to test. Omit --canary"
+        )
     _refuse_overrides(names, {"the primary": primary, **standbys})
     if unknown := sorted(set(names) - {NEW_BINARIES, *primary.running_values}):
-        raise HoldfastError(f"cannot run a canary: {unknown[0]} could not be rolled back. Omit --canary")
+        raise ConfigurationError(f"cannot run a canary: {unknown[0]} could not be rolled back. Omit --canary")
     if NEW_BINARIES in names and standbys[node].previous_bin_dir is None:
         warnings += (
             f"the previous binaries no longer exist on {node}: if the canary fails, it is excluded from reads",
@@ -78,12 +80,12 @@ async def _choose_node(
     state, policy = await cluster.read_cluster_state(), await cluster.read_policy()
     running = {name: status for name, status in base.nodes.items() if status and status.started_at}
     if state is None or state.leader is None or state.leader.node not in running:
-        raise HoldfastError("cannot run a canary: there is no primary. See `holdfast status`")
+        raise ConfigurationError("cannot run a canary: there is no primary. See `holdfast status`")
     if policy.paused:
-        raise HoldfastError("cannot run a canary: the cluster is paused. Run `holdfast resume` first")
+        raise ConfigurationError("cannot run a canary: the cluster is paused. Run `holdfast resume` first")
     standbys = {name: running[name] for name in await list_readable_standbys(cluster, state) if name in running}
     if len(standbys) < 2:
-        raise HoldfastError(
+        raise ConfigurationError(
             f"cannot run a canary: it compares two readable standbys, and there is {'one' if standbys else 'none'}. "
             "Add or repair a standby (see `holdfast status`), or omit --canary"
         )
@@ -93,7 +95,7 @@ async def _choose_node(
 def _refuse_overrides(names: Sequence[str], nodes: Mapping[str, NodeConfigStatus]) -> None:
     for node, status in nodes.items():
         if overridden := sorted(set(names) & set(status.own_parameters)):
-            raise HoldfastError(
+            raise ConfigurationError(
                 f"cannot run a canary: {node} has its own value of {', '.join(overridden)}, which overrides the "
                 "cluster-wide one. Remove it from postgres.parameters or with ALTER SYSTEM RESET, or omit --canary"
             )
