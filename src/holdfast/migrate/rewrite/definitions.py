@@ -33,8 +33,9 @@ def _grants(acl: str, target: str, columns: str = "''") -> str:
 
 
 def _replace_grants(relation: str, kind: str, target: str) -> str:
-    """Return the statements that replace a new relation's default privileges, unless both ACLs are null."""
-    return f"""CASE WHEN {relation}.relacl IS NOT NULL OR EXISTS (SELECT FROM pg_default_acl) THEN concat_ws('; ',
+    """Return the statements that replace a new relation's default privileges, unless both have the built-in ones."""
+    return f"""CASE WHEN {relation}.relacl <> acldefault('{kind}', {relation}.relowner)
+                      OR EXISTS (SELECT FROM pg_default_acl) THEN concat_ws('; ',
         (SELECT format('REVOKE ALL ON %s FROM PUBLIC, %s', {target},
                        string_agg(role::regrole::text, ', ' ORDER BY role))
          FROM (SELECT (aclexplode(defaclacl)).grantee FROM pg_default_acl UNION SELECT {relation}.relowner) AS r (role)

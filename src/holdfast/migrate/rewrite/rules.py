@@ -113,7 +113,7 @@ class Side:
             CREATE TABLE {self.changes} ({", ".join(self.log_key)}, logged_at)
                 AS SELECT {key}, now() FROM {table} WITH NO DATA;
             CREATE INDEX ON {self.changes} (logged_at);
-            ALTER TABLE {self.changes} ENABLE ROW LEVEL SECURITY;
+            ALTER TABLE {self.changes} ENABLE ROW LEVEL SECURITY, SET (vacuum_truncate = off);
             CREATE TABLE {self.truncated} ();
             CREATE TABLE {self.inactive} AS SELECT WHERE {self.is_new};
             CREATE FUNCTION {self.schema}.holdfast_record({", ".join(map(self.get_type, self.key))})
@@ -266,6 +266,9 @@ class Transfer:
             sequence = f"{plan.schema}.{name}".replace("'", "''")
             yield f"SELECT setval('{sequence}', last_value, is_called) FROM {source.schema}.{name}"
         yield from (definition.create for definition in (*target.attached, *target.build_triggers(), *external))
+        if plan.sets_logged is not None:
+            persistence = "LOGGED" if plan.sets_logged == self.is_forward else "UNLOGGED"
+            yield from (f"ALTER {d.name} SET {persistence}" for d in external if d.name.startswith("sequence "))
         yield target.build_policy(plan.table) if is_forced else ""
         yield f"DELETE FROM {target.inactive}; INSERT INTO {source.inactive} DEFAULT VALUES"
 

@@ -61,6 +61,11 @@ HAVING bool_and(attnotnull AND attgenerated = '' AND opcdefault AND indoption[n]
                                                    AND attnum = ANY (conkey)))
 ORDER BY indisprimary DESC, count(*), 1
 """
+_PERSISTENCE: Final = """
+SELECT CASE WHEN a.relpersistence <> b.relpersistence AND current_setting('server_version_num')::int >= 150000
+            THEN b.relpersistence = 'p' END
+FROM pg_class a, pg_class b WHERE a.oid = %s::regclass AND b.oid = %s::regclass
+"""
 _NAME_CONFLICTS: Final = """
 SELECT format('the name of the new relation %%I is already used', new.relname)
 FROM pg_class new JOIN pg_class used ON used.relname = new.relname AND used.relnamespace = %s::regnamespace
@@ -187,7 +192,8 @@ class ShadowBuilder:
                 column = replace(column, conversion=action.using or quoted, is_repeatable=await self._repeats(action))
             columns.append(column)
             sequences += [sequence] if sequence and sequence == new_sequence else []
-        return replace(plan, columns=tuple(columns), sequences=tuple(sequences))
+        ((sets_logged,),) = await self._session.fetch(_PERSISTENCE, [self._table, self._shadow])
+        return replace(plan, columns=tuple(columns), sequences=tuple(sequences), sets_logged=sets_logged)
 
     async def _repeats(self, action: ColumnAction) -> bool:
         volatile = "SELECT 1 FROM pg_proc WHERE provolatile = 'v' AND proname = ANY (%s::name[])"

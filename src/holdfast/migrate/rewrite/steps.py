@@ -34,6 +34,7 @@ _CHANGES_PER_BATCH: Final = 2000
 _CHANGES_BEFORE_SWAP: Final = 100
 """Number of log entries that may be expected while the clients wait."""
 _CATCH_UP_PASSES: Final = 10
+_DRAINING_HOLDS: Final = 5
 _RESTART_HINT: Final = "Run `holdfast migrate abort`, and then the migration again"
 _LOCKS: Final = """
 SELECT ARRAY(SELECT oid::regclass::text FROM related WHERE has_table_privilege(oid, 'UPDATE, DELETE, TRUNCATE')),
@@ -66,6 +67,7 @@ class Rewrite:
         self._key = f"{operation.key}.rewrite."
         self._prefix = f"{SCHEMA}_{re.sub('[^a-z0-9]', '_', operation.key.lower())}"
         self._reported = ""
+        self._hold_count = 0
 
     async def check(self, *, is_first: bool = False, reserved_bytes: int = 0) -> int:
         """Run the preflight checks, and return the bytes needed on each node. Raises `MigrationRefusedError`.
@@ -79,14 +81,12 @@ class Rewrite:
     async def run(self) -> None:
         """Replace the table, and keep the old one for `undo`. Raises `MigrationError`."""
         if await self._read("contracted"):
-            return None
-        if (plan := await self._read_plan()) is None:
-            await check_space(self._context, self._table, 0)
-            await self._build(is_current=True, commit=True)
-            return await self.run()
+            return
         if await self._read("reverted"):
             await self.undo()
-            return await self.run()
+        while (plan := await self._read_plan()) is None:
+            await check_space(self._context, self._table, 0)
+            await self._build(is_current=True, commit=True)
         transfer = Transfer(plan, is_forward=True)
         hint = "Correct the rows and run the command again, or run `holdfast migrate abort`"
         with _explain(MigrationError, f"could not rewrite {self._table}", hint):
@@ -97,7 +97,6 @@ class Rewrite:
                 await self._swap(transfer, plan.old)
             await self._read_baseline(plan)
             await self._validate(transfer.target)
-        return None
 
     async def check_undo(self) -> None:
         """Bring the old table up to date. Raises `MigrationRefusedError` if it cannot take a new value."""
@@ -174,6 +173,9 @@ class Rewrite:
 
     async def _drop_schemas(self) -> None:
         await self._session.execute(f"DELETE FROM {SCHEMA}.progress WHERE starts_with(key, %s)", [self._key])
+        triggered = "SELECT tgrelid::regclass::text FROM pg_trigger WHERE tgname = %s"
+        for (table,) in await self._session.fetch(triggered, [f"{self._prefix}_insert"]):
+            await self._session.execute(f"LOCK ONLY {table}")  # before the change log, in the order of the clients
         await self._session.execute(f"DROP SCHEMA IF EXISTS {self._prefix}_new, {self._prefix}_old CASCADE")
 
     async def _install(self, side: Side) -> None:
@@ -194,7 +196,11 @@ class Rewrite:
             if last is None:
                 return Batch(None, 0)
             end = await find_key(transfer.in_range(after, last), offset=max_rows - 1) or last
-            rows = await self._session.execute(transfer.copy_rows(transfer.in_range(after, end)))
+            try:
+                rows = await self._session.execute(transfer.copy_rows(transfer.in_range(after, end)))
+            except psycopg.DataError as error:  # an overflow names no value
+                error.add_note(f"in a row with a key {f'above ({after}) and ' if after else ''}up to ({end})")
+                raise
             return Batch(None if end == last else [end, last], rows)
 
         await self._context.run_batches(self._key + "copy", f"copying {self._table}", run_batch)
@@ -267,7 +273,9 @@ class Rewrite:
     async def _check_definitions(self, transfer: Transfer, expected: Sequence[Definition]) -> None:
         if changed := find_differences(expected, await self._read_definitions(transfer.plan)):
             hint = (
-                f"Revert that change, or {_RESTART_HINT.lower()}" if transfer.is_forward else "Revert that change first"
+                "Revert that change, or abort the migration and run it again"
+                if transfer.is_forward
+                else "Revert that change first"
             )
             raise MigrationRefusedError(
                 f"cannot swap {self._table}: its definition was changed outside the migration "
@@ -306,9 +314,8 @@ class Rewrite:
             await self._catch_up(transfer)
             await self._transaction(plan, self._wait_for_snapshots)
             if await self._transaction(plan, attempt, exclusive=True):
-                return self._context.report(
-                    f"swapped the {'new' if transfer.is_forward else 'old'} table {self._table} in"
-                )
+                break
+        self._context.report(f"{self._table} is now the {'new' if transfer.is_forward else 'old'} table")
 
     async def _try_swap(self, transfer: Transfer, expected: Sequence[Definition], file_node: int | None) -> bool:
         """Do all that is possible under locks that block only DDL, and then swap while the clients wait."""
@@ -346,13 +353,21 @@ class Rewrite:
 
     @contextlib.asynccontextmanager
     async def _hold(self) -> AsyncIterator[None]:
-        """Hold the proxies' clients, so that they prepare their statements again for the new column types."""
+        """Hold the proxies' clients, and have their statements prepared again for the new column types.
+
+        If transactions remain open repeatedly, the swap relies on its locks, because they may concern other tables.
+        """
         async with contextlib.AsyncExitStack() as stack:
             if (cluster := self._context.cluster) is not None:
                 ((database,),) = await self._session.fetch("SELECT current_database()")
-                own = self._session.application_name
+                self._hold_count += 1
                 hold = hold_clients(
-                    cluster, f"swap of {self._table}", database=database, exempt_application=own, reprepare=True
+                    cluster,
+                    f"the swap of {self._table}",
+                    database=database,
+                    exempt_application=self._session.application_name,
+                    reprepare=True,
+                    must_drain=self._hold_count <= _DRAINING_HOLDS,
                 )
                 try:
                     await stack.enter_async_context(hold)
@@ -383,7 +398,8 @@ class Rewrite:
 
 def _describe(error: psycopg.Error) -> str:
     detail = error.diag.message_detail
-    return format_error(error) + (f" ({detail.rstrip('.')})" if detail else "")
+    parts = (format_error(error), f"({detail.rstrip('.')})" if detail else "", *getattr(error, "__notes__", ()))
+    return " ".join(filter(None, parts))
 
 
 @contextlib.contextmanager

@@ -97,6 +97,8 @@ class RewritePlan(JsonRecord):
     """The tables whose row-level security applies to the migration although its role owns them."""
     settings: dict[str, str]
     """The settings of the first session. A resumed command must convert values in the same way."""
+    sets_logged: bool | None = None
+    """The new persistence of the table's serial sequences, if the statement changes it."""
 
     @property
     def table(self) -> str:

@@ -132,7 +132,7 @@ async def test_truncate_and_replica_sessions_are_recorded_in_both_directions(dat
 @pytest.mark.parametrize(
     ("actions", "row", "message"),
     [
-        ("ALTER v TYPE smallint", "(0, 70000)", "smallint out of range"),
+        pytest.param("ALTER v TYPE smallint", "(0, 70000)", "smallint out of range", marks=pytest.mark.extended),
         ("ALTER id TYPE smallint", "(70000, 0)", "smallint out of range"),
         (f"{WIDEN}, ADD UNIQUE (v)", "(0, 1)", r"Key \(v\)=\(1\) already exists"),
     ],
@@ -198,6 +198,7 @@ async def test_ddl_during_the_copy_prevents_the_swap(database: Database, stateme
     assert database.query("SELECT count(*) FROM pg_trigger") == [(0,)]
 
 
+@pytest.mark.extended
 async def test_swap_waits_for_a_snapshot_that_would_not_see_the_copy(database: Database) -> None:
     database.execute(TABLE)
     database.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
@@ -209,3 +210,19 @@ async def test_swap_waits_for_a_snapshot_that_would_not_see_the_copy(database: D
         assert database.owner.execute("SELECT count(*) FROM t").fetchall() == [(200,)]
         database.execute("COMMIT")
     assert get_type(database) == "bigint"
+
+
+async def test_write_with_a_snapshot_from_before_the_swap_gets_a_serialization_failure(database: Database) -> None:
+    """The swap ignores this session for its name, as it does one that waits for the swap's lock."""
+    database.execute(f"{TABLE}; SET application_name = '{database.context.session.application_name}'")
+    database.execute_at("verifying", "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+    await database.rewrite(WIDEN).run()
+    with pytest.raises(psycopg.errors.SerializationFailure, match="concurrent rewrite of t"):
+        database.execute("DELETE FROM t")
+
+
+@pytest.mark.extended
+async def test_overflow_in_the_copy_names_the_range_of_keys(database: Database) -> None:
+    database.execute(f"{TABLE}; UPDATE t SET v = 70000 WHERE id = 150")
+    with pytest.raises(MigrationError, match=r"smallint out of range in a row with a key above \('100'\) and up to"):
+        await database.rewrite("ALTER v TYPE smallint").run()

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import psycopg
 import pytest
 
 from holdfast.migrate.types import MigrationRefusedError
+from holdfast.model.node_health import DiskSpace
 from tests.integration.migrate.rewrite.conftest import Database, DatabaseMaker
 from tests.support.proxy.fixtures import with_oldest_and_newest
 
@@ -17,7 +20,7 @@ CREATE SCHEMA "Shop Floor";
 CREATE TABLE regions (id int PRIMARY KEY);
 INSERT INTO regions VALUES (1), (2);
 ALTER TABLE regions ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-CREATE TABLE audit (at serial, what text);
+CREATE TABLE audit (at serial UNIQUE, what text);
 CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
     AS 'BEGIN INSERT INTO public.audit (what) VALUES (TG_NAME); RETURN NEW; END';
 CREATE TABLE {TABLE} (
@@ -78,6 +81,7 @@ STATEMENTS = (
     ),
     (TABLE, "ALTER parent TYPE bigint USING parent::bigint, ALTER details TYPE jsonb"),
     ("public.items", "ALTER owner TYPE bigint"),
+    ("public.audit", "SET UNLOGGED, ADD token uuid DEFAULT gen_random_uuid(), ADD n int GENERATED ALWAYS AS IDENTITY"),
 )
 WRITE = f"INSERT INTO {TABLE} (code, price) VALUES ('c1x', 500); UPDATE {TABLE} SET state = 'paid' WHERE id = 150"
 
@@ -92,7 +96,7 @@ async def make_tables(make_database: DatabaseMaker) -> Database:
 
 def read_rows(database: Database) -> list[list[tuple[object, ...]]]:
     columns = 'id, parent, number, region, "Name é", state, price, code, period, twice, details::text'
-    queries = (f"SELECT {columns} FROM {TABLE}", "TABLE items", "TABLE audit", "TABLE nested")
+    queries = (f"SELECT {columns} FROM {TABLE}", "TABLE items", "SELECT at, what FROM audit", "TABLE nested")
     return [database.query(f"{query} ORDER BY 1") for query in queries]
 
 
@@ -104,6 +108,7 @@ async def test_every_feature_is_preserved_by_undo_and_by_contract(make_database:
     assert await rewrites[0].check(is_first=True) > 0
     for rewrite in rewrites:
         await rewrite.run()
+    assert "holdfast" not in str(online.owner.execute(f"EXPLAIN TABLE {TABLE}".encode()).fetchall())
     for database in (online, direct):
         database.execute(WRITE)
     for rewrite in reversed(rewrites):
@@ -183,6 +188,15 @@ async def test_triggers_follow_a_renamed_key_and_prevent_its_removal(database: D
     assert database.owner.execute("SELECT lastval()").fetchall() == [(1,)]
     with pytest.raises(psycopg.errors.DependentObjectsStillExist):
         database.execute("ALTER TABLE t DROP pk")
-    database.execute("ALTER TABLE t RENAME pk TO id")
+    database.execute("ALTER TABLE t RENAME pk TO id; GRANT SELECT ON t TO other; REVOKE SELECT ON t FROM other")
     await rewrite.undo()
     assert database.query("SELECT id, pg_typeof(id)::text FROM t") == [(7, "integer")]
+
+
+async def test_preflight_names_the_node_that_lacks_space_for_all_rewrites(database: Database) -> None:
+    database.execute("CREATE TABLE t (id int PRIMARY KEY)")
+    reports = {"n1": None, "n2": mock.Mock(health=mock.Mock(data_space=DiskSpace(2**20, 2**30, "disk")))}
+    database.context.cluster = mock.Mock(fetch_reports=mock.AsyncMock(return_value=reports))
+    await database.rewrite(WIDEN).check()
+    with pytest.raises(MigrationRefusedError, match="node n2 has 1 MB free, but needs 5 MB"):
+        await database.rewrite(WIDEN).check(reserved_bytes=5 * 2**20)
