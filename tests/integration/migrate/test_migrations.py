@@ -28,11 +28,11 @@ from holdfast.migrate.types import (
 from holdfast.procedure.runner import list_procedures
 from tests.support.dcs.cluster_client import create_client
 from tests.support.migrate.schemas import dump_schema
-from tests.support.proxy.fixtures import bin_dir, template
+from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
 from tests.support.proxy.servers import USER, Server
 
 __all__ = ["bin_dir", "template"]
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, with_oldest_and_newest]
 
 _TABLES = """
 CREATE TABLE parent (id int PRIMARY KEY, label varchar(20) DEFAULT 'x', CONSTRAINT positive CHECK (id > 0));
