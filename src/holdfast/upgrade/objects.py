@@ -27,7 +27,9 @@ CREATE SEQUENCE {NAME}.fence MINVALUE 0;
 SELECT setval('{NAME}.fence', 0);
 CREATE TABLE {NAME}.marker (number bigint PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
 INSERT INTO {NAME}.marker VALUES (0);
-CREATE TABLE {NAME}.undo (statement text PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
+-- A superuser runs these statements, and members of pg_write_all_data may write to every table.
+CREATE TABLE {NAME}.undo (statement text PRIMARY KEY CHECK (current_setting('is_superuser')::bool))
+    USING heap WITH (autovacuum_enabled = off);
 CREATE PUBLICATION {NAME} FOR TABLE {NAME}.marker;
 
 CREATE FUNCTION {NAME}.check_fence() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
@@ -158,7 +160,7 @@ SELECT format('subscription %I would write to whichever cluster is fenced', subn
   FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subname <> '{NAME}'
 """
 
-_OWN_ROLES: Final = f"'^(pg_.*|holdfast_replication|{NAME}|upgrade_copy)$'"
+_OWN_ROLES: Final = f"'^(pg_.*|holdfast_replication|{NAME})$'"
 SHARED_DEFINITIONS: Final = f"""
 SELECT format('role %I', rolname), ROW(rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication,
        rolbypassrls, rolconnlimit, rolvaliduntil, CASE WHEN rolname <> 'postgres' THEN rolpassword END)::text

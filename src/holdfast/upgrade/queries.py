@@ -35,6 +35,8 @@ _SETTINGS: Final = {
     "log_statement": "none",
     "log_min_error_statement": "panic",
     "log_min_duration_statement": "-1",
+    "log_min_duration_sample": "-1",
+    "log_transaction_sample_rate": "0",
     "pgaudit.log": "none",
 }
 _SEQUENCES_PER_STATEMENT: Final = 200
@@ -183,7 +185,8 @@ class ReplicatedDatabases:
             found = await session.fetch(objects.REFUSALS)
             for (table,) in await session.fetch(objects.KEYLESS_TABLES):
                 try:
-                    await session.fetch(f"SELECT DISTINCT * FROM ONLY {table} WHERE false")
+                    # Not planned, because the planner evaluates the owner's functions in index expressions.
+                    await session.fetch(f"PREPARE probe AS SELECT DISTINCT * FROM ONLY {table}; DEALLOCATE probe")
                 except PostgresError as error:
                     if isinstance(cause := error.__cause__, psycopg.errors.UndefinedFunction):
                         problem = f"table {table} has no replica identity, and PostgreSQL {format_error(cause)}"
@@ -247,6 +250,7 @@ class ReplicatedDatabases:
         )  # fmt: skip
         for database, session in self._sessions.items():
             conninfo = quote_literal(make_conninfo(base, dbname=database))
+            await session.fetch("SET track_activities = off")  # members of pg_monitor would see the password
             if await session.fetch(f"SELECT 1 FROM {SUBSCRIPTION}"):
                 await session.fetch(f"ALTER SUBSCRIPTION {NAME} CONNECTION {conninfo}")
                 continue

@@ -37,6 +37,11 @@ INSERT INTO "Key less%" VALUES (1), (1); UPDATE "Key less%" SET n = n + 1;
 TRUNCATE parts; INSERT INTO parts VALUES (1); UPDATE parts SET n = 2;
 INSERT INTO secured SELECT max(id) FROM orders; UPDATE secured SET n = -n
 """
+FAILING_INDEX = """
+CREATE FUNCTION planted() RETURNS int IMMUTABLE LANGUAGE sql RETURN 1;
+CREATE INDEX ON "Key less%" (planted());
+CREATE OR REPLACE FUNCTION planted() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RAISE ''was called''; END'
+"""
 STATE = """
 SELECT (SELECT array_agg(ROW(relname, relreplident)::text ORDER BY oid) FROM pg_class WHERE oid >= 16384),
        (SELECT count(*) FROM pg_trigger), (SELECT count(*) FROM pg_event_trigger), (SELECT count(*) FROM pg_roles),
@@ -178,10 +183,11 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
         "CREATE UNLOGGED TABLE cache (n int PRIMARY KEY); CREATE TABLE documents (body json[]); CREATE TABLE bare (); "
         "CREATE TABLE derived (n int, m int GENERATED ALWAYS AS (n) STORED); CREATE PUBLICATION whole FOR ALL TABLES",
     )
+    await lab.execute("a", FAILING_INDEX)
     problems = [refusal.problem for refusal in await source.find_refusals()]
     names = ("public.cache", "public.derived", "whole", "public.documents")
     assert [name in problem for name, problem in zip(names, problems, strict=True)] == [True] * 4
-    await lab.execute("a", "DROP TABLE cache, documents, derived; DROP PUBLICATION whole")
+    await lab.execute("a", "DROP TABLE cache, documents, derived; DROP FUNCTION planted CASCADE; DROP PUBLICATION whole")
     await source.prepare()
 
     for statement in (
@@ -198,6 +204,10 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
         "SET ROLE app; CREATE TEMP TABLE t (id serial PRIMARY KEY, n int); CREATE INDEX ON t (n); "
         "ALTER TABLE t ALTER n TYPE bigint; DROP TABLE t; RESET ROLE; CREATE TABLE IF NOT EXISTS orders ()",
     )
+
+    await lab.execute("a", "GRANT pg_write_all_data TO app")
+    with pytest.raises(psycopg.errors.CheckViolation):
+        await lab.execute("a", "SET ROLE app; INSERT INTO holdfast_upgrade.undo VALUES ('GRANT postgres TO app')")
 
     direct = await lab.connect("a")
     await direct.execute("BEGIN; DELETE FROM orders")
