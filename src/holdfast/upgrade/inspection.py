@@ -87,7 +87,8 @@ class CopySource:
     @classmethod
     @asynccontextmanager
     async def open(cls, dsn: str) -> AsyncIterator[CopySource]:
-        settings = {**SUPERUSER_SETTINGS, "lock_timeout": str(UpgradeCopyTimeouts.lock_timeout_ms)}
+        lock_timeout = str(UpgradeCopyTimeouts.lock_timeout_ms)
+        settings = {**SUPERUSER_SETTINGS, "lock_timeout": lock_timeout, "synchronous_commit": "on"}
         try:
             connection = await connect(dsn, settings, connect_timeout=10)
         except psycopg.Error as error:

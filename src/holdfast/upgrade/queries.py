@@ -39,6 +39,8 @@ _SETTINGS: Final = {
     "log_transaction_sample_rate": "0",
     "pgaudit.log": "none",
 }
+_EXACT_FORMATS: Final = ("extra_float_digits = 3", "datestyle = ISO", "intervalstyle = postgres")
+"""Rows are sent as text. A subscriber requests these formats itself only from PostgreSQL 15 on."""
 _SEQUENCES_PER_STATEMENT: Final = 200
 """Each takes a lock, and the lock table is limited."""
 _WRITE_MARKER: Final = f"UPDATE {NAME}.marker SET number = number + 1 RETURNING number"
@@ -202,7 +204,8 @@ class ReplicatedDatabases:
         Returns the tables that this call has given REPLICA IDENTITY FULL.
         """
         if not await self._shared.fetch_value("SELECT to_regrole(%s)", NAME):
-            await self._shared.fetch(f"CREATE ROLE {NAME} LOGIN REPLICATION")
+            formats = "".join(f"; ALTER ROLE {NAME} SET {setting}" for setting in _EXACT_FORMATS)
+            await self._shared.fetch(f"CREATE ROLE {NAME} LOGIN REPLICATION{formats}")
         return [table for tables in (await self._for_each(self._prepare)).values() for table in tables]
 
     async def _prepare(self, session: _Session) -> list[str]:

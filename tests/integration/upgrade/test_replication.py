@@ -29,11 +29,14 @@ CREATE TABLE part_2 PARTITION OF parts FOR VALUES IN (2);
 CREATE TABLE secured (n int PRIMARY KEY DEFERRABLE);
 ALTER TABLE secured OWNER TO app, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE SEQUENCE unused;
+CREATE TABLE measures (value float8);
+ALTER DATABASE postgres SET extra_float_digits = 0;
 ALTER DATABASE postgres SET statement_timeout = '1h'
 """
 WRITES = """
 INSERT INTO orders (body) VALUES ('{}'); UPDATE orders SET body = '[]';
 INSERT INTO "Key less%" VALUES (1), (1); UPDATE "Key less%" SET n = n + 1;
+INSERT INTO measures VALUES (pi());
 TRUNCATE parts; INSERT INTO parts VALUES (1); UPDATE parts SET n = 2;
 INSERT INTO secured SELECT max(id) FROM orders; UPDATE secured SET n = -n
 """
