@@ -164,6 +164,12 @@ class FirstNode:
         for role, kind in (("postgres", "superuser"), (REPLICATION_ROLE, "replication")):
             setting = f"{kind}_password_file"
             password = read_secret(getattr(self.settings.postgres, setting), f"postgres.{setting}")
+            query = "SELECT rolpassword FROM pg_authid WHERE rolname = %s"
+            ((stored,),) = await (await session.execute(query, (role,))).fetchall()
+            if rules.is_secret_of(stored or "", password):
+                continue  # a proxy logs in for a moved session with keys that are valid only for this salt
+            if kind == "superuser":
+                notices.append(f"role {role} has another password in the target, so its sessions cannot move")
             secret = session.pgconn.encrypt_password(password.encode(), role.encode(), b"scram-sha-256").decode()
             await session.execute(f"ALTER ROLE {role} PASSWORD {quote_literal(secret)}".encode())
         await session.execute(f"DROP ROLE {COPY_ROLE}; TRUNCATE holdfast.epochs, holdfast.heartbeat".encode())

@@ -7,6 +7,7 @@ from typing import Final
 
 from holdfast.config.policy import Policy
 from holdfast.model.formatting import pluralize
+from holdfast.pgwire.scram import ScramSecret, derive_keys
 from holdfast.upgrade.types import DatabaseFacts, InstallationFacts, Refusal, ServerFacts
 
 _SPARE: Final = 3
@@ -109,6 +110,15 @@ def split_parameters(
         elif defaults.get(name) != value and name not in _RUNTIME_PARAMETERS:
             cluster_wide[name] = value
     return cluster_wide, base
+
+
+def is_secret_of(stored: str, password: str) -> bool:
+    """Return whether a value of ``pg_authid.rolpassword`` is a SCRAM secret of ``password``."""
+    try:
+        secret = ScramSecret.parse(stored)
+    except ValueError:
+        return False
+    return derive_keys(password, secret.salt, secret.iterations).to_secret() == secret
 
 
 def list_node_hba(server: ServerFacts) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.config.policy import NodeTags, Policy
+from holdfast.pgwire.scram import derive_keys
 from holdfast.upgrade import rules
 from holdfast.upgrade.types import DatabaseFacts, InstallationFacts, Locale, ServerFacts
 
@@ -45,6 +46,12 @@ def test_locale_must_exist_and_sort_alike(versions: dict[tuple[str, str], str | 
     refusals = list(rules.check_installation([database], InstallationFacts(frozenset(), frozenset(), versions)))
     assert [problem in refusal.problem for refusal in refusals if problem] == [True] * (problem is not None)
     assert bool(refusals) == (problem is not None)
+
+
+def test_secret_of_an_unchanged_password_is_recognized() -> None:
+    stored = derive_keys("same", b"salt", 16).to_secret().to_stored()
+    assert rules.is_secret_of(stored, "same")
+    assert not any(rules.is_secret_of(text, "other") for text in (stored, "", "md5" + 32 * "0"))
 
 
 def test_space_needs_a_margin() -> None:
