@@ -27,8 +27,7 @@ SELECT pg_read_file(current_setting('hba_file')), (SELECT setting FROM pg_config
        pg_get_userbyid(10),
        (SELECT jsonb_object_agg(key, value) || jsonb_build_object('encoding', pg_encoding_to_char(min(encoding)))
           FROM pg_database d, jsonb_each_text(to_jsonb(d)) WHERE datname = 'template0'),
-       (SELECT sum(pg_database_size(oid))::bigint FROM pg_database),
-       (SELECT count(*) FROM pg_replication_slots), (SELECT count(*) FROM pg_stat_replication)
+       (SELECT sum(pg_database_size(oid))::bigint FROM pg_database)
 """
 _SERVER_LISTS = {
     "databases": "SELECT datname FROM pg_database WHERE datallowconn",
@@ -100,11 +99,9 @@ class CopySource:
         settings = dict(await self._fetch("SELECT name, setting FROM pg_settings"))
         rows = await self._fetch("SELECT lower(name), setting, sourcefile FROM pg_file_settings ORDER BY seqno")
         configured = {name: (value, PurePath(file).name) for name, value, file in rows if name}
-        ((hba, bin_dir, superuser, template, size_bytes, slots, walsenders),) = await self._fetch(_SERVER_QUERY)
-        return ServerFacts(
-            settings, configured, hba, bin_dir, superuser, template, size_bytes,
-            slot_count=slots, walsender_count=walsenders, **await self._list(_SERVER_LISTS),
-        )  # fmt: skip
+        ((hba, bin_dir, superuser, template, size_bytes),) = await self._fetch(_SERVER_QUERY)
+        lists = await self._list(_SERVER_LISTS)
+        return ServerFacts(settings, configured, hba, bin_dir, superuser, template, size_bytes, **lists)
 
     async def read_database(self) -> DatabaseFacts:
         ((name, is_empty_template),) = await self._fetch(_DATABASE_QUERY)

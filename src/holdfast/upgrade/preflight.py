@@ -95,7 +95,7 @@ async def check_source(
         server, schema = await primary.read_server(), await primary.dump_schema()
         databases = [await (await worker.open(CopySource, name)).read_database() for name in server.databases]
     result = PreflightResult(tuple(db.name for db in databases if not db.is_empty_template))
-    result.refusals += rules.check_server(server, len(result.databases))
+    result.refusals += rules.check_server(server)
     for name, status in (await fetch_statuses(source)).items():
         if status is None or "wal_level" in status.pending_restart:
             result.refusals.append(Refusal(f"node {name} is down or has a pending restart", "see `holdfast status`"))

@@ -6,13 +6,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from holdfast.config.policy import Policy
-from holdfast.model.formatting import pluralize
 from holdfast.pgwire.scram import ScramSecret, derive_keys
 from holdfast.upgrade.types import DatabaseFacts, InstallationFacts, Refusal, ServerFacts
 
-_SPARE: Final = 3
-"""Slots and WAL senders for the copy, beyond one per database. A standby also leaves this many slots unused."""
-_RESTART: Final = "and `holdfast restart --rolling`"
 _HOST_SPECIFIC_PREFIXES: Final = ("ssl", "archive_")
 """Parameters that name the source's certificates, or would overwrite its external WAL archive."""
 _RUNTIME_PARAMETERS: Final = frozenset({"hot_standby_feedback", "wal_recycle"})
@@ -20,19 +16,11 @@ _RUNTIME_PARAMETERS: Final = frozenset({"hot_standby_feedback", "wal_recycle"})
 _NODE_HBA_HEADING: Final = "\n# postgres.hba\n"
 
 
-def check_server(server: ServerFacts, database_count: int) -> Iterator[Refusal]:
+def check_server(server: ServerFacts) -> Iterator[Refusal]:
     """Yield the reasons in the source's settings and shared objects. The target inherits the settings."""
     if server.settings["wal_level"] != "logical":
         problem = f"wal_level is {server.settings['wal_level']}"
-        yield Refusal(problem, f"run `holdfast config set wal_level=logical` {_RESTART}")
-    minimums = {
-        "max_replication_slots": server.slot_count + database_count + _SPARE,
-        "max_wal_senders": server.walsender_count + database_count + _SPARE,
-    }
-    for name, minimum in minimums.items():
-        if int(server.settings[name]) < minimum:
-            problem = f"{name} is {server.settings[name]}, too low for {pluralize(database_count, 'database')}"
-            yield Refusal(problem, f"run `holdfast config set {name}={minimum}` {_RESTART}")
+        yield Refusal(problem, "run `holdfast config set wal_level=logical` and `holdfast restart --rolling`")
     for name in server.closed_databases:
         yield Refusal(f"database {name} accepts no connections", "drop it, or set ALLOW_CONNECTIONS true")
     for name in server.prepared_transactions:

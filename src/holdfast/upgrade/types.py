@@ -65,8 +65,6 @@ class ServerFacts:
     """Locations outside the data directory."""
     prepared_transactions: tuple[str, ...] = ()
     logical_slots: tuple[str, ...] = ()
-    slot_count: int = 0
-    walsender_count: int = 0
 
     @property
     def major(self) -> int:

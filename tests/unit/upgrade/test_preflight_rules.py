@@ -12,21 +12,21 @@ from holdfast.upgrade import rules
 from holdfast.upgrade.types import DatabaseFacts, InstallationFacts, Locale, ServerFacts
 
 SETTINGS = {
-    "wal_level": "logical", "max_replication_slots": "20", "max_wal_senders": "20", "server_version_num": "150004",
+    "wal_level": "logical", "server_version_num": "150004",
     "wal_segment_size": str(4 * 2**20), "data_checksums": "on",
 }  # fmt: skip
 TEMPLATE: dict[str, str | None] = {"encoding": "UTF8", "datcollate": "C", "datctype": "C.UTF-8"}
-SERVER = ServerFacts(SETTINGS, {}, "", "/bin", "postgres", TEMPLATE, 2**30, slot_count=2, walsender_count=2)
+SERVER = ServerFacts(SETTINGS, {}, "", "/bin", "postgres", TEMPLATE, 2**30)
 
 
-def test_server_refusals_name_every_object_and_a_sufficient_value() -> None:
-    assert not list(rules.check_server(SERVER, 2))
+def test_server_refusals_name_every_object() -> None:
+    assert not list(rules.check_server(SERVER))
     server = replace(
-        SERVER, settings=SETTINGS | {"wal_level": "replica", "max_wal_senders": "6"}, closed_databases=("old",),
+        SERVER, settings=SETTINGS | {"wal_level": "replica"}, closed_databases=("old",),
         logical_slots=("debezium",), prepared_transactions=("'t1' in database app",),
     )  # fmt: skip
-    refusals = list(map(str, rules.check_server(server, 2)))
-    expected = ("wal_level=logical", "max_wal_senders=7", "database old", "'t1'", "slot debezium")
+    refusals = list(map(str, rules.check_server(server)))
+    expected = ("wal_level=logical", "database old", "'t1'", "slot debezium")
     assert all(text in refusal for text, refusal in zip(expected, refusals, strict=True))
 
 
