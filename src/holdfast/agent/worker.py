@@ -90,7 +90,6 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ReplicatedDatabases.take_publisher_snapshot,
         ReplicatedDatabases.take_subscriber_snapshot,
         ReplicatedDatabases.digest_tables,
-        ReplicatedDatabases.unsubscribe,
         ReplicatedDatabases.remove,
     ),
     KeyedTable: (KeyedTable.get_column_types, KeyedTable.is_unique, KeyedTable.fetch_rows),

@@ -70,17 +70,22 @@ async def wait_until_moved(source: ClusterClient, target: ClusterClient) -> list
     return await _wait_for_proxies(source, lambda report: "" if report.active == move.active else "has not moved")
 
 
-async def end_move(source: ClusterClient, target: ClusterClient | None) -> None:
-    """Make the active cluster final. ``target`` is None if its DCS no longer runs.
+async def end_move(source: ClusterClient, active: ClusterClient) -> None:
+    """Make it final that ``active`` serves the clients. Raises `HoldfastError` if it does not, or during a switch.
 
     The record remains for proxies that are disconnected, and an inactive target's copy so that it refuses clients.
     """
-    move, key = await read_move(source), DcsKeys(source.name).cluster_move
-    if move is None or move.source != source.name:
-        return
-    await source.dcs().put(key, replace(move, is_final=True).to_json())
-    if target is not None and move.active == move.target:
-        await target.dcs().delete(DcsKeys(target.name).cluster_move)
+    key = DcsKeys(source.name).cluster_move
+    while (entry := await source.dcs().get(key)) and (move := ClusterMove.from_json(entry.value)).source == source.name:
+        if move.is_switching or move.active != active.name:
+            raise HoldfastError(
+                f"cannot keep cluster {active.name}: a cutover or rollback has begun. "
+                "See `holdfast upgrade major status`"
+            )
+        if await source.dcs().compare_and_swap(key, replace(move, is_final=True).to_json(), entry.revision):
+            break
+    if active.name != source.name:
+        await active.dcs().delete(DcsKeys(active.name).cluster_move)
 
 
 async def list_own_proxies(cluster: ClusterClient) -> list[ProxyRecord]:

@@ -19,6 +19,8 @@ LOCK_FENCE: Final = f"LOCK {NAME}.undo IN EXCLUSIVE MODE"
 """Serializes changes of the fence, and the statements that depend on its value."""
 SUBSCRIPTION: Final = f"""pg_subscription
  WHERE subname = '{NAME}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+SLOT_PATTERN: Final = "^upgrade_.*_[0-9a-f]{8}$"
+"""Matches the results of `get_slot_name`."""
 DDL_EVENTS: Final = ("ddl_command_start", "ddl_command_end", "sql_drop", "table_rewrite")
 
 INSTALL: Final = rf"""

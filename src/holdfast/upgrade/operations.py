@@ -99,7 +99,8 @@ async def plan_upgrade(
             raise preflight.UpgradeRefusedError(result.refusals)
     except BaseException:
         if not dry_run:
-            await end_move(source, None)
+            with suppress(HoldfastError):  # the first error matters
+                await end_move(source, source)
         raise
     if rules.list_node_hba(server) != node.settings.postgres.hba:
         result.notices.append(
@@ -120,13 +121,11 @@ def build_start_steps(procedure: Procedure, upgrade: Upgrade, host: TargetHost |
     async def subscribe() -> None:
         await replication.subscribe(upgrade, Lsn.parse(procedure.data["lsn"]))
 
-    async def remove_replication() -> None:
-        await replication.remove_replication(upgrade, target_runs=await _has_primary(upgrade.target))
-
     return [
         ProcedureStep(
             "publish", "publish the source's tables, and block schema changes",
-            partial(replication.prepare_source, upgrade), remove_replication,
+            partial(replication.prepare_source, upgrade),
+            partial(replication.remove_replication, upgrade, upgrade.source),
         ),
         ProcedureStep("configure", "give the target the source's policy and configuration", builder.configure),
         ProcedureStep("copy", "copy the source, and run pg_upgrade on the copy", builder.copy, builder.discard),
@@ -161,9 +160,10 @@ async def abort_upgrade(
         raise HoldfastError(f"cannot abort while the target serves the clients: run `{COMMAND} rollback` first")
     steps = build_start_steps(procedure, upgrade, host)
     begun = [step for step in reversed(steps) if step.undo and step.name in procedure.record.begun]
+    if not procedure.dry_run:
+        await end_move(upgrade.source, upgrade.source)
     await procedure.undo(steps, is_aborting=True)
     if not procedure.dry_run:
-        await end_move(upgrade.source, None)
         await remove_target()
     await procedure.abort(())
     return begun
@@ -182,7 +182,7 @@ async def finish_upgrade(
         ),
         ProcedureStep(
             "unpublish", "end the replication to the source, and allow schema changes",
-            partial(replication.remove_replication, upgrade, target_runs=True),
+            partial(replication.remove_replication, upgrade, upgrade.target),
         ),
     ]  # fmt: skip
     await procedure.update(resume_command=f"{COMMAND} finish")
@@ -191,13 +191,6 @@ async def finish_upgrade(
         retire_source()
     await procedure.finish()
     return steps
-
-
-async def _has_primary(cluster: ClusterClient) -> bool:
-    with suppress(HoldfastError):
-        await cluster.discover()
-        return await cluster.find_serving_primary() is not None
-    return False
 
 
 class _TargetBuilder:

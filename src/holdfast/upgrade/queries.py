@@ -52,6 +52,10 @@ _CANCEL_AUTOVACUUM: Final = (
     f"SELECT pg_cancel_backend(pid) FROM {_LOCKS} AND backend_type = 'autovacuum worker' AND query !~ 'wraparound'"
 )
 """The server does the same, but only for a statement that has waited for ``deadlock_timeout``."""
+_ALL_DATABASES: Final = (
+    "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> 'template1'"
+)
+"""A connection limit of -2 marks a database whose DROP was interrupted."""
 _CAPACITY: Final = """
 SELECT name, setting::int, used FROM pg_settings JOIN (VALUES
     ('max_logical_replication_workers', 0), ('max_worker_processes', 2),
@@ -157,6 +161,7 @@ class ReplicatedDatabases:
     """The databases of one cluster that an upgrade replicates. Methods are idempotent, and raise `PostgresError`."""
 
     def __init__(self, dsn: str, databases: Sequence[str]) -> None:
+        self._dsn = dsn
         self._sessions = {name: _Session(dsn, name) for name in databases}
         self._snapshots = {name: _Session(dsn, name) for name in databases}
         self._shared = self._sessions.get(DATABASE) or _Session(dsn, DATABASE)
@@ -428,18 +433,19 @@ class ReplicatedDatabases:
         await session.close()
         return digests
 
-    async def unsubscribe(self) -> None:
-        """Drop the subscriptions without contacting the other cluster."""
+    async def remove(self, keeps_fence: bool) -> None:
+        """Drop the subscriptions, slots, publications and role. Unless ``keeps_fence``, undo all of `prepare`.
+
+        Covers every database, because one may have been renamed or copied. Does not contact the other cluster.
+        """
+        for (database,) in await self._shared.fetch(_ALL_DATABASES):
+            self._sessions.setdefault(database, _Session(self._dsn, database))
+        has_role = await self._shared.fetch_value("SELECT to_regrole(%s)", NAME)
+        slot = f"pg_replication_slots WHERE database = current_database() AND slot_name ~ '{objects.SLOT_PATTERN}'"
         for session in self._sessions.values():
             if await session.fetch(f"SELECT 1 FROM {SUBSCRIPTION}"):
                 alter = f"ALTER SUBSCRIPTION {NAME}"
                 await session.fetch(f"{alter} DISABLE; {alter} SET (slot_name = NONE); DROP SUBSCRIPTION {NAME}")
-
-    async def remove(self, keeps_fence: bool) -> None:
-        """Drop the slots, publications and role. Unless ``keeps_fence``, undo the rest of `prepare` too."""
-        has_role = await self._shared.fetch_value("SELECT to_regrole(%s)", NAME)
-        for session in self._sessions.values():
-            slot = f"pg_replication_slots WHERE slot_name = '{session.slot}'"
             await session.fetch(f"SELECT pg_terminate_backend(active_pid, {_TIMEOUTS.lock_wait_ms}) FROM {slot}")
             await session.fetch(f"SELECT pg_drop_replication_slot(slot_name) FROM {slot}")
             await session.fetch(f"DROP PUBLICATION IF EXISTS {NAME}")

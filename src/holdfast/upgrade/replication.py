@@ -15,7 +15,7 @@ from typing import Final
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.api.cluster_move import end_move, list_own_proxies, prepare_move, read_move
+from holdfast.api.cluster_move import list_own_proxies, prepare_move, read_move
 from holdfast.api.worker import start_worker
 from holdfast.cdc.operations import read_slots
 from holdfast.cdc.types import SlotStatus
@@ -226,21 +226,23 @@ async def find_differing_tables(
     }
 
 
-async def remove_replication(upgrade: Upgrade, *, target_runs: bool) -> None:
-    """Make the active cluster the only one: undo every change to it, and leave the other one fenced."""
-    source, target, move = upgrade.source, upgrade.target, await read_move(upgrade.source)
-    active = target if move is not None and move.active == target.name else source
-    await end_move(source, target if target_runs else None)
-    async with AsyncExitStack() as stack:
-        sides = {
-            cluster: await stack.enter_async_context(open_primary(cluster, upgrade.plan.databases))
-            for cluster in ((source, target) if target_runs else (source,))
-        }
-        for side in sides.values():
-            await side.unsubscribe()
-        for cluster, side in sides.items():
-            await side.remove(keeps_fence=cluster is not active)
-            await _set_hba_rule(cluster, is_present=False)
+async def remove_replication(upgrade: Upgrade, active: ClusterClient) -> None:
+    """Undo every change to ``active``, after `end_move`. The other cluster stays fenced, and may be unavailable."""
+    other = upgrade.target if active is upgrade.source else upgrade.source
+    try:
+        await other.discover()
+        if await other.find_serving_primary() is None:
+            raise AgentUnavailableError("it has no primary")
+        await _remove(other, keeps_fence=True)
+    except HoldfastError as error:
+        upgrade.report(f"leaving cluster {other.name} as it is: {error}")
+    await _remove(active, keeps_fence=False)
+
+
+async def _remove(cluster: ClusterClient, *, keeps_fence: bool) -> None:
+    async with open_primary(cluster, ()) as primary:
+        await primary.remove(keeps_fence)
+    await _set_hba_rule(cluster, is_present=False)
 
 
 def format_names(names: Sequence[str]) -> str:

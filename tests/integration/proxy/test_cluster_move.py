@@ -30,6 +30,7 @@ from holdfast.dcs.interface import Dcs
 from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, LeaderConfiguration, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import HoldfastError
 from holdfast.procedure.hold import hold_clients
 from holdfast.proxy import cluster_move
 from holdfast.proxy.endpoint.endpoint import EndpointKind
@@ -293,7 +294,9 @@ async def test_proxy_of_the_target_serves_clients_only_while_the_target_is_activ
     await until(own.mover.is_healthy)
     async with await move.cluster.connect(port=port) as connection:
         await move.switch_to("main")
-        await end_move(move.source, move.target)
+        with pytest.raises(HoldfastError, match="cannot keep cluster next"):
+            await end_move(move.source, move.target)
+        await end_move(move.source, move.source)
         await until(lambda: not own.clients and move.proxies[0].mover.guest is None)
         with pytest.raises(psycopg.OperationalError, match="Connect to a proxy of cluster main"):
             await connection.execute(PORT)

@@ -141,11 +141,9 @@ async def test_switch_and_switch_back_keep_every_write_once_and_removal_restores
     assert await lab.execute("b", "SELECT id, twice FROM orders ORDER BY 1") == [(1, 2), (2, 4), (3, 6)]
     assert await lab.execute("b", 'SELECT count(*) FROM "Key less%"') == [(6,)]
 
-    for side in (link.publisher, link.subscriber):
-        await side.unsubscribe()
     for _ in range(2):
-        await link.publisher.remove(keeps_fence=False)
         await link.subscriber.remove(keeps_fence=True)
+        await link.publisher.remove(keeps_fence=False)
     assert await lab.execute("a", STATE) == before
     await assert_fenced(lab, "b")
 
@@ -190,7 +188,9 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
     problems = [refusal.problem for refusal in await source.find_refusals()]
     names = ("public.cache", "public.derived", "whole", "public.documents")
     assert [name in problem for name, problem in zip(names, problems, strict=True)] == [True] * 4
-    await lab.execute("a", "DROP TABLE cache, documents, derived; DROP FUNCTION planted CASCADE; DROP PUBLICATION whole")
+    await lab.execute(
+        "a", "DROP TABLE cache, documents, derived; DROP FUNCTION planted CASCADE; DROP PUBLICATION whole"
+    )
     await source.prepare()
 
     for statement in (
@@ -217,3 +217,20 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
     with pytest.raises(PostgresError, match=f"writes are in progress by process {direct.info.backend_pid}"):
         await source.close_fence(1, 10)
     await direct.execute("DELETE FROM parts; COMMIT")
+
+
+async def test_removal_covers_a_database_that_was_renamed(lab: Lab) -> None:
+    server = await lab.primary("a", parameters={**PARAMETERS, "wal_level": "logical"})
+    dsn = server.instance.build_superuser_conninfo()
+    await lab.execute("a", "CREATE DATABASE shop")
+    async with ReplicatedDatabases.open(dsn, "shop") as source:
+        await source.prepare()
+        await source.create_slots()
+    await lab.execute("a", "ALTER DATABASE shop RENAME TO store")
+
+    async with ReplicatedDatabases.open(dsn) as source:
+        await source.remove(keeps_fence=False)
+
+    assert await lab.execute("a", "SELECT slot_name FROM pg_replication_slots WHERE plugin IS NOT NULL") == []
+    async with await psycopg.AsyncConnection.connect(dsn, dbname="store") as session:
+        await session.execute("CREATE TABLE allowed ()")
