@@ -47,6 +47,15 @@ BEGIN
             DETAIL = 'A major upgrade has made another cluster the writable one, or is doing so.',
             HINT = 'Connect through the proxy. See "holdfast upgrade major status".';
     END IF;
+    IF TG_OP = 'TRUNCATE' THEN  -- only partitions are replicated, so a subscriber would fail at the parent's key
+        IF EXISTS (SELECT FROM pg_constraint JOIN pg_class c ON c.oid = conrelid
+                    WHERE confrelid = TG_RELID AND relkind = 'p') THEN
+            RAISE object_not_in_prerequisite_state USING
+                MESSAGE = format('cannot truncate table %s during a major upgrade', TG_RELID::regclass),
+                DETAIL = 'A partitioned table references it, and logical replication would stop.',
+                HINT = 'Use DELETE until "holdfast upgrade major finish".';
+        END IF;
+    END IF;
     RETURN NULL;
 END $$;
 

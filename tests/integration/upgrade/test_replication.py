@@ -191,9 +191,11 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
     await lab.execute(
         "a", "DROP TABLE cache, documents, derived; DROP FUNCTION planted CASCADE; DROP PUBLICATION whole"
     )
+    await lab.execute("a", "ALTER TABLE parts ADD FOREIGN KEY (n) REFERENCES orders")
     await source.prepare()
 
     for statement in (
+        "TRUNCATE orders CASCADE",
         *("CREATE TABLE new ()", "DROP TABLE parts", "ALTER TABLE orders ALTER body TYPE text"),
         *("GRANT SELECT ON orders TO app", "CREATE INDEX CONCURRENTLY new ON orders (id)"),
     ):
