@@ -78,6 +78,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ReplicatedDatabases.subscribe,
         ReplicatedDatabases.set_synchronous,
         ReplicatedDatabases.settle,
+        ReplicatedDatabases.check_publishers,
         ReplicatedDatabases.write_markers,
         ReplicatedDatabases.wait_for_markers,
         ReplicatedDatabases.close_fence,

@@ -52,7 +52,7 @@ class CutoverOptions:
     timeout_s: int = _TIMEOUTS.cutover_timeout_s
     """Time after which no further attempt is made."""
     force: bool = False
-    """Whether to accept differing definitions, slots without copies, and the end of sessions that cannot move."""
+    """Whether to accept differing definitions, obstacles to switching back, and the end of pinned sessions."""
     compares_rows: bool = False
 
 
@@ -204,10 +204,23 @@ class _Switch:
         if self._new is upgrade.target and (problems := await find_unready_proxies(upgrade.source)):
             raise _NotReadyError(format_names(problems))
         await self._check_definitions(link, is_shared_only=False)
+        await self._check_reverse_connection(link)
         if not force and (problems := await replication.list_slots_at_risk(upgrade, self._new)):
             raise _NotReadyError(f"{format_names(problems)}. A failover could prevent switching back; use --force")
         if not force and (sessions := await list_pinned_sessions(upgrade.source)):
             raise _NotReadyError(f"sessions cannot move: {format_names(sessions)}. End them, or use --force")
+
+    async def _check_reverse_connection(self, link: Link) -> None:
+        """Try the path that is unused so far. Switching back needs it, and so does an agent that ends a cutover."""
+        if self._options.force:
+            return
+        try:
+            await link.publisher.check_publishers()
+        except PostgresError as error:
+            raise _NotReadyError(
+                f"the primary of {self._old.name} cannot connect to the proxies of {self._new.name} ({error}). "
+                "Allow that connection, or use --force and do without switching back"
+            ) from error
 
     async def _prepare(self, link: Link) -> None:
         """Do everything that needs no hold, and wait until the lag is low."""

@@ -284,12 +284,19 @@ class ReplicatedDatabases:
 
     async def settle_publishers(self, generation: int, is_active: bool) -> None:
         """Do the same in the other cluster, whose proxies admit replication connections even while it is fenced."""
+        await self._run_on_publishers(f"SELECT {NAME}.settle({generation:d}, {is_active})")
+
+    async def check_publishers(self) -> None:
+        """Connect to the other cluster as the subscriptions would, even if they are disabled."""
+        await self._run_on_publishers("SELECT 1")
+
+    async def _run_on_publishers(self, statement: str) -> None:
         for database, session in self._sessions.items():
-            conninfo = await session.fetch_value(f"SELECT subconninfo FROM {SUBSCRIPTION}")
+            if (conninfo := await session.fetch_value(f"SELECT subconninfo FROM {SUBSCRIPTION}")) is None:
+                raise PostgresError(f"database {database} has no subscription {NAME}")
             try:
-                remote = await connect(conninfo, {"synchronous_commit": "on"}, replication="database")
-                async with remote:
-                    await remote.execute(f"SELECT {NAME}.settle({generation:d}, {is_active})".encode())
+                async with await connect(conninfo, {"synchronous_commit": "on"}, replication="database") as remote:
+                    await remote.execute(statement.encode())
             except psycopg.Error as error:
                 raise PostgresError(f"database {database} of the other cluster: {format_error(error)}") from error
 

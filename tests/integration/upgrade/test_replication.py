@@ -77,6 +77,7 @@ async def connect_both(lab: Lab, link: Link) -> None:
         await subscriber.subscribe([address], PASSWORD, False, await publisher.create_slots())
     await link.subscriber.settle(0, is_active=False)
     await link.subscriber.set_synchronous(True)
+    await link.publisher.check_publishers()
 
 
 async def catch_up(link: Link) -> None:
