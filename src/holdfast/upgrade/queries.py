@@ -56,6 +56,12 @@ _ALL_DATABASES: Final = (
     "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> 'template1'"
 )
 """A connection limit of -2 marks a database whose DROP was interrupted."""
+_RUN_AS_OWNER: Final = """
+SELECT ', run_as_owner' FROM pg_class JOIN pg_roles r ON r.oid = relowner
+ WHERE relrowsecurity AND relforcerowsecurity AND relpersistence = 'p' AND NOT (rolsuper OR rolbypassrls)
+   AND current_setting('server_version_num')::int >= 160000
+"""
+"""Since PostgreSQL 16, rows are applied as the table's owner, which fails if row-level security applies to it."""
 _CAPACITY: Final = """
 SELECT name, setting::int, used FROM pg_settings JOIN (VALUES
     ('max_logical_replication_workers', 0), ('max_worker_processes', 2),
@@ -262,11 +268,7 @@ class ReplicatedDatabases:
             if await session.fetch(f"SELECT 1 FROM {SUBSCRIPTION}"):
                 await session.fetch(f"ALTER SUBSCRIPTION {NAME} CONNECTION {conninfo}")
                 continue
-            # Since PostgreSQL 16, rows are applied as the table's owner, to whom forced row-level security applies.
-            as_superuser = await session.fetch_value(
-                "SELECT ', run_as_owner' FROM pg_class "
-                "WHERE relforcerowsecurity AND current_setting('server_version_num')::int >= 160000"
-            )
+            as_superuser = await session.fetch_value(_RUN_AS_OWNER)
             await session.fetch(
                 f"CREATE SUBSCRIPTION {NAME} CONNECTION {conninfo} PUBLICATION {NAME} WITH (create_slot = false, "
                 f"slot_name = {session.slot}, copy_data = false, enabled = false, streaming = off, "
