@@ -92,6 +92,8 @@ MIGRATION_MAX_COMMIT_S = 0.5
 MIGRATION_SAMPLE_INTERVAL_S = 0.5
 """Interval at which batched work reads the replica lag and the clients' latency."""
 MIGRATION_REPORT_INTERVAL_S = 5.0
+MIGRATION_IDLE_TIMEOUT_MS = 20_000
+"""Time after which the server ends a transaction of a migration that has stopped responding, and releases its locks."""
 MIGRATION_SWAP_IDLE_TIMEOUT_MS = 5000
 """Time after which the server ends a swap whose command has stopped responding, and releases its locks."""
 ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0

@@ -8,7 +8,7 @@ from typing import Final
 import psycopg
 
 from holdfast.migrate.catalog import Catalog, Effect, Table
-from holdfast.migrate.rules import Change
+from holdfast.migrate.rules import REPLACES, Change
 from holdfast.migrate.statements import (
     DIRECT_HINT,
     FileStatement,
@@ -97,11 +97,11 @@ class AlterTablePlanner:
         changes = [change for _, parts in planned for change in parts]
         if any(change.method is Method.REWRITE for change in changes):
             drops = [change for action, parts in planned for change in parts if _is_separate(action)]
-            sql = self._prefix + ", ".join(str(action) for action in actions if not _is_separate(action))
+            sql = f"ALTER TABLE {table} " + ", ".join(str(action) for action in actions if not _is_separate(action))
             rewrite = replace(self._base, sql=sql, method=Method.REWRITE)
             table.rewritten_on_line = statement.line
             return [*drops, rewrite] if _drops_column(actions[0]) else [rewrite, *drops]
-        if any(change.method is not Method.TRANSACTION for change in changes):
+        if any(change.method is not Method.TRANSACTION or change.is_slow for change in changes):
             return changes
         merged = replace(
             self._base,
@@ -109,7 +109,6 @@ class AlterTablePlanner:
             irreversible=next((change.irreversible for change in changes if change.irreversible), ""),
             dropped=tuple(n for c in changes for n in c.dropped) if all(c.dropped for c in changes) else (),
             is_additive=all(change.is_additive for change in changes),
-            is_slow=all(change.is_slow for change in changes),
             blocks_clients=any(change.blocks_clients for change in changes),
             notes=tuple(note for change in changes for note in change.notes),
         )
@@ -164,7 +163,9 @@ class AlterTablePlanner:
         if action.starts(*_REVERSIBLE_ACTIONS):
             return [change]
         if action.starts("attach|detach|inherit", "no inherit", "set schema"):
-            self._catalog.is_exact = self._catalog.is_exact and not action.starts("set schema")
+            if action.starts("set schema"):
+                self._catalog.rename(table, table.name, action[2:].name)
+                self._catalog.is_exact = False
             method = Method.STANDALONE if action.has("concurrently") else Method.TRANSACTION
             return [replace(change, method=method, irreversible=NO_UNDO)]
         return [replace(change, irreversible=no_undo)]
@@ -176,6 +177,7 @@ class AlterTablePlanner:
             return [change]
         effect = await self._alter_copy(column)
         table.new_columns.add(name)
+        change = replace(change, irreversible=REPLACES if table.former_columns.get(name) else "")
         if effect.rewrites and self._is_online:
             return [replace(change, method=Method.REWRITE)]
         found = await self._catalog.read_column(table, name) if effect.scans and not effect.rewrites else None
@@ -242,12 +244,14 @@ class AlterTablePlanner:
         await self._alter_copy(action)
         if not table.original and not action.has("cascade"):
             return change
+        if name not in table.new_columns:
+            table.former_columns[name] = False
         dropped = (frozenset((table.name, name)), *(frozenset([dependent]) for dependent in table.dependents))
         note = f"{name} is NOT NULL without a default, so each INSERT must supply it until it is dropped"
         return replace(
             change,
             irreversible="it drops data",
-            dropped=() if action.has("cascade") else dropped,
+            dropped=(*dropped, frozenset()) if action.has("cascade") else dropped,
             notes=(note,) if column and column[1] else (),
         )
 
@@ -256,11 +260,15 @@ class AlterTablePlanner:
         if action.starts("rename constraint"):
             return change
         if action.starts("rename to"):
+            replaces = not table.original and (table.schema, new_name) in self._catalog.former_tables
             self._catalog.rename(table, new_name)
         else:
             await self._alter_copy(action)
             is_new = _get_column(action) in table.new_columns
+            replaces = is_new and new_name in table.former_columns
+            if table.original and not is_new:
+                table.former_columns[_get_column(action)] = True
             table.new_columns -= {_get_column(action), new_name}
             table.new_columns |= {new_name} if is_new else set()
         notes = ("clients that use the former name fail from this step on",) if table.original else ()
-        return replace(change, notes=notes)
+        return replace(change, irreversible=REPLACES) if replaces else replace(change, notes=notes)

@@ -46,6 +46,8 @@ class Table:
     is_empty: bool = True
     dependents: Collection[str] = ()
     new_columns: set[str] = field(default_factory=set)
+    former_columns: dict[str, bool] = field(default_factory=dict)
+    """The names that existing columns have lost: True for a rename, and False for a drop."""
     rewritten_on_line: int = 0
     copy: str = ""
 
@@ -68,6 +70,8 @@ class Catalog:
     def __init__(self, session: MigrationSession, *, is_exact: bool = True) -> None:
         self.session = session
         self.tables: dict[tuple[str, str], Table] = {}
+        self.former_tables: dict[tuple[str, str], bool] = {}
+        """The names that existing tables have lost: True for a rename, and False for a drop."""
         self.is_exact = is_exact
         """False after a statement whose effect is not simulated, which may cause errors in later ones."""
         self._settings: tuple[str, ...] | None = None
@@ -97,9 +101,14 @@ class Catalog:
     def list_named(self, names: Collection[str]) -> list[Table]:
         return [table for table in self.tables.values() if table.name in names]
 
-    def rename(self, table: Table, name: str) -> None:
-        del self.tables[table.schema, table.name]
-        table.name = name
+    def remove(self, table: Table, *, is_renamed: bool = False) -> None:
+        self.tables.pop((table.schema, table.name), None)
+        if table.original and table.kind in "rp":
+            self.former_tables[table.schema, table.name] = is_renamed
+
+    def rename(self, table: Table, name: str, schema: str = "") -> None:
+        self.remove(table, is_renamed=True)
+        table.name, table.schema = name, schema or table.schema
         self.tables[table.schema, name] = table
 
     async def attempt(self, sql: str, *, keep: bool = True) -> list[tuple[Any, ...]] | psycopg.Error:

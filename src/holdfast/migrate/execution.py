@@ -17,8 +17,8 @@ from holdfast.migrate.planner import plan_migration
 from holdfast.migrate.rewrite.steps import Rewrite
 from holdfast.migrate.session import is_transient
 from holdfast.migrate.statements import Sql, abbreviate
-from holdfast.migrate.types import SCHEMA, Method, MigrationPlan, Operation, StatementError
-from holdfast.migrate.undo import derive_undo, list_created, read_facts
+from holdfast.migrate.types import SCHEMA, Method, MigrationError, MigrationPlan, Operation, StatementError
+from holdfast.migrate.undo import derive_undo, list_created, list_names, read_facts
 from holdfast.postgres.session import format_error
 
 PLAN_KEY: Final = "plan"
@@ -56,8 +56,8 @@ async def store_plan(context: MigrationContext, plan: MigrationPlan, values: dic
     async def store() -> None:
         await context.progress.create()
         for role in roles:
-            await session.execute(f"GRANT ALL ON SCHEMA {SCHEMA} TO {role}")
-            await session.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA {SCHEMA} TO {role}")
+            await session.execute(f"GRANT USAGE ON SCHEMA {SCHEMA} TO {role}")
+            await session.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {SCHEMA} TO {role}")
         for key, value in {**(values or {}), PLAN_KEY: json.loads(plan.to_json())}.items():
             await context.progress.put(key, value)
 
@@ -71,7 +71,7 @@ async def run_operation(context: MigrationContext, operation: Operation) -> None
         await session.use_settings(operation.settings)
         if operation.method is Method.TRANSACTION:
             await context.progress.once(operation.key, lambda: _run_transaction(context, operation))
-            if any(text.lower().startswith(("set ", "reset ", "select set_config")) for text in operation.statements):
+            if any(map(_is_setting, operation.statements)):
                 await session.close()  # ends the settings, which may have been local to the file's transaction
             return
         if await context.progress.read(operation.key):
@@ -93,21 +93,29 @@ async def run_operation(context: MigrationContext, operation: Operation) -> None
         await session.transaction(lambda: context.progress.put(operation.key, True), exclusive=False)
 
 
+def _is_setting(statement: str) -> bool:
+    return statement.lower().startswith(("set ", "reset ", "select set_config"))
+
+
 async def _run_transaction(context: MigrationContext, operation: Operation) -> None:
     session = context.session
-    statements = [] if operation.is_deferred else [Sql.parse(statement) for statement in operation.statements]
-    names = {name for statement in statements for name in statement.names}
+    names = set() if operation.is_deferred else await list_names(session, operation.statements)
     before = await read_facts(session, names) if names else []
     for statement in operation.statements:
         try:
             await session.execute(statement)
+            if _is_setting(statement):  # such as RESET ALL
+                await session.execute(f"SET LOCAL lock_timeout = {session.limits.lock_timeout_ms}")
         except psycopg.Error as error:
             if len(operation.statements) == 1 or is_transient(error):
                 raise
             with translate_errors(f"run the transaction on line {operation.line} ({abbreviate(statement)})"):
                 raise
+    after = await read_facts(session, names) if names else []
+    if any(map(_is_setting, operation.statements)):  # a role that the transaction has set cannot store the progress
+        await session.execute("SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE")
     if names:
-        after, created = await read_facts(session, names), await context.progress.get(_CREATED_KEY) or []
+        created = await context.progress.get(_CREATED_KEY) or []
         await context.progress.put(f"{operation.key}.undo", derive_undo(before, after, created))
         await context.progress.put(_CREATED_KEY, created + list_created(before, after))
 
@@ -123,9 +131,8 @@ async def _run_standalone(context: MigrationContext, operation: Operation) -> No
             lookup = "to_regclass(%s)" if sql.has("if exists") else "%s::regclass"
             query = f"SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indexrelid = {lookup} AND indisvalid"
             rows = await session.fetch(query, [str(name[: name.find("restrict")])])
-            return [
-                statement for (definition,) in rows for statement in (text.replace(" CONCURRENTLY", ""), definition)
-            ]
+            # The drop may fail, and leave the index valid or invalid.
+            return [definition.replace(" INDEX ", " INDEX CONCURRENTLY IF NOT EXISTS ", 1) for (definition,) in rows]
 
         await context.progress.once(f"{operation.key}.undo", read_definition, exclusive=False)
     await session.retry(lambda: session.execute(text))
@@ -158,7 +165,12 @@ async def check_undo(context: MigrationContext, operations: Sequence[Operation])
     for operation in operations:
         if operation.method is Method.REWRITE:
             await context.session.use_settings(operation.settings)
-            await Rewrite(context, operation).check_undo()
+            try:
+                await Rewrite(context, operation).check_undo()
+            except MigrationError as error:
+                # A later step may have renamed the table or a column. The undo checks again after that of the step.
+                if operation is operations[-1] or not isinstance(error.__cause__, psycopg.ProgrammingError):
+                    raise
 
 
 async def contract_rewrites(context: MigrationContext, plan: MigrationPlan) -> None:

@@ -224,7 +224,13 @@ class Migration:
         for migration in await self._list_finished():
             if migration.checksum == plan.checksum and migration.undo:
                 await self._cluster.dcs().delete(self._get_key(migration))
-        await procedure.undo(steps, is_aborting=True)
+        try:
+            await procedure.undo(steps, is_aborting=True)
+        except StatementError as error:
+            raise MigrationError(
+                f"{error}. Remove the cause and run the command again, or stop undoing with "
+                f"`holdfast migrate abort --keep-changes {self._option}`"
+            ) from error
         if keep_changes:
             await self._contract_rewrites(plan)
             await self._discard_undo()

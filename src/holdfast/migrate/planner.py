@@ -14,7 +14,7 @@ from holdfast.migrate.backfill import find_batch_key
 from holdfast.migrate.catalog import Catalog, Table
 from holdfast.migrate.context import MigrationContext
 from holdfast.migrate.rewrite.steps import Rewrite
-from holdfast.migrate.rules import Change, build_operations
+from holdfast.migrate.rules import REPLACES, Change, build_operations
 from holdfast.migrate.statements import (
     DIRECT_HINT,
     DmlStatement,
@@ -142,7 +142,7 @@ class _Planner:
         is_recorded = (
             (sql.starts("comment") and target.starts("table|column|index|view|sequence"))
             or (sql.starts("grant|revoke") and named and target and not sql.has("(", _OTHER_GRANTS, "cascade"))
-            or (sql.starts("alter sequence") and not sql.has("restart|owned|set"))
+            or (sql.starts("alter sequence") and not sql.has("restart|owned|owner|set"))
         )
         if is_recorded or (sql.starts("alter sequence", "truncate") and named and not change.blocks_clients):
             return [replace(change, is_additive=sql.starts("comment|grant"))]
@@ -236,12 +236,15 @@ class _Planner:
         table.is_empty = table.is_empty or sql.starts("delete")
         if not table.original or table.name == VERSION_TABLE:
             table.is_large = table.is_large or (is_slow and sql.starts("insert"))
+            is_copy = not table.original and any(other.original for other in named)
+            change = replace(change, filled=(frozenset([table.name]),) if is_copy else ())
             return replace(change, irreversible="" if table.kind != "v" else change.irreversible)
         change = replace(change, irreversible=f"it changes the data of {table}")
         if dml is not None and dml.columns and dml.columns <= table.new_columns:
             triggers = ", ".join(row[0] for row in await catalog.session.fetch(_TRIGGERS, [table.original, SCHEMA]))
             notes = (f"abort does not undo the effects of the triggers {triggers}",) if triggers else ()
-            change = replace(change, irreversible="", notes=notes, is_additive="select" not in sql.names)
+            filled = tuple(frozenset((table.name, column)) for column in dml.columns)
+            change = replace(change, irreversible="", notes=notes, filled=filled, is_additive="select" not in sql.names)
         if dml is None or not is_slow or not table.is_large or statement.is_direct:
             return replace(change, notes=(*change.notes, "it runs as a single statement")) if is_slow else change
         try:
@@ -280,6 +283,13 @@ class _Planner:
         catalog.tables[schema, name[-1]] = Table(schema, name[-1], kind, is_slow)
         if rest.starts("sequence") and not definition.has("owned"):
             await catalog.attempt(str(sql))
+        if kind != "v" and catalog.former_tables.get((schema, name[-1])):
+            change = replace(change, irreversible=REPLACES)
+        elif definition.starts("partition of"):
+            parent = await catalog.find(definition[2:].take_name()[0])
+            if parent is not None and parent.original:
+                change = replace(change, irreversible=f"it receives the rows that clients write to {parent}")
+        change = replace(change, filled=(frozenset(name[-1:]),) if is_filled and rest.starts("table") else ())
         is_additive = not is_query and not sql.names & {"like", "inherits", "partition"}
         return replace(
             change, is_slow=is_slow, is_additive=is_additive, blocks_clients=change.blocks_clients and not is_query
@@ -295,16 +305,17 @@ class _Planner:
         names = [part.take_name()[0] for part in rest[1:].skip("concurrently", "if exists").split()]
         tables = [table for name in names if (table := await catalog.find(name))]
         for table in tables:
-            catalog.tables.pop((table.schema, table.name), None)
+            catalog.remove(table)
         method = Method.STANDALONE if sql.has("concurrently") else Method.TRANSACTION
+        lost = {*(name[-1] for name in names), *(name for table in tables for name in table.dependents)}
+        dropped = tuple(frozenset([name]) for name in lost)
         if sql.has("cascade"):
             catalog.is_exact = False
-            return replace(change, irreversible="it drops dependent objects")
+            return replace(change, irreversible="it drops dependent objects", dropped=(*dropped, frozenset()))
         if rest.starts("index") or (not tables and catalog.is_exact and sql.has("if exists")):
             return replace(change, method=method)
-        dropped = {*(name[-1] for name in names), *(name for table in tables for name in table.dependents)}
         reason = "it drops data" if rest.starts("table|sequence") else NO_UNDO
-        return replace(change, irreversible=reason, dropped=tuple(frozenset([name]) for name in dropped))
+        return replace(change, irreversible=reason, dropped=dropped)
 
     def _plan_maintenance(self, change: Change, named: Sequence[Table]) -> Change:
         statement, sql = change.statement, change.statement.sql

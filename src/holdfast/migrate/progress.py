@@ -20,7 +20,10 @@ class ProgressTable:
 
     async def exists(self) -> bool:
         """Raise `MigrationRefusedError` if a role with fewer privileges could have written the stored statements."""
-        rows = await self._session.read(
+        return await self._session.transaction(self._check_owner, exclusive=False)
+
+    async def _check_owner(self) -> bool:
+        rows = await self._session.fetch(
             "SELECT pg_get_userbyid(nspowner), pg_has_role(nspowner, current_user, 'USAGE') FROM pg_namespace "
             "WHERE nspname = %s",
             [SCHEMA],
@@ -33,10 +36,9 @@ class ProgressTable:
 
     async def create(self) -> None:
         """Create the schema in the current transaction, unless it exists."""
-        await self._session.execute(
-            f"CREATE SCHEMA IF NOT EXISTS {SCHEMA}; "
-            f"CREATE TABLE IF NOT EXISTS {_TABLE} (key text PRIMARY KEY, value jsonb NOT NULL)"
-        )
+        await self._session.execute(f"CREATE SCHEMA IF NOT EXISTS {SCHEMA}")
+        await self._check_owner()  # another role may have created it during the planning
+        await self._session.execute(f"CREATE TABLE IF NOT EXISTS {_TABLE} (key text PRIMARY KEY, value jsonb NOT NULL)")
 
     async def drop(self) -> None:
         await self._session.transaction(lambda: self._session.execute(f"DROP SCHEMA IF EXISTS {SCHEMA} CASCADE"))

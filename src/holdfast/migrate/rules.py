@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
-from holdfast.migrate.statements import FileStatement, Sql, abbreviate
+from holdfast.migrate.statements import DIRECT_HINT, FileStatement, Sql, abbreviate
 from holdfast.migrate.types import Method, Operation
+
+REPLACES: Final = "it replaces a table or column to which clients write"
+_REMOVALS: Final = ("drop index|trigger|constraint", "rename|revoke|disable", "no force")
+_ADDITIONS: Final = ("create|add|grant|enable|force|rename",)
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +24,12 @@ class Change:
     table: str = ""
     irreversible: str = ""
     dropped: tuple[frozenset[str], ...] = ()
-    """If it only drops objects: a later statement depends on it if it has all names of one of these sets."""
+    """If it only drops objects: a later statement depends on it if it has all names of one of these sets.
+
+    With CASCADE, one set is empty.
+    """
+    filled: tuple[frozenset[str], ...] = ()
+    """The names of each new table or column that it fills with data."""
     is_additive: bool = False
     """True if its effect depends only on the objects that it names."""
     is_slow: bool = False
@@ -32,23 +42,71 @@ class Change:
 def defer_changes(changes: Sequence[Change]) -> list[Change]:
     """Return the changes in the order of execution, with the irreversible ones deferred.
 
-    A later change overtakes deferred ones only if those are all drops and it is certainly independent of them.
+    Clients may work for a long time between the two phases. A removal therefore waits for a deferred statement that
+    may complete it, such as the second of DROP TRIGGER and CREATE TRIGGER, and a copy for one that uses it.
     """
-    early: list[Change] = []
+    changes = list(changes)
+    while True:
+        marked = _mark_deferred(changes)
+        waiting = [(index, change) for index, change in enumerate(marked) if change.is_deferred and not change.dropped]
+        additions = [(index, change) for index, change in waiting if change.statement.sql.has(*_ADDITIONS)]
+        for index, change in enumerate(marked):
+            if change.is_deferred:
+                continue
+            users = [(i, other) for i, other in waiting if other.irreversible and _uses_copy(other, change)]
+            is_removal = change.blocks_clients and change.statement.sql.has(*_REMOVALS)
+            if later := next((other for i, other in (additions if is_removal else users) if i > index), None):
+                note = f"line {change.statement.line} waits for contract, together with line {later.statement.line}"
+                changes[index] = replace(change, is_deferred=True, notes=(*change.notes, note))
+                break
+        else:
+            return sorted(marked, key=lambda change: change.is_deferred)
+
+
+def _mark_deferred(changes: Sequence[Change]) -> list[Change]:
+    """Defer the irreversible changes and the later ones, except those that overtake only drops of other objects."""
+    marked: list[Change] = []
     deferred: list[Change] = []
     for change in changes:
-        names = Sql.parse(change.sql).names if deferred else frozenset()
+        names = Sql.parse(change.sql).names if deferred and change.is_additive else frozenset()
         conflicts = (
             d for d in deferred if not (change.is_additive and d.dropped) or any(n <= names for n in d.dropped)
         )
-        if change.irreversible:
+        if change.irreversible or change.is_deferred:
             deferred.append(replace(change, is_deferred=True))
         elif (earlier := next(conflicts, None)) is not None:
             note = f"line {change.statement.line} waits for contract: it may depend on line {earlier.statement.line}"
             deferred.append(replace(change, is_deferred=True, dropped=(), notes=(*change.notes, note)))
         else:
-            early.append(change)
-    return early + deferred
+            marked.append(change)
+            continue
+        marked.append(deferred[-1])
+    return marked
+
+
+def _uses_copy(change: Change, copy: Change) -> bool:
+    return any(names <= change.statement.sql.names for names in copy.filled)
+
+
+def _check_copies(changes: Sequence[Change]) -> Iterator[Change]:
+    """Yield the changes. Refuse or point out a copy that misses the writes which clients make before it is used."""
+    replacements = [change for change in changes if change.irreversible == REPLACES]
+    drops = [change for change in changes if change.dropped]
+    for change in changes:
+        statement, names = change.statement, change.statement.sql.names
+        later = (d for d in drops if change.filled and d.statement.line >= statement.line)
+        if replacement := next((other for other in replacements if _uses_copy(other, change)), None):
+            if change.is_slow and not statement.is_direct:
+                raise statement.refuse(
+                    f"line {replacement.statement.line} replaces the original with this copy, so the writes that "
+                    f"clients make during the copy would be lost. Use ALTER COLUMN ... TYPE ... USING. {DIRECT_HINT}"
+                )
+            yield replace(change, is_slow=False)  # it must stay in its transaction, under the locks
+        elif drop := next((d for d in later if any(dropped and dropped <= names for dropped in d.dropped)), None):
+            note = f"line {statement.line} does not copy later writes to what line {drop.statement.line} drops"
+            yield replace(change, notes=(*change.notes, note))
+        else:
+            yield change
 
 
 def _can_join(group: Sequence[Change], change: Change) -> bool:
@@ -69,6 +127,7 @@ def build_operations(changes: Sequence[Change], prefix: str, *, contract: bool) 
     With ``contract``, the file's order is kept, and the contract phase starts at the first irreversible operation.
     """
     groups: list[list[Change]] = []
+    changes = list(_check_copies(changes))
     for change in changes if contract else defer_changes(changes):
         if groups and _can_join(groups[-1], change):
             groups[-1].append(change)

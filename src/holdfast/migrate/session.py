@@ -14,6 +14,7 @@ import psycopg
 
 from holdfast.config.timeouts import (
     MIGRATION_CONNECT_TIMEOUT_S,
+    MIGRATION_IDLE_TIMEOUT_MS,
     MIGRATION_MAX_COMMIT_S,
     MIGRATION_MAX_RETRY_DELAY_S,
     MIGRATION_RECONNECT_TIMEOUT_S,
@@ -25,8 +26,8 @@ from holdfast.postgres.session import ClosableConnection, format_error
 T = TypeVar("T")
 
 _LOCK_STATES: Final = ("55P03", "40P01", "40001")
-_CONNECTION_STATES: Final = ("08", "57P0", "53300", "25006", "40003")
-"""Prefixes of the SQLSTATEs that a failover or a restart causes."""
+_CONNECTION_STATES: Final = ("08", "57P0", "53300", "25006", "25P03", "40003")
+"""Prefixes of the SQLSTATEs that a failover, a restart or the timeout of an idle transaction causes."""
 _BLOCKERS: Final = """
 SELECT DISTINCT a.pid, w.relation::regclass::text, coalesce(h.mode = 'ShareUpdateExclusiveLock', false),
        concat_ws(', ', a.usename, nullif(a.application_name, ''), nullif(a.backend_type, 'client backend'), a.state,
@@ -125,6 +126,8 @@ class MigrationSession:
                 await self._wait_for_quorum()
             self.request_count += 1
             await self.execute("BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE")
+            if commit:
+                await self.execute(f"SET LOCAL idle_in_transaction_session_timeout = {MIGRATION_IDLE_TIMEOUT_MS}")
             await self._displace_autovacuum()
             timeout = f"{self.limits.lock_timeout_ms}ms"
             ((pid, _),) = await self.fetch("SELECT pg_backend_pid(), set_config('lock_timeout', %s, true)", [timeout])
@@ -145,7 +148,7 @@ class MigrationSession:
                 if conflicts and time.monotonic() > deadline:
                     raise MigrationError(
                         f"could not get a lock within {self.limits.lock_wait_s:g} s: {cause}. "
-                        "End that transaction, or raise --lock-wait, and run the command again"
+                        "End that transaction, or raise --lock-wait-s, and run the command again"
                     ) from error
             if self._blockers and reported != (current := str([blocker.pid for blocker in self._blockers])):
                 self.report(f"waiting: {cause}")

@@ -8,10 +8,11 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from holdfast.migrate.types import MigrationRefusedError
-from holdfast.sql.lexer import TokenKind, split_statements, tokenize
+from holdfast.sql.lexer import TokenKind, remove_literals, split_statements, tokenize
 
 DIRECT_HINT: Final = "To run it unchanged, put the comment `-- holdfast: direct` before it"
 _DIRECT: Final = re.compile(r"--\s*holdfast:\s*direct\b")
+_SECRET: Final = re.compile(r"password|secret", re.IGNORECASE)
 _NON_ASCII: Final = re.compile(r"[^\x00-\x7f]")
 _MAX_NAME_BYTES: Final = 63
 _IGNORED_SETTINGS: Final = "lock_timeout|statement_timeout|transaction_timeout|synchronous_commit|client_encoding"
@@ -138,7 +139,8 @@ class FileStatement:
 
 
 def abbreviate(sql: str, width: int = 100) -> str:
-    text = " ".join(sql.split())
+    """Return the start of a statement for messages, the DCS and the audit log. A password is left out."""
+    text = remove_literals(sql[: 10 * width]) if _SECRET.search(sql) else " ".join(sql.split())
     return text if len(text) <= width else f"{text[: width - 3]}..."
 
 
@@ -169,7 +171,7 @@ def read_statements(script: str) -> list[FileStatement]:
             block, settings = 0, [setting for setting in settings if not setting[1]]
         elif sql.starts("set|reset") and not sql.starts("set constraints"):
             rest, is_local = sql[1:].skip("local"), sql.starts("set local")
-            if not rest.skip("session").starts(_IGNORED_SETTINGS) and (block or not is_local):
+            if not rest.skip("session").starts(_IGNORED_SETTINGS):
                 settings.append((f"{sql[:1]} {rest}", is_local))
         elif (call := sql.skip("select", "pg_catalog .")).starts("set_config ( ") and call.find(")") == len(call) - 1:
             *arguments, scope = call.get_list()
@@ -177,6 +179,8 @@ def read_statements(script: str) -> list[FileStatement]:
         else:
             texts = tuple(text for text, _ in settings)
             statements.append(FileStatement(sql, statement.line, block, texts, statement.is_direct))
+        if not block and any(is_local for _, is_local in settings):
+            raise statement.refuse("it has no effect outside a transaction. Enclose the statements in BEGIN and COMMIT")
     if block:
         raise MigrationRefusedError(f"cannot run the file: the BEGIN on line {block} has no COMMIT. Is it truncated?")
     return statements

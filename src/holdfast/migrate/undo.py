@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from holdfast.migrate.session import MigrationSession
+from holdfast.migrate.statements import Sql
 from holdfast.migrate.types import SCHEMA
 from holdfast.model.quoting import quote_identifier, quote_literal
 
@@ -21,8 +22,7 @@ WITH rel AS MATERIALIZED (
            CASE c.relkind WHEN 'v' THEN 'VIEW ' WHEN 'm' THEN 'MATERIALIZED VIEW ' WHEN 'S' THEN 'SEQUENCE '
                 WHEN 'f' THEN 'FOREIGN TABLE ' ELSE 'TABLE ' END AS kind
     FROM pg_class c
-    WHERE c.oid IN (SELECT coalesce(i.indrelid, n.oid) FROM pg_class n LEFT JOIN pg_index i ON i.indexrelid = n.oid
-                    WHERE n.relname = ANY ($1))
+    WHERE c.relname = ANY ($1)
       AND c.relkind IN ('r', 'p', 'v', 'm', 'S', 'f') AND c.oid >= 16384 AND c.relpersistence <> 't'
       AND c.relnamespace::regnamespace::text !~ '^{SCHEMA}'
 ), col AS MATERIALIZED (
@@ -107,6 +107,14 @@ class Fact(NamedTuple):
     name: str = ""
     rename: str = ""
     """The start of the statement that renames it."""
+
+
+async def list_names(session: MigrationSession, statements: Sequence[str]) -> set[str]:
+    """Return the names in statements, and the tables of the indexes among them, which outlast DROP INDEX."""
+    names = {name for statement in statements for name in Sql.parse(statement).names}
+    query = """SELECT t.relname FROM pg_class i JOIN pg_index ON indexrelid = i.oid JOIN pg_class t ON t.oid = indrelid
+               WHERE i.relname = ANY (%s)"""
+    return names | {name for (name,) in await session.fetch(query, [list(names)])}
 
 
 async def read_facts(session: MigrationSession, names: Collection[str]) -> list[Fact]:

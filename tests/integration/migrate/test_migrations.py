@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -376,3 +377,54 @@ async def test_autovacuum_is_displaced(db: Database) -> None:
     finally:
         db.server.query("ALTER SYSTEM RESET autovacuum_naptime")
         db.server.query("SELECT pg_reload_conf()")
+
+
+async def test_abort_restores_a_dropped_index_also_after_a_failed_drop(db: Database) -> None:
+    original = db.dump()
+    with pytest.raises(MigrationError, match="requires it"):
+        await db.run("DROP INDEX item_n_idx; DROP INDEX CONCURRENTLY item_pkey")
+    await db.abort()
+    assert db.dump() == original
+
+
+async def test_statements_that_belong_together_wait_for_contract_together(db: Database) -> None:
+    for script, phases in {
+        "ALTER TABLE small ADD x int; DROP INDEX item_n_idx; DELETE FROM small; CREATE INDEX i ON item (n)": "rccc",
+        "CREATE TABLE stage AS SELECT 1 AS id; DELETE FROM small WHERE id IN (TABLE stage)": "cc",
+        "ALTER TABLE small ADD p int; UPDATE small SET p = price; ALTER TABLE small DROP price CASCADE": "rrc",
+        "ALTER TABLE small RENAME TO former; CREATE TABLE small (id int)": "cc",
+        "ALTER TABLE small RENAME price TO former; ALTER TABLE small ADD price int": "cc",
+        "CREATE TABLE event_3 PARTITION OF event FOR VALUES FROM (900) TO (999)": "c",
+    }.items():
+        plan = (await db.call(partial(Migration.run, name="file.sql", script=script), dry_run=True)).plan
+        assert plan is not None
+        assert "".join("rc"[operation.is_deferred] for operation in plan.operations) == phases, script
+        assert any("later writes" in note for op in plan.operations for note in op.notes) == ("CASCADE" in script)
+    with pytest.raises(MigrationRefusedError, match="during the copy would be lost"):
+        await db.run(
+            "BEGIN; ALTER TABLE item ADD m bigint; UPDATE item SET m = n;"
+            "ALTER TABLE item DROP n; ALTER TABLE item RENAME m TO n; COMMIT",
+            contract=True,
+        )
+
+
+async def test_role_of_a_transaction_ends_with_it(db: Database) -> None:
+    db.query("GRANT ALL ON SCHEMA public TO other")
+    await db.run("BEGIN; CREATE TABLE a (); SET LOCAL ROLE other; CREATE TABLE b (); COMMIT; CREATE TABLE c ()")
+    owners = db.query("SELECT tableowner FROM pg_tables WHERE tablename IN ('a', 'b', 'c') ORDER BY tablename")
+    assert owners == [(USER,), ("other",), (USER,)]
+
+
+async def test_progress_of_another_role_is_not_used(db: Database) -> None:
+    db.query("CREATE SCHEMA holdfast_migrate AUTHORIZATION other")
+    with pytest.raises(MigrationRefusedError, match="belongs to the role other"):
+        await db.call(Migration.contract)
+
+
+@pytest.mark.extended
+async def test_abort_undoes_a_rewrite_that_renames_follow(db: Database) -> None:
+    original = db.dump()
+    await db.run("ALTER TABLE ONLY item ALTER n TYPE bigint; ALTER TABLE item RENAME n TO m")
+    db.query("UPDATE item SET m = 7 WHERE id = 1")
+    await db.abort()
+    assert (db.dump(), db.query("SELECT n FROM item WHERE id = 1")) == (original, [(7,)])

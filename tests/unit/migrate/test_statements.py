@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.migrate.backfill import freeze_time
 from holdfast.migrate.pacing_rules import choose_batch_rows, choose_pause_ratio, estimate_p99_ms
-from holdfast.migrate.statements import DmlStatement, Sql, read_statements, split_column_constraints
+from holdfast.migrate.statements import DmlStatement, Sql, abbreviate, read_statements, split_column_constraints
 from holdfast.migrate.types import MigrationRefusedError
 
 
@@ -32,6 +32,7 @@ def test_file_is_split_with_lines_blocks_and_settings() -> None:
         ("\\set ON_ERROR_STOP on\nSELECT 1", "psql meta-commands"),
         ("COPY t FROM stdin;\n1\n\\.", "inline data"),
         ("BEGIN; SELECT 1", "has no COMMIT"),
+        ("SET LOCAL search_path = a; SELECT 1", "no effect outside a transaction"),
         ("BEGIN; ROLLBACK", "only BEGIN and COMMIT"),
         ("BEGIN ISOLATION LEVEL SERIALIZABLE; COMMIT", "transaction modes"),
     ],
@@ -39,6 +40,10 @@ def test_file_is_split_with_lines_blocks_and_settings() -> None:
 def test_unsupported_input_is_refused(script: str, reason: str) -> None:
     with pytest.raises(MigrationRefusedError, match=reason):
         read_statements(script)
+
+
+def test_messages_omit_passwords() -> None:
+    assert abbreviate("ALTER ROLE a\n PASSWORD 'x'") == "ALTER ROLE a PASSWORD ?"
 
 
 def test_column_constraints_become_table_constraints() -> None:
