@@ -164,6 +164,7 @@ class _Scenario:
         source = self._source
         await wait_for_primary(source)
         await self._pgbench.initialize()
+        await fetch(source.write_dsn, "ALTER TABLE pgbench_history REPLICA IDENTITY FULL")  # it has no key
         await fetch(source.write_dsn, "CREATE TABLE writes (id serial PRIMARY KEY, number int UNIQUE, major int)")
         async with contextlib.AsyncExitStack() as stack:
             async with self._load():

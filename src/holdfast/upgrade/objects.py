@@ -131,6 +131,7 @@ SELECT c.*, c.oid::regclass::text AS name FROM pg_class c JOIN pg_namespace n ON
  WHERE relpersistence <> 't' AND nspname !~ '^pg_' AND nspname NOT IN ('information_schema', '{NAME}')
    AND (current_database(), nspname) <> ('postgres', 'holdfast')) AS c"""
 _HAS_NO_KEY: Final = "pg_get_replica_identity_index(c.oid) IS NULL"
+_HAS_NO_IDENTITY: Final = f"CASE relkind WHEN 'r' THEN relreplident <> 'f' AND {_HAS_NO_KEY} END"
 
 TABLES: Final = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'r' ORDER BY 1"
 SEQUENCES: Final = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'S'"
@@ -140,14 +141,18 @@ SELECT name FROM {_RELATIONS} WHERE CASE relkind WHEN 'r' THEN {_HAS_NO_KEY} END
 """
 """The tables whose rows a subscriber must find by comparing all columns."""
 UNPREPARED_TABLES: Final = f"""
-SELECT name, relkind = 'r', CASE WHEN relkind = 'r' AND relreplident <> 'f' THEN CASE WHEN {_HAS_NO_KEY}
-                            THEN CASE relreplident WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END END END
+SELECT name, relkind = 'r', {_HAS_NO_IDENTITY}
   FROM {_RELATIONS} WHERE relkind IN ('r', 'p')
    AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = '{NAME}')
 """
-"""Name, whether the table stores rows, and its replica identity if that must be replaced by FULL."""
+"""Name, whether the table stores rows, and whether it lacks a replica identity."""
 
 REFUSALS: Final = f"""
+SELECT format('table %s has no replica identity', name),
+       format('add a primary key that is not deferrable, or run ALTER TABLE %s REPLICA IDENTITY FULL, which is cheap '
+              'if rows are only inserted', name)
+  FROM {_RELATIONS} WHERE {_HAS_NO_IDENTITY}
+UNION ALL
 SELECT format('table %s is unlogged, so its rows cannot be replicated', name),
        'use ALTER TABLE ... SET LOGGED, or drop it until the upgrade has finished'
   FROM {_RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u'

@@ -202,38 +202,19 @@ class ReplicatedDatabases:
                     await session.fetch(f"PREPARE probe AS SELECT DISTINCT * FROM ONLY {table}; DEALLOCATE probe")
                 except PostgresError as error:
                     if isinstance(cause := error.__cause__, psycopg.errors.UndefinedFunction):
-                        problem = f"table {table} has no replica identity, and PostgreSQL {format_error(cause)}"
+                        problem = f"table {table} has no key, and PostgreSQL {format_error(cause)}"
                         found.append((problem, "add a primary key that is not deferrable"))
                     elif not isinstance(cause, psycopg.errors.SyntaxError):  # a table without columns
                         raise
             refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
         return refusals
 
-    async def prepare(self) -> list[str]:
-        """Create the role and the objects, refuse DDL, and give every table its trigger and its publication.
-
-        Returns the tables that this call has given REPLICA IDENTITY FULL.
-        """
+    async def prepare(self) -> None:
+        """Create the role and the objects, refuse DDL, and give every table its trigger and its publication."""
         if not await self._shared.fetch_value("SELECT to_regrole(%s)", NAME):
             formats = "".join(f"; ALTER ROLE {NAME} SET {setting}" for setting in _EXACT_FORMATS)
             await self._shared.fetch(f"CREATE ROLE {NAME} LOGIN REPLICATION{formats}")
-        return [table for tables in (await self._for_each(self._prepare)).values() for table in tables]
-
-    async def _prepare(self, session: _Session) -> list[str]:
-        if not await _is_installed(session):
-            await session.fetch(objects.INSTALL)
-        tables = await session.fetch(objects.UNPREPARED_TABLES)
-        for table, has_rows, identity in tables:
-            undo = quote_literal(f"ALTER TABLE ONLY {table} REPLICA IDENTITY {identity}")
-            # One transaction, because UPDATE fails on a published table without a replica identity.
-            statements = {
-                f"ALTER TABLE ONLY {table} REPLICA IDENTITY FULL; INSERT INTO {NAME}.undo VALUES ({undo})": identity,
-                f"CREATE TRIGGER {NAME} BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table} "
-                f"EXECUTE FUNCTION {NAME}.check_fence(); ALTER TABLE ONLY {table} ENABLE ALWAYS TRIGGER {NAME}": True,
-                f"ALTER PUBLICATION {NAME} ADD TABLE ONLY {table}": has_rows,
-            }
-            await session.alter(table, "; ".join(statement for statement, applies in statements.items() if applies))
-        return [f"{table} in database {session.database}" for table, _, identity in tables if identity]
+        await self._for_each(_prepare_database)
 
     async def create_slots(self) -> Lsn:
         """Create the missing or invalidated slots, which waits for the transactions in progress.
@@ -471,14 +452,29 @@ async def _is_installed(session: _Session) -> bool:
     return bool(await session.fetch(query, NAME))
 
 
+async def _prepare_database(session: _Session) -> None:
+    if not await _is_installed(session):
+        await session.fetch(objects.INSTALL)
+    for table, has_rows, lacks_identity in await session.fetch(objects.UNPREPARED_TABLES):
+        if lacks_identity:  # it is newer than the last check, and UPDATE would fail once it is published
+            raise PostgresError(
+                f"table {table} in database {session.database} has no replica identity: "
+                "run `holdfast upgrade major abort`, add a primary key, and start again"
+            )
+        publish = f"ALTER PUBLICATION {NAME} ADD TABLE ONLY {table}" if has_rows else ""
+        await session.alter(
+            table,
+            f"CREATE TRIGGER {NAME} BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table} EXECUTE FUNCTION "
+            f"{NAME}.check_fence(); ALTER TABLE ONLY {table} ENABLE ALWAYS TRIGGER {NAME}; {publish}",
+        )
+
+
 async def _remove_objects(session: _Session) -> None:
     if not await _is_installed(session):
         return
     for (table,) in await session.fetch("SELECT tgrelid::regclass::text FROM pg_trigger WHERE tgname = %s", NAME):
-        prefix = f"ALTER TABLE ONLY {table} REPLICA IDENTITY "
-        undo = await session.fetch(f"SELECT statement FROM {NAME}.undo WHERE starts_with(statement, %s)", prefix)
-        await session.alter(table, "; ".join([f"DROP TRIGGER {NAME} ON {table}", *(s for (s,) in undo)]))
-    for (grant,) in await session.fetch(f"SELECT statement FROM {NAME}.undo WHERE starts_with(statement, 'GRANT')"):
+        await session.alter(table, f"DROP TRIGGER {NAME} ON {table}")
+    for (grant,) in await session.fetch(f"SELECT statement FROM {NAME}.undo"):
         body = f"BEGIN {grant}; EXCEPTION WHEN undefined_object THEN NULL; END"  # the role may have been dropped
         await session.fetch(f"DO {quote_literal(body)}")
     await session.alter(f"{NAME}.marker", f"DROP SCHEMA {NAME} CASCADE")

@@ -74,14 +74,16 @@ async def find_refusals(source: ClusterClient, databases: Sequence[str]) -> list
 async def prepare_source(upgrade: Upgrade) -> None:
     """Refuse DDL and changes of large objects, and publish every table with an open fence."""
     async with open_primary(upgrade.source, upgrade.plan.databases) as source:
-        await _prepare(upgrade, source)
+        await _prepare(source)
 
 
-async def _prepare(upgrade: Upgrade, source: ReplicatedDatabases) -> None:
+async def _prepare(source: ReplicatedDatabases) -> None:
     if refusals := await source.find_refusals():  # the schema may have changed since the preflight
-        raise HoldfastError(f"cannot replicate the cluster: {format_names([str(refusal) for refusal in refusals])}")
-    for table in await source.prepare():
-        upgrade.report(f"table {table} has no key, and uses REPLICA IDENTITY FULL until the upgrade ends")
+        raise HoldfastError(
+            f"cannot replicate the cluster: {format_names([str(refusal) for refusal in refusals])}. "
+            "To change the schema, first run `holdfast upgrade major abort`"
+        )
+    await source.prepare()
 
 
 async def create_slots(upgrade: Upgrade) -> None:
@@ -89,7 +91,7 @@ async def create_slots(upgrade: Upgrade) -> None:
     async with open_primary(upgrade.source, upgrade.plan.databases) as source:
         upgrade.report("waiting for the transactions in progress to end")
         await source.create_slots()
-        await _prepare(upgrade, source)  # one of these transactions may have created a table
+        await _prepare(source)  # one of these transactions may have created a table
 
 
 async def fence_copy(upgrade: Upgrade, dsn: str) -> None:

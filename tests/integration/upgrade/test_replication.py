@@ -30,6 +30,9 @@ CREATE TABLE secured (n int PRIMARY KEY DEFERRABLE);
 ALTER TABLE secured OWNER TO app, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE SEQUENCE unused;
 CREATE TABLE measures (value float8);
+ALTER TABLE "Key less%" REPLICA IDENTITY FULL; ALTER TABLE measures REPLICA IDENTITY FULL;
+ALTER TABLE part_1 REPLICA IDENTITY FULL; ALTER TABLE part_2 REPLICA IDENTITY FULL;
+ALTER TABLE secured REPLICA IDENTITY FULL;
 ALTER DATABASE postgres SET extra_float_digits = 0;
 ALTER DATABASE postgres SET statement_timeout = '1h'
 """
@@ -183,16 +186,20 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
     await lab.execute(
         "a",
         "CREATE UNLOGGED TABLE cache (n int PRIMARY KEY); CREATE TABLE documents (body json[]); CREATE TABLE bare (); "
-        "CREATE TABLE derived (n int, m int GENERATED ALWAYS AS (n) STORED); CREATE PUBLICATION whole FOR ALL TABLES",
+        "CREATE TABLE derived (n int, m int GENERATED ALWAYS AS (n) STORED); CREATE PUBLICATION whole FOR ALL TABLES;"
+        "ALTER TABLE documents REPLICA IDENTITY FULL; ALTER TABLE derived REPLICA IDENTITY FULL",
     )
     await lab.execute("a", FAILING_INDEX)
     problems = [refusal.problem for refusal in await source.find_refusals()]
-    names = ("public.cache", "public.derived", "whole", "public.documents")
-    assert [name in problem for name, problem in zip(names, problems, strict=True)] == [True] * 4
+    names = ("public.bare has no replica identity", "public.cache", "public.derived", "whole", "public.documents")
+    assert [name in problem for name, problem in zip(names, problems, strict=True)] == [True] * 5
     await lab.execute(
         "a", "DROP TABLE cache, documents, derived; DROP FUNCTION planted CASCADE; DROP PUBLICATION whole"
     )
     await lab.execute("a", "ALTER TABLE parts ADD FOREIGN KEY (n) REFERENCES orders")
+    with pytest.raises(PostgresError, match="bare in database postgres has no replica identity"):
+        await source.prepare()
+    await lab.execute("a", "DELETE FROM bare; SET session_replication_role = replica; DROP TABLE bare")
     await source.prepare()
 
     for statement in (
