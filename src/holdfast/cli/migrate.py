@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import asdict
 from functools import partial
@@ -74,7 +75,7 @@ def migrate() -> None:
 def read_script(file: Path) -> str:
     """Return the text of a UTF-8 file, or of the standard input for ``-``. Raises `ConfigurationError`."""
     try:
-        return (click.get_binary_stream("stdin").read() if str(file) == "-" else file.read_bytes()).decode("utf-8-sig")
+        return (sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()).decode("utf-8-sig")
     except UnicodeDecodeError as error:
         raise ConfigurationError(f"could not read {file}: {error.reason}. Convert it to UTF-8") from error
     except OSError as error:

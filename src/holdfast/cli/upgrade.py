@@ -261,7 +261,7 @@ def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
         ),
         click.option(
             "--force", is_flag=True,
-            help="Accept differing roles or definitions, obstacles to switching back, and the end of pinned sessions.",
+            help="Accept differing roles or definitions, an irreversible switch, and the end of pinned sessions.",
         ),
         _target_option, _dry_run_option, cluster_options, json_option,
     )  # fmt: skip

@@ -265,10 +265,10 @@ class _Scenario:
         for name, (began_s, ended_s) in self._windows.items():
             durations = [d for end, d in (*commits, *self._commits) if end > began_s and end - d < ended_s]
             result.stall_ms[name] = stall_ms = round(1000 * max(durations, default=ended_s - began_s))
-            verdict = "met" if stall_ms <= TARGET_STALL_MS else "MISSED"
+            outcome = "met" if stall_ms <= TARGET_STALL_MS else "MISSED"
             self._report(
                 f"{name}: the longest of {len(durations):,} transactions took {stall_ms} ms "
-                f"(target {TARGET_STALL_MS} ms: {verdict})"
+                f"(target {TARGET_STALL_MS} ms: {outcome})"
             )
             if not any(end > ended_s - _STEADY_S for end, _ in commits):
                 result.problems.append(f"pgbench committed nothing after the {name}")

@@ -23,7 +23,7 @@ class HoldRequest(JsonRecord):
     max_duration_ms: int
     """Time after which a proxy releases its clients in any case."""
     reprepare: bool = False
-    """Whether result types may change, so that prepared statements must be prepared again."""
+    """True if result types may change, so that prepared statements must be prepared again."""
 
 
 @dataclass(frozen=True, slots=True)

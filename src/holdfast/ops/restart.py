@@ -136,7 +136,7 @@ def build_restart_steps(
 
 
 async def abort_rolling_restart(cluster: ClusterClient, progress: Progress, *, dry_run: bool = False) -> None:
-    """Forget an interrupted rolling restart, so that the next one begins anew. Raises `HoldfastError`."""
+    """Forget an interrupted rolling restart, so that the next one includes all nodes. Raises `HoldfastError`."""
     await require_operator_right(cluster)
     async with open_procedure(cluster, ROLLING_RESTART, progress, dry_run=dry_run) as procedure:
         if procedure.is_new:

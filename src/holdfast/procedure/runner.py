@@ -91,7 +91,7 @@ class Procedure:
         self.progress = progress
         self.dry_run = dry_run
         self.is_new = True
-        """Whether the procedure had no record when it was opened."""
+        """True if the procedure had no record when it was opened."""
         self._cluster = cluster
         self._key = DcsKeys(cluster.name).procedure(initial.kind, initial.name)
         self._revision = ABSENT_REVISION
@@ -119,7 +119,7 @@ class Procedure:
         await self.update(data=self.data | data)
 
     async def report(self, detail: str) -> None:
-        """Show the progress within a step, such as a row count. Calls in quick succession are ignored."""
+        """Show the progress within a step, such as a row count. Frequent calls are ignored."""
         if time.monotonic() >= self._report_at_s:
             self._report_at_s = time.monotonic() + _TIMEOUTS.report_interval_ms / 1000
             self.progress(detail)

@@ -278,7 +278,9 @@ class Proxy:
         self._health_report_task = asyncio.create_task(self.services.run(self._health_record.run))
         self._read_lease_task = asyncio.create_task(self._read_lease.run())
         for task in (self._watch_task, self._read_lease_task):
-            task.add_done_callback(lambda ended: ended.cancelled() or self._home._failed_tasks.put_nowait(ended))
+            task.add_done_callback(
+                lambda ended: None if ended.cancelled() else self._home._failed_tasks.put_nowait(ended)
+            )
         write_admission = self.endpoints[EndpointKind.WRITE].admission
         timeout_enforcer = SessionTimeoutEnforcer(
             self._sessions.values(), self.routing, lambda: self.settings.timeouts, self._record_event

@@ -37,7 +37,7 @@ STEPS: Final = {
 
 
 class _NotReadyError(HoldfastError):
-    """An obstacle that may go away by itself."""
+    """A reason not to switch that may end by itself."""
 
 
 _TRANSIENT: Final = (_NotReadyError, HoldError, PostgresError, AgentUnavailableError, DcsUnavailableError, TimeoutError)
@@ -52,7 +52,7 @@ class CutoverOptions:
     timeout_s: int = _TIMEOUTS.cutover_timeout_s
     """Time after which no further attempt is made."""
     force: bool = False
-    """Whether to accept differing definitions, obstacles to switching back, and the end of pinned sessions."""
+    """True to accept differing definitions, a switch that could not be reversed, and the end of pinned sessions."""
     compares_rows: bool = False
 
 

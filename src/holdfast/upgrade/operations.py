@@ -234,7 +234,7 @@ class _TargetBuilder:
             shared, base = await preflight.select_parameters(self._source, server, upgrade.plan.omitted_parameters)
             address, tls = (await self._source.node_records())[name], self._source.settings.tls
             conninfo = node.store_credentials(
-                address.postgres_host, address.postgres_port, password, tls and tls.ca_file
+                address.postgres_host, address.postgres_port, password, tls.ca_file if tls else None
             )
             await primary.begin_copy(derive_keys(password, secrets.token_bytes(16), ITERATIONS).to_secret().to_stored())
             await self._follow(primary, node.copy(old, conninfo, server))

@@ -59,7 +59,8 @@ class _SharedDcs(MemoryDcs):
 
 class _Client(ClusterClient):
     def __init__(self, name: str, dcs: Dcs) -> None:
-        super().__init__(ClientSettings.model_construct(cluster=ClusterSettings(name=name)))
+        sections: dict[str, Any] = {"cluster": ClusterSettings(name=name)}
+        super().__init__(ClientSettings.model_construct(**sections))
         self._dcs = dcs
 
 
@@ -266,16 +267,16 @@ async def test_replication_connections_reach_their_own_cluster_until_the_move_is
         await move.begin_switch()
         for port, name in ((move.next_settings.proxy.write_port, "next"), (move.cluster.write_port, "main")):
             login = {"port": str(port), "user": "subscriber", "password": "secret", "replication": "database"}
-            async with await move.cluster.connect(**login) as connection:
+            async with await move.cluster.connect(read=False, **login) as connection:
                 assert (connection.info.parameter_status("TimeZone") == NEXT_TIME_ZONE) == (name == "next")
         await move.switch_to("next")
         assert [proxy.home_cluster for proxy in await list_own_proxies(move.target)] == [None]
-        async with await move.cluster.connect(**login) as connection:
+        async with await move.cluster.connect(read=False, **login) as connection:
             assert connection.info.parameter_status("TimeZone") != NEXT_TIME_ZONE
             await end_move(move.source, move.target)
             await until(lambda: not list(move.proxies[0].replication))
         with pytest.raises(psycopg.OperationalError, match="slots and positions do not carry over"):
-            await move.cluster.connect(**login)
+            await move.cluster.connect(read=False, **login)
     finally:
         for server in (move.old, move.new):
             server.query("drop role subscriber")

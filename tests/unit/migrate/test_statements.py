@@ -60,7 +60,8 @@ def test_column_constraints_become_table_constraints() -> None:
 def test_update_yields_all_assigned_columns() -> None:
     sql = 'UPDATE s."T" x SET a = b IS DISTINCT FROM c, (d, e) = (1, 2) FROM u, v WHERE f RETURNING 1'
     dml = DmlStatement.parse(Sql.parse(sql))
-    assert (dml.table, dml.alias, dml.columns, str(dml.condition)) == (("s", "T"), "x", {"a", "d", "e"}, "f")
+    assert (dml.table, dml.alias, str(dml.condition)) == (("s", "T"), "x", "f")
+    assert dml.columns == {"a", "d", "e"}
 
 
 def test_transaction_time_is_the_same_in_all_batches() -> None:

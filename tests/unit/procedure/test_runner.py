@@ -103,8 +103,12 @@ async def test_abort_is_refused_once_an_irreversible_step_has_begun(operator: Op
 
 async def test_check_of_a_step_overrides_the_record(operator: Operator) -> None:
     await operator.run_until_failure("b")
+
+    async def answer(is_done: bool) -> bool:
+        return is_done
+
     for index, is_done in enumerate((False, True)):
-        operator.steps[index] = replace(operator.steps[index], is_done=partial(asyncio.sleep, 0, is_done))
+        operator.steps[index] = replace(operator.steps[index], is_done=partial(answer, is_done))
     await operator.run()
     assert operator.calls == ["a", "b", "a", "c"]
 

@@ -78,6 +78,8 @@ class SessionPhase(Enum):
 class BatchRouter(Protocol):
     """Router that may answer a client's batch without the session's own server."""
 
+    lost_batch: bytes
+
     def try_handle(self, data: bytes) -> bool: ...
 
     def on_primary_response(self) -> None: ...

@@ -71,8 +71,9 @@ class Database:
         return [line for line in lines if not line.startswith(("\\restrict", "\\unrestrict"))]
 
     async def close(self) -> None:
-        for connection in (*self._connections, self.context.session):
+        for connection in self._connections:
             await connection.close()
+        await self.context.session.close()
         self.owner.close()
         self.superuser.close()
         self.server.query(f"DROP DATABASE {self.name} WITH (FORCE)")
