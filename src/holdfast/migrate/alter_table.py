@@ -235,7 +235,7 @@ class AlterTablePlanner:
             return replace(
                 change, irreversible=f"it cannot be undone beside the rewrite on line {table.rewritten_on_line}"
             )
-        note = f"abort converts {name} back to {old[0]}, and fails while a value does not fit"
+        note = f"abort converts {name} back to {old[0]}, which may round values, and fails while one does not fit"
         return replace(change, notes=(note,) if old[0] != new[0] else ())
 
     async def _plan_dropped_column(self, action: Sql, change: Change) -> Change:

@@ -88,6 +88,8 @@ async def run_operation(context: MigrationContext, operation: Operation) -> None
             await Rewrite(context, operation).run()
             if operation.is_deferred:
                 await Rewrite(context, operation).contract()
+        elif operation.table and Sql.parse(operation.statements[0]).has("detach partition"):
+            await _detach_partition(context, operation)
         else:
             await _run_standalone(context, operation)
         await session.transaction(lambda: context.progress.put(operation.key, True), exclusive=False)
@@ -136,6 +138,21 @@ async def _run_standalone(context: MigrationContext, operation: Operation) -> No
 
         await context.progress.once(f"{operation.key}.undo", read_definition, exclusive=False)
     await session.retry(lambda: session.execute(text))
+
+
+async def _detach_partition(context: MigrationContext, operation: Operation) -> None:
+    """Run or complete DETACH PARTITION CONCURRENTLY, which commits twice and cannot be repeated."""
+    session, sql = context.session, Sql.parse(operation.statements[0])
+    query = "SELECT inhdetachpending FROM pg_inherits WHERE inhrelid = %s::regclass AND inhparent = %s::regclass"
+    parameters = [str(sql[sql.find("detach partition") + 2 : -1]), operation.table]
+
+    async def detach() -> None:
+        if (state := await session.read(query, parameters)) or not was_attached:
+            await session.execute(f"{sql[:-1]} FINALIZE" if state == [(True,)] else str(sql))
+
+    key = f"{operation.key}.plan"
+    was_attached = await context.progress.once(key, lambda: session.fetch(query, parameters), exclusive=False)
+    await session.retry(detach)
 
 
 async def undo_operation(context: MigrationContext, operation: Operation) -> None:

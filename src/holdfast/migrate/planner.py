@@ -227,6 +227,9 @@ class _Planner:
         dml = DmlStatement.parse(sql) if sql.starts("update|delete") else None
         if dml is None and not sql.starts("insert"):
             large = [table for table in named if table.is_large and table.original]
+            is_blocking = sql.starts("refresh") and not sql.has("concurrently", "with no data")
+            if large and is_blocking and not statement.is_direct:
+                raise statement.refuse(f"it blocks the readers of {large[0]}. Add CONCURRENTLY. {DIRECT_HINT}")
             if is_slow and large and sql.names & {"update", "delete"} and not statement.is_direct:
                 raise statement.refuse(f"only a plain UPDATE or DELETE on {large[0]} can run in batches. {DIRECT_HINT}")
             catalog.is_exact = catalog.is_exact and not sql.starts("select|call")

@@ -11,6 +11,8 @@ from holdfast.migrate.types import Method, Operation
 
 REPLACES: Final = "it replaces a table or column to which clients write"
 _REMOVALS: Final = ("drop index|trigger|constraint", "rename|revoke|disable", "no force")
+_SUSPENSIONS: Final = ("disable trigger|rule|row", "no force row", "drop trigger|policy")
+_RESUMPTIONS: Final = ("enable trigger|rule|row|always", "force row", "create trigger|policy")
 _ADDITIONS: Final = ("create|add|grant|enable|force|rename",)
 
 
@@ -109,6 +111,25 @@ def _check_copies(changes: Sequence[Change]) -> Iterator[Change]:
             yield change
 
 
+def _check_suspensions(changes: Sequence[Change]) -> list[Change]:
+    """Refuse to split a transaction while it has suspended a trigger or row-level security for its own work."""
+    checked = list(changes)
+    for start, first in enumerate(changes):
+        block = first.statement.block
+        if not (block and first.blocks_clients and first.statement.sql.has(*_SUSPENSIONS)):
+            continue
+        rest = (i for i in range(start + 1, len(changes)) if changes[i].statement.block == block)
+        for index in range(start + 1, next((i for i in rest if changes[i].statement.sql.has(*_RESUMPTIONS)), 0)):
+            change = changes[index]
+            if (change.is_slow or change.method is not Method.TRANSACTION) and not change.statement.is_direct:
+                raise change.statement.refuse(
+                    f"its transaction must be split, so line {first.statement.line} would apply to the clients "
+                    f"meanwhile. If that is intended, remove BEGIN and COMMIT. {DIRECT_HINT}"
+                )
+            checked[index] = replace(change, is_slow=False)
+    return checked
+
+
 def _can_join(group: Sequence[Change], change: Change) -> bool:
     """Return whether ``change`` can share a transaction without prolonging a lock that blocks clients."""
     first = group[0]
@@ -127,7 +148,8 @@ def build_operations(changes: Sequence[Change], prefix: str, *, contract: bool) 
     With ``contract``, the file's order is kept, and the contract phase starts at the first irreversible operation.
     """
     groups: list[list[Change]] = []
-    changes = list(_check_copies(changes))
+    if not prefix:  # the plan of an undo must not be refused
+        changes = _check_suspensions(list(_check_copies(changes)))
     for change in changes if contract else defer_changes(changes):
         if groups and _can_join(groups[-1], change):
             groups[-1].append(change)

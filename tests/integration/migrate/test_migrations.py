@@ -230,6 +230,7 @@ async def test_drops_and_what_depends_on_them_wait_for_contract(db: Database) ->
 
 async def test_unsafe_statements_are_refused_before_anything_changes(db: Database) -> None:
     db.reset("CREATE VIEW items AS TABLE item; ALTER TABLE parent ADD up int REFERENCES parent")
+    db.query("CREATE MATERIALIZED VIEW stored AS TABLE pair")
     for statement, reason in {
         "ALTER TABEL item ADD x int": "syntax error",
         "ALTER TABLE missing ADD x int": "missing does not exist",
@@ -243,6 +244,9 @@ async def test_unsafe_statements_are_refused_before_anything_changes(db: Databas
         "UPDATE item SET n = (SELECT max(n) + 1 FROM items)": "view items",
         "UPDATE item SET n = (SELECT random() * 9)": "volatile function random",
         "DELETE FROM parent": "parent_up_fkey",
+        "BEGIN; ALTER TABLE item DISABLE TRIGGER USER; UPDATE item SET n = 1;"
+        "ALTER TABLE item ENABLE TRIGGER USER; END": "apply to the clients",
+        "REFRESH MATERIALIZED VIEW stored": "Add CONCURRENTLY",
         "VACUUM FULL item": "blocks clients",
         "DO $$ BEGIN ALTER TABLE item ALTER n TYPE bigint; END $$": "DO block",
     }.items():
@@ -428,3 +432,17 @@ async def test_abort_undoes_a_rewrite_that_renames_follow(db: Database) -> None:
     db.query("UPDATE item SET m = 7 WHERE id = 1")
     await db.abort()
     assert (db.dump(), db.query("SELECT n FROM item WHERE id = 1")) == (original, [(7,)])
+
+
+@pytest.mark.extended
+async def test_interrupted_detach_is_completed(db: Database) -> None:
+    script = "ALTER TABLE event DETACH PARTITION event_1 CONCURRENTLY"
+    db.query("DROP TABLE event_2")
+    with psycopg.connect(db.dsn) as reader:
+        reader.execute("TABLE event")
+        task = asyncio.create_task(db.run(script, contract=True))
+        while not task.done() and not db.query("SELECT FROM pg_inherits WHERE inhdetachpending"):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        db.query("SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE query LIKE 'ALTER%CONCURRENTLY'")
+    assert (await task).state is MigrationState.FINISHED
+    assert db.query("SELECT FROM pg_inherits WHERE inhrelid = 'event_1'::regclass") == []
