@@ -31,6 +31,7 @@ _DOUBT: Final = 0.05
 """The level at which a single statement keeps a change from passing."""
 _HARMFUL_ERROR_RATE: Final = 0.01
 _MAX_BATCHES: Final = 20
+_MAX_ERROR_BATCHES: Final = 40
 _MIN_OFFSET_READS: Final = 30
 _NOT_EXERCISED: Final = re.compile(
     r"(wal|checkpoint|autovacuum|vacuum|archive|bgwriter|commit|synchronous|maintenance|logical|gin_pending)(_|\Z)"
@@ -55,7 +56,7 @@ class _Tolerance(NamedTuple):
 _WARM: Final = (Stage.SMALL_SHARE, Stage.EQUAL_SHARE)
 _TOLERANCES: Final = (
     _Tolerance(tuple(Stage), 4, None, margin=0.05),
-    _Tolerance((Stage.EQUAL_SHARE,), 8, None, margin=0.002),
+    _Tolerance((Stage.EQUAL_SHARE,), 8, None, margin=0.001),
     *(_Tolerance(_WARM, 4, quantile, 4.0, 2.0) for quantile in (0.99, 0.5)),
     *(_Tolerance((Stage.EQUAL_SHARE,), 8, quantile, math.sqrt(2), 0.2) for quantile in (0.99, 0.5)),
 )
@@ -183,7 +184,8 @@ def _average(differences: Sequence[_Difference]) -> _Difference:
 
 
 def _test_mean(differences: Sequence[_Difference], tolerance: _Tolerance, fingerprint: str | None) -> _Test:
-    size = math.ceil(len(differences) / _MAX_BATCHES)  # longer batches absorb disturbances that last longer
+    # Longer batches absorb disturbances that last longer. Latency drifts, whereas errors come in short bursts.
+    size = math.ceil(len(differences) / (_MAX_ERROR_BATCHES if tolerance.quantile is None else _MAX_BATCHES))
     batches = [_average(differences[start : start + size]) for start in range(0, len(differences), size)]
     count, excess = len(batches), statistics.fmean(b.value for b in batches)
     # A few batches can agree by chance, so the variance is at least that of independent reads.
