@@ -22,6 +22,7 @@ from holdfast.migrate.session import MigrationSession
 from holdfast.migrate.statements import Sql
 from holdfast.migrate.types import (
     FinishedMigration,
+    LockWaitError,
     Method,
     MigrationError,
     MigrationLimits,
@@ -173,7 +174,7 @@ class Migration:
             steps += [self._build_step(operation) for operation in plan.operations if operation.is_deferred]
         try:
             await self._procedure.run(steps)
-        except StatementError as error:
+        except (StatementError, LockWaitError) as error:
             raise await self._explain_failure(plan, error) from error
         await self.load()
         if any(op.key not in self._values for op in plan.operations if contract or not op.is_deferred):
@@ -195,7 +196,9 @@ class Migration:
             await self._procedure.update(point_of_no_return=None)
         if any(map(self._has_begun, plan.operations)):
             option = " --keep-changes" if self._find_irreversible(plan) else ""
-            hint = f"Run the command again to continue, or run `holdfast migrate abort{option} {self._option}`"
+            hint = f"To give up, run `holdfast migrate abort{option} {self._option}`"
+            if not isinstance(error, LockWaitError):
+                hint = f"Remove the cause, and run the command again. {hint}"
         else:
             await self._context.progress.drop()
             await self._procedure.abort(())

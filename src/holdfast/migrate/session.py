@@ -19,7 +19,7 @@ from holdfast.config.timeouts import (
     MIGRATION_MAX_RETRY_DELAY_S,
     MIGRATION_RECONNECT_TIMEOUT_S,
 )
-from holdfast.migrate.types import MigrationError, MigrationLimits
+from holdfast.migrate.types import LockWaitError, MigrationError, MigrationLimits
 from holdfast.model.errors import ConfigurationError
 from holdfast.postgres.session import ClosableConnection, format_error
 
@@ -146,7 +146,7 @@ class MigrationSession:
                     raise
                 cause = "; ".join(map(str, self._blockers)) or format_error(error)
                 if conflicts and time.monotonic() > deadline:
-                    raise MigrationError(
+                    raise LockWaitError(
                         f"could not get a lock within {self.limits.lock_wait_s:g} s: {cause}. "
                         "End that transaction, or raise --lock-wait-s, and run the command again"
                     ) from error

@@ -21,6 +21,10 @@ class StatementError(MigrationError):
     """An error of the server that no retry resolves."""
 
 
+class LockWaitError(MigrationError):
+    """A lock that was not granted within ``lock_wait_s``. The message names the holder and the remedy."""
+
+
 class MigrationRefusedError(MigrationError):
     """A statement that cannot be run safely. The message names the object and the fix."""
 

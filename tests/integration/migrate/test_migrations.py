@@ -349,8 +349,9 @@ async def test_lock_wait_ends_with_the_name_of_the_blocker(db: Database) -> None
         task.cancel()
         await asyncio.wait([task])
         db.limits = replace(db.limits, lock_wait_s=0)
-        with pytest.raises(MigrationError, match="could not get a lock within 0 s"):
+        with pytest.raises(MigrationError, match=r"could not get a lock within 0 s.*Nothing has changed"):
             await db.run("ALTER TABLE small ADD x int")
+        assert await list_procedures(db.cluster) == []
     assert (await db.run("ALTER TABLE small ADD x int")).state is MigrationState.FINISHED
 
 
