@@ -159,8 +159,10 @@ def run(file: Path, contract: bool, name: str | None, again: bool, restore_point
     to continue. A file that has been applied is not applied again.
     """
     script = read_script(file)
-    name = name or file.name
-    _execute(lambda m: m.run(name, script, contract=contract, again=again, restore_point=restore_point), **options)
+    name, path = name or file.name, None if str(file) == "-" else str(file)
+    _execute(
+        lambda m: m.run(name, script, contract=contract, again=again, restore_point=restore_point, path=path), **options
+    )
 
 
 @migrate.command()

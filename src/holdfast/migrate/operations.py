@@ -109,15 +109,21 @@ class Migration:
             )
 
     async def run(
-        self, name: str, script: str, *, contract: bool = False, again: bool = False, restore_point: bool = True
-    ) -> MigrationResult:
-        """Start or continue a file, up to its contract phase or, with ``contract``, to its end."""
+        self, name: str, script: str, *, contract: bool = False, again: bool = False, restore_point: bool = True,
+        path: str | None = None,
+    ) -> MigrationResult:  # fmt: skip
+        """Start or continue a file, up to its contract phase or, with ``contract``, to its end.
+
+        ``path`` replaces ``name`` in the command that the status suggests after an interruption.
+        """
         checksum, procedure = compute_checksum(script), self._procedure
         if (plan := self._plan) is not None and plan.checksum != checksum:
-            problem = "has changed since its migration began" if plan.name == name else f"differs from {plan.name}"
+            if plan.name == name:
+                problem = "it has changed since its unfinished migration began. Restore the original file"
+            else:
+                problem = f"{plan.name} is unfinished. Complete it with `{procedure.record.resume_command}`"
             raise MigrationRefusedError(
-                f"cannot run {name}: it {problem}, which is unfinished. Run the original file to its end with "
-                f"--contract, or run `holdfast migrate abort {self._option}`"
+                f"cannot run {name}: {problem}, or undo the migration with `holdfast migrate abort {self._option}`"
             )
         if plan is None:
             earlier = [m.name for m in await self._list_finished() if m.checksum == checksum and not again]
@@ -137,7 +143,7 @@ class Migration:
         if procedure.dry_run:
             return self._build_result(MigrationState.PLANNED, plan)
         await procedure.update(
-            resume_command=f"holdfast migrate run {shlex.quote(name)} {self._option}" + " --contract" * contract
+            resume_command=f"holdfast migrate run {shlex.quote(path or name)} {self._option}" + " --contract" * contract
         )
         if self._plan is None:
             await execution.store_plan(self._context, plan)
@@ -255,7 +261,7 @@ class Migration:
         if latest is not None and latest.name == finished:
             self._values = latest.undo
             return execution.parse_plan(latest.undo[execution.PLAN_KEY])
-        hint = "Write a migration that reverses the change"
+        hint = "To reverse a finished migration, write a new one"
         if latest is not None:
             command = f"holdfast migrate abort --finished {shlex.quote(latest.name)} {self._option}"
             hint = f"To undo the latest one, run `{command}`"

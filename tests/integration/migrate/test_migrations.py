@@ -219,6 +219,8 @@ async def test_drops_and_what_depends_on_them_wait_for_contract(db: Database) ->
     assert "note: the transaction on line 1 is not atomic: it is split into steps 1, 2" in db.messages
     with pytest.raises(MigrationRefusedError, match="has changed since"):
         await db.run(script + " ")
+    with pytest.raises(MigrationRefusedError, match=r"file\.sql is unfinished.*`holdfast migrate contract"):
+        await db.call(lambda migration: migration.run("next.sql", "SELECT 1"))
     with pytest.raises(MigrationRefusedError, match=f"belongs to the role {USER}"):
         await replace(db, user="postgres").call(Migration.contract)
     assert (await db.call(Migration.contract)).state is MigrationState.FINISHED
