@@ -33,7 +33,7 @@ def check_error(catalog: Catalog, statement: FileStatement, error: psycopg.Error
     """Refuse a statement that has failed in the simulation, unless the simulation may be the cause."""
     if error is not None:
         if catalog.is_exact and error.sqlstate not in _UNSIMULATED_STATES and not statement.is_direct:
-            raise statement.refuse(f"{format_error(error)}. Correct the file")
+            raise statement.refuse(f"{catalog.describe_error(error)}. Correct the file")
         catalog.is_exact = False
 
 

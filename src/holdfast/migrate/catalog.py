@@ -14,6 +14,7 @@ import psycopg
 from holdfast.migrate.session import MigrationSession, is_transient
 from holdfast.migrate.types import SCHEMA
 from holdfast.model.quoting import quote_identifier
+from holdfast.postgres.session import format_error
 
 _TABLES: Final = """
 SELECT n.nspname, c.relname, c.relkind, (
@@ -130,6 +131,14 @@ class Catalog:
             table.copy = f"pg_temp.{SCHEMA}_{self._copy_count}"
             await self.session.execute(f"CREATE TABLE {table.copy} (LIKE {table.original} INCLUDING ALL)")
         return table.copy
+
+    def describe_error(self, error: psycopg.Error) -> str:
+        """Return the message of an error, with the names of the tables in place of those of their copies."""
+        message = format_error(error)
+        for table in self.tables.values():
+            if table.copy:
+                message = message.replace(f'"{table.copy.removeprefix("pg_temp.")}"', f'"{table.name}"')
+        return message
 
     async def alter_copy(self, table: Table, action: str) -> Effect:
         copy = await self.get_copy(table)

@@ -113,8 +113,11 @@ class _Planner:
             text += f";\n{statement.sql}"
         error = await self._catalog.attempt(text, keep=False)
         if isinstance(error, psycopg.errors.SyntaxError):
-            count = sum(start < int(error.diag.statement_position or len(text)) - 1 for start in starts)
-            raise statements[max(0, count - 1)].refuse(f"{format_error(error)}. Correct the file")
+            position = int(error.diag.statement_position or len(text)) - 1
+            index = max(0, sum(start < position for start in starts) - 1)
+            statement, offset = statements[index], text.count("\n", starts[index] + len(";\n"), position)
+            place = f" on line {statement.line + offset}" if offset else ""
+            raise statement.refuse(f"{format_error(error)}{place}. Correct the file")
 
     async def _plan_statement(self, statement: FileStatement) -> list[Change]:
         sql, named = statement.sql, self._catalog.list_named(statement.sql.names)

@@ -235,6 +235,8 @@ async def test_unsafe_statements_are_refused_before_anything_changes(db: Databas
     db.query("CREATE MATERIALIZED VIEW stored AS TABLE pair")
     for statement, reason in {
         "ALTER TABEL item ADD x int": "syntax error",
+        "ALTER TABLE item ADD x int\nALTER TABLE item ADD y int": '"ALTER" on line 3',
+        "ALTER TABLE item ADD n int": 'of relation "item" already exists',
         "ALTER TABLE missing ADD x int": "missing does not exist",
         "CREATE INDEX ON item (missing)": '"missing" does not exist',
         "CREATE EXTENSION missing": "missing",
