@@ -19,6 +19,8 @@ from holdfast.model.errors import ConfigurationError
 from holdfast.model.formatting import format_bytes, format_duration, pluralize
 from holdfast.postgres.installation import find_installation
 
+_MAX_NOT_COMPARED = 5
+
 
 class Rehearser:
     """Rehearsals on this host. The constructor raises `ConfigurationError` if no repository is known."""
@@ -57,7 +59,7 @@ def format_advice(report: CheckReport) -> Iterator[str]:
         else:
             handled.setdefault((advice.rule, advice.handling), {})[advice.line] = None
     for (rule, handling), lines in handled.items():
-        yield f"  line {', '.join(map(str, lines))}: {rule}: handled by run ({handling})"
+        yield f"  line{'s' * (len(lines) > 1)} {', '.join(map(str, lines))}: {rule}: handled by run ({handling})"
 
 
 def format_rehearsal(rehearsal: Rehearsal) -> Iterator[str]:
@@ -81,7 +83,9 @@ def format_rehearsal(rehearsal: Rehearsal) -> Iterator[str]:
     yield f"Top statements: {', '.join(f'{text}: {count}' for text, count in counts.items()) or 'none are recorded'}"
     yield from (f"  {note}" for note in rehearsal.notes)
     for change in (QueryChange.FAILS, QueryChange.PLAN_CHANGED, QueryChange.NOT_COMPARED):
-        for query in (query for query in rehearsal.queries if query.change is change):
+        queries = [query for query in rehearsal.queries if query.change is change]
+        shown = queries[:_MAX_NOT_COMPARED] if change is QueryChange.NOT_COMPARED else queries
+        for query in shown:
             usage = f"{pluralize(query.calls, 'call')} by {query.user}"
             yield f"  {change.replace('_', ' ')} ({usage}): {abbreviate(query.text, 200)}"
             if query.before and query.after:
@@ -89,3 +93,5 @@ def format_rehearsal(rehearsal: Rehearsal) -> Iterator[str]:
                 yield f"    after (cost {query.after.cost:,.0f}): {query.after.outline}"
             else:
                 yield f"    {query.error}"
+        if len(shown) < len(queries):
+            yield f"  and {len(queries) - len(shown)} more that are not compared; --json lists them"

@@ -20,6 +20,7 @@ from holdfast.config.timeouts import REHEARSAL_PLANNING_TIMEOUT_MS
 from holdfast.migrate.check.rules import compare_plans, outline_plan, restore_syntax
 from holdfast.migrate.check.statement_effects import StatementObserver
 from holdfast.migrate.check.types import ComparedQuery, PlanFailure, QueryPlan, Rehearsal, RehearsedStatement
+from holdfast.migrate.types import SCHEMA
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
@@ -53,7 +54,7 @@ async def read_top_queries(
 ) -> tuple[list[tuple[StatementStats, str]], tuple[str, ...]]:
     """Return those of the cluster's top queries that run in ``database``, and notes on missing statistics.
 
-    A text that is not available is empty. Raises `HoldfastError`.
+    Those on the objects of earlier migrations are left out. An unavailable text is empty. Raises `HoldfastError`.
     """
     report, texts = await read_statements(cluster, limit=LIMIT_MAX), dict[str, str]()
     top = [query for query in report.top if query.database == database]
@@ -62,7 +63,8 @@ async def read_top_queries(
             reader = await worker.open(FactReader, "postgres")
             texts |= await reader.read_statement_texts([query.id for query in top if query.nodes[0] == node])
     notes = tuple(f"the queries of {node} are not compared: {problem}" for node, problem in report.problems.items())
-    return [(query, texts.get(query.id, "")) for query in top], notes
+    queries = [(query, texts.get(query.id, "")) for query in top]
+    return [(query, text) for query, text in queries if SCHEMA not in (text or query.text)], notes
 
 
 async def rehearse(

@@ -7,10 +7,13 @@ import os
 import shutil
 import sysconfig
 from pathlib import Path
+from typing import Final
 
 from holdfast.migrate.check.types import Advice
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.postgres.programs import run_executable
+
+_SYNTAX_RULE: Final = "syntax-error"
 
 
 async def lint(text: str, major: int) -> list[Advice]:
@@ -28,4 +31,6 @@ async def lint(text: str, major: int) -> list[Advice]:
     except (ValueError, LookupError, TypeError) as error:
         detail = " ".join(result.combined_output.split())
         raise HostEnvironmentError(f"squawk failed: {detail}. Check its version and .squawk.toml") from error
-    return list(dict.fromkeys(advice))
+    # After a syntax error, squawk reports each further token of the statement.
+    first_error = next((item for item in advice if item.rule == _SYNTAX_RULE), None)
+    return [item for item in dict.fromkeys(advice) if item.rule != _SYNTAX_RULE or item == first_error]
