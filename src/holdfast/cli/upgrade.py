@@ -36,6 +36,16 @@ _target_option = click.option(
 )
 
 
+def _check_bin_dir(_context: click.Context, _option: click.Parameter, directory: Path | None) -> Path | None:
+    """Reject a directory without PostgreSQL's programs, in terms of the option instead of a setting."""
+    from holdfast.postgres.installation import inspect_bin_dir
+
+    if directory is not None and isinstance(problem := inspect_bin_dir(directory, "setting"), str):
+        hint = f"Try {directory / 'bin'}" if (directory / "bin/postgres").exists() else "See `pg_config --bindir`"
+        raise click.BadParameter(f"{directory}: {problem}. {hint}.")
+    return directory
+
+
 @click.group()
 def upgrade() -> None:
     """Upgrade PostgreSQL. For a minor version, see `holdfast restart --rolling`."""
@@ -52,10 +62,16 @@ def major() -> None:
 @major.command()
 @click.option("--target", type=_FILE, help="Agent configuration of the target's first node, on whose host this runs.")
 @click.option(
-    "--bin-dir", type=_DIRECTORY, help="Programs of the new version, to create the target of a local cluster."
+    "--bin-dir",
+    type=_DIRECTORY,
+    callback=_check_bin_dir,
+    help="Programs of the new version, to create the target of a local cluster.",
 )
 @click.option(
-    "--source-bin-dir", type=_DIRECTORY, help="Programs of the old version on this host.  [default: detected]"
+    "--source-bin-dir",
+    type=_DIRECTORY,
+    callback=_check_bin_dir,
+    help="Programs of the old version on this host.  [default: detected]",
 )
 @click.option("--allow-materialized-views", is_flag=True, help="Accept that they cannot be refreshed until `finish`.")
 @_dry_run_option
