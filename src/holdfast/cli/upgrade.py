@@ -316,6 +316,7 @@ def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: boo
             return None
         result = await switch_clusters(context, new, options)
         next_command = f"{COMMAND} {'finish' if to_target else 'cutover'}"
+        await procedure.update(abort_command=f"{COMMAND} {'rollback' if to_target else 'abort'}")
         await procedure.wait_for_operator(f"the {side} serves the clients", next_command)
         return result
 

@@ -161,6 +161,7 @@ async def abort_upgrade(
     steps = build_start_steps(procedure, upgrade, host)
     begun = [step for step in reversed(steps) if step.undo and step.name in procedure.record.begun]
     if not procedure.dry_run:
+        await procedure.update(abort_command=_RECORD.abort_command)  # an interrupted rollback has not restored it
         await end_move(upgrade.source, upgrade.source)
     await procedure.undo(steps, is_aborting=True)
     if not procedure.dry_run:
