@@ -9,6 +9,7 @@ import psycopg
 
 from holdfast.migrate.catalog import Catalog, Effect, Table
 from holdfast.migrate.rules import REPLACES, Change
+from holdfast.migrate.scans import check_attachment, check_primary_key
 from holdfast.migrate.statements import (
     DIRECT_HINT,
     FileStatement,
@@ -108,19 +109,26 @@ class AlterTablePlanner:
             sql=str(statement.sql),
             irreversible=next((change.irreversible for change in changes if change.irreversible), ""),
             dropped=tuple(n for c in changes for n in c.dropped) if all(c.dropped for c in changes) else (),
+            dropped_keys=tuple(key for change in changes for key in change.dropped_keys),
             is_additive=all(change.is_additive for change in changes),
             blocks_clients=any(change.blocks_clients for change in changes),
             notes=tuple(note for change in changes for note in change.notes),
         )
         return [merged]
 
-    async def _can_restore_constraint(self, name: str) -> bool:
-        """Return whether ``abort`` could add a dropped constraint again without blocking clients."""
-        query = (
-            "SELECT FROM pg_constraint WHERE conrelid = %s::regclass AND conname = %s AND strpos(%s, contype::text) > 0"
-        )
-        parameters = [self._table.original, name, "xupf" if self._table.kind == "p" else "x"]
-        return not (self._is_online and self._has_copy and await self._catalog.session.fetch(query, parameters))
+    async def _plan_dropped_constraint(self, action: Sql, change: Change) -> Change:
+        table, name = self._table, action[2:].skip("if exists").name
+        if action.has("cascade") and table.original:
+            change = replace(change, irreversible=NO_UNDO)
+        if not (self._is_online and self._has_copy):
+            return change
+        query = "SELECT contype FROM pg_constraint WHERE conrelid = %s::regclass AND conname = %s"
+        for (kind,) in await self._catalog.session.fetch(query, [table.original, name]):
+            if kind in ("xupf" if table.kind == "p" else "x"):
+                return replace(change, irreversible="it cannot be added again online")
+            if kind in "pu":
+                return replace(change, dropped_keys=((name, kind == "p"),))
+        return change
 
     async def _alter_copy(self, action: Sql) -> Effect:
         effect = await self._catalog.alter_copy(self._table, str(action)) if self._has_copy else Effect()
@@ -157,9 +165,10 @@ class AlterTablePlanner:
             await self._catalog.alter_copy(table, str(action))  # the copy lacks some constraints
         if action.starts("validate constraint"):
             return [replace(change, is_slow=table.is_large, blocks_clients=False)]
-        if action.starts("drop constraint") and not action.has("cascade"):
-            can_restore = await self._can_restore_constraint(action[2:].skip("if exists").name)
-            return [change if can_restore else replace(change, irreversible="it cannot be added again online")]
+        if action.starts("drop constraint"):
+            return [await self._plan_dropped_constraint(action, change)]
+        if action.starts("attach partition") and not self._statement.is_direct:
+            await check_attachment(self._catalog, self._statement, table, action)
         if action.starts(*_REVERSIBLE_ACTIONS):
             return [change]
         if action.starts("attach|detach|inherit", "no inherit", "set schema"):
@@ -193,6 +202,8 @@ class AlterTablePlanner:
         uses_index = constraint.skip("unique", "primary key").starts("using index")
         if constraint.starts("check|unique") and not uses_index:
             await self._alter_copy(Sql.parse(f"ADD {constraint}"))
+        if self._is_online and self._has_copy and constraint.starts("primary key using index"):
+            await check_primary_key(self._catalog, self._statement, table, constraint[4:].name)
         if not self._is_online or uses_index or constraint.has("not valid|enforced"):
             return [change]
         is_unique = constraint.starts("unique|primary")

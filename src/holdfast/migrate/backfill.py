@@ -9,7 +9,7 @@ from typing import Any, Final
 from holdfast.migrate.context import Batch, MigrationContext
 from holdfast.migrate.session import MigrationSession
 from holdfast.migrate.statements import DIRECT_HINT, DmlStatement, Sql
-from holdfast.migrate.types import SCHEMA, MigrationRefusedError, Operation
+from holdfast.migrate.types import SCHEMA, MigrationRefusedError, Operation, StatementError
 from holdfast.model.quoting import quote_identifier, quote_literal
 from holdfast.sql.lexer import TokenKind
 
@@ -41,6 +41,10 @@ WHERE conrelid = t.oid AND ($4 = 8 AND confrelid = t.oid OR EXISTS (
     SELECT FROM pg_attribute WHERE attrelid = t.oid AND attname = ANY ($5) AND (
         attnum = ANY (conkey) AND condeferrable AND contype IN ('p', 'u', 'x')
         OR attnum = ANY (confkey) AND confrelid = t.oid)))
+"""
+_CAN_WATCH: Final = f"""
+SELECT relkind FROM pg_class
+WHERE oid = %s::regclass AND pg_has_role(relowner, 'USAGE') AND has_schema_privilege('{SCHEMA}', 'CREATE')
 """
 _TRIGGER_ON_DELETE, _TRIGGER_ON_UPDATE = 8, 16
 _CLOCK_TYPES: Final = {
@@ -95,8 +99,37 @@ def freeze_time(sql: Sql, timestamp: str) -> Sql:
     return Sql.parse(text)
 
 
+async def _create_key_trigger(context: MigrationContext, operation: Operation, names: list[str]) -> None:
+    """Record each change of a key under ``KEY.moved.*``, because its row may cross the position of the batches."""
+    table, name = operation.table, f"{SCHEMA}_{operation.key}"
+    if not (rows := await context.session.fetch(_CAN_WATCH, [table])):
+        context.report(f"warning: this role cannot detect rows of {table} whose key a client changes meanwhile")
+        return
+    old, new = (f"ROW({', '.join(f'{row}.{column}' for column in names)})::text" for row in ("OLD", "NEW"))
+    body = (
+        f"BEGIN INSERT INTO {SCHEMA}.progress VALUES ('{operation.key}.moved.' || gen_random_uuid(), "
+        f"to_jsonb({old} || ' to ' || {new})); RETURN NEW; END"
+    )
+    timing = "BEFORE" if rows == [("p",)] else "AFTER"  # a move to another partition fires no AFTER UPDATE trigger
+    await context.session.execute(
+        f"CREATE FUNCTION {SCHEMA}.{name}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER "
+        f"SET search_path = pg_catalog, pg_temp AS {quote_literal(body)}; "
+        f"CREATE TRIGGER {name} {timing} UPDATE ON {table} FOR EACH ROW WHEN ({old} <> {new}) "
+        f"EXECUTE FUNCTION {SCHEMA}.{name}()"
+    )
+
+
+async def drop_key_trigger(context: MigrationContext, operation: Operation) -> None:
+    """Drop the trigger of a backfill, if it exists."""
+    statement = f"DROP FUNCTION IF EXISTS {SCHEMA}.{SCHEMA}_{operation.key} CASCADE"
+    await context.session.transaction(lambda: context.session.execute(statement))
+
+
 async def run_backfill(context: MigrationContext, operation: Operation) -> None:
-    """Apply a statement once to each row whose key is at most the largest key at the start."""
+    """Apply a statement once to each row whose key is at most the largest key at the start.
+
+    Raises `StatementError` at the end if a client has changed a key meanwhile.
+    """
     session, table, sql = context.session, operation.table, Sql.parse(operation.statements[0])
 
     async def find_key(names: list[str], conditions: list[str], direction: str, offset: int = 0) -> list[str] | None:
@@ -112,6 +145,7 @@ async def run_backfill(context: MigrationContext, operation: Operation) -> None:
     async def prepare() -> dict[str, Any]:
         key = await find_batch_key(session, table, sql, sets_new_columns=not operation.irreversible)
         names = [quote_identifier(name) for name in key]
+        await _create_key_trigger(context, operation, names)
         ((now,),) = await session.fetch("SELECT to_json(now())")
         return {"names": names, "last": await find_key(names, ["true"], "DESC"), "now": now}
 
@@ -126,8 +160,15 @@ async def run_backfill(context: MigrationContext, operation: Operation) -> None:
         where = " AND ".join([*conditions, *([f"({dml.condition})"] if dml.condition else [])])
         return Batch(upper, await session.execute(f"{dml.head} WHERE {where}"))
 
-    plan = await context.progress.once(f"{operation.key}.plan", prepare, exclusive=False)
+    plan = await context.progress.once(f"{operation.key}.plan", prepare)
     if plan["last"] is not None:
         dml = DmlStatement.parse(freeze_time(sql, plan["now"]))
         rows = await context.run_batches(f"{operation.key}.batches", table, run_batch)
         context.report(f"{table}: {rows:,} rows changed")
+    await drop_key_trigger(context, operation)
+    records = f"FROM {SCHEMA}.progress WHERE key LIKE '{operation.key}.moved.%'"
+    if moved := await session.read(f"SELECT value {records} LIMIT 1"):
+        raise StatementError(
+            f"rows of {table} may have been changed twice or not at all: clients have changed their keys meanwhile, "
+            f"such as {moved[0][0]}. List them with `SELECT value {records}`, correct them, and delete those records"
+        )

@@ -51,6 +51,8 @@ class Table:
     """The names that existing columns have lost: True for a rename, and False for a drop."""
     rewritten_on_line: int = 0
     copy: str = ""
+    columns: Collection[str] = ()
+    """The key columns of an index that the file creates."""
 
     def __str__(self) -> str:
         return quote_identifier(self.schema, self.name)

@@ -11,7 +11,7 @@ from typing import Any, Final
 import psycopg
 
 from holdfast.migrate import online
-from holdfast.migrate.backfill import run_backfill
+from holdfast.migrate.backfill import drop_key_trigger, run_backfill
 from holdfast.migrate.context import MigrationContext
 from holdfast.migrate.planner import plan_migration
 from holdfast.migrate.rewrite.steps import Rewrite
@@ -137,7 +137,12 @@ async def _run_standalone(context: MigrationContext, operation: Operation) -> No
             return [definition.replace(" INDEX ", " INDEX CONCURRENTLY IF NOT EXISTS ", 1) for (definition,) in rows]
 
         await context.progress.once(f"{operation.key}.undo", read_definition, exclusive=False)
-    await session.retry(lambda: session.execute(text))
+
+    async def run() -> None:
+        await session.read("SELECT")  # detects a failover
+        await session.execute(text)
+
+    await session.retry(run)
 
 
 async def _detach_partition(context: MigrationContext, operation: Operation) -> None:
@@ -165,6 +170,8 @@ async def undo_operation(context: MigrationContext, operation: Operation) -> Non
         await session.use_settings(operation.settings)
         if operation.method is Method.REWRITE:
             await Rewrite(context, operation).undo()
+        elif operation.method is Method.BATCHES:
+            await drop_key_trigger(context, operation)
         elif statements := await progress.read(f"{operation.key}.undo"):
             if (stored := await progress.read(f"{operation.key}.undo_plan")) is None:
                 script = ";\n".join((*operation.settings, "BEGIN", *statements, "COMMIT"))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Collection
 from typing import Any, Final
 
 import psycopg
@@ -16,6 +17,7 @@ from holdfast.migrate.context import MigrationContext
 from holdfast.migrate.session import MigrationSession
 from holdfast.migrate.statements import IndexStatement, Sql, get_constraint, parse_alter_table
 from holdfast.migrate.types import SCHEMA, MigrationError, Operation, StatementError
+from holdfast.migrate.undo import derive_undo, read_facts
 from holdfast.model.quoting import quote_identifier
 
 _LEAVES: Final = """
@@ -36,17 +38,21 @@ _UNVALIDATED: Final = "SELECT conname FROM pg_constraint WHERE conrelid = %s::re
 
 async def add_index(context: MigrationContext, operation: Operation) -> None:
     """Run CREATE INDEX, or add a unique or primary key constraint, by way of a concurrent build."""
-    session, key = context.session, operation.key
+    session, key, drops = context.session, operation.key, operation.statements[1:]
 
     async def prepare() -> dict[str, Any]:
         sql = Sql.parse(operation.statements[0])
-        plan = await (_plan_index if sql.starts("create") else _plan_constraint)(session, operation.table, sql)
+        is_index = sql.starts("create")
+        plan = await (_plan_index(session, operation.table, sql) if is_index else _plan_constraint(session, operation))
         await context.progress.put(f"{key}.undo", [f"DROP INDEX IF EXISTS {name}" for _, name, _ in plan["builds"]])
         return plan
 
     async def finish() -> None:
-        await session.execute(plan["finish"])
-        await context.progress.put(f"{key}.undo", [plan["undo"]])
+        names = Sql.parse(operation.table).names
+        before = [f for f in await read_facts(session, names) if f.name != f"{SCHEMA}_{key}"] if drops else []
+        await session.execute(";".join((*drops, plan["finish"])))
+        undo = derive_undo(before, await read_facts(session, names)) if drops else [plan["undo"]]
+        await context.progress.put(f"{key}.undo", undo)
 
     plan = await context.progress.once(f"{key}.plan", prepare, exclusive=False)
     if await context.progress.read(f"{key}.finish") is None:
@@ -84,26 +90,33 @@ async def _plan_index(session: MigrationSession, table: str, sql: Sql) -> dict[s
     return plan
 
 
-async def _plan_constraint(session: MigrationSession, table: str, sql: Sql) -> dict[str, Any]:
+async def _plan_constraint(session: MigrationSession, operation: Operation) -> dict[str, Any]:
+    """Return the build for a key. If it replaces others, its index has a temporary name until they are dropped."""
+    table, (sql, *drops) = operation.table, map(Sql.parse, operation.statements)
+    freed = [part[2:].skip("if exists").name for drop in drops for part in parse_alter_table(drop)[1].split()]
     (schema, relname), action = Sql.parse(table).take_name()[0], parse_alter_table(sql)[1]
     constraint = get_constraint(action) or action
-    name, text = await _try_index(session, schema, relname, f"ALTER TABLE pg_temp.{quote_identifier(relname)} {action}")
+    probe = f"ALTER TABLE pg_temp.{quote_identifier(relname)} {action}"
+    name, text = await _try_index(session, schema, relname, probe, freed)
+    index = f"{SCHEMA}_{operation.key}" if drops else name
     quoted, definition = quote_identifier(name), IndexStatement.parse(Sql.parse(text)).definition
     tablespace = constraint[constraint.find("tablespace") :][:2]
     kind = "PRIMARY KEY" if constraint.starts("primary") else "UNIQUE"
     timing = constraint[constraint.find("deferrable|initially", "not deferrable") :]
-    build = f"CREATE UNIQUE INDEX CONCURRENTLY {quoted} ON {table} {definition} {tablespace}"
+    build = f"CREATE UNIQUE INDEX CONCURRENTLY {quote_identifier(index)} ON {table} {definition} {tablespace}"
     return {
-        "builds": [(table, quote_identifier(schema, name), build)],
-        "finish": f"ALTER TABLE {table} ADD CONSTRAINT {quoted} {kind} USING INDEX {quoted} {timing}",
+        "builds": [(table, quote_identifier(schema, index), build)],
+        "finish": f"ALTER TABLE {table} ADD CONSTRAINT {quoted} {kind} USING INDEX {quote_identifier(index)} {timing}",
         "undo": f"ALTER TABLE {table} DROP CONSTRAINT IF EXISTS {quoted}",
     }
 
 
-async def _try_index(session: MigrationSession, schema: str, relname: str, statement: str) -> tuple[str, str]:
+async def _try_index(
+    session: MigrationSession, schema: str, relname: str, statement: str, freed: Collection[str] = ()
+) -> tuple[str, str]:
     """Return the name and definition of the index that ``statement`` creates on an empty temporary copy of a table.
 
-    The server chooses the name. Names that are in use in ``schema`` are occupied in the temporary schema too.
+    The server chooses the name. Names in use in ``schema``, except ``freed``, are occupied in the temporary schema too.
     """
     copy, used = f"pg_temp.{quote_identifier(relname)}", list[str]()
     while True:
@@ -117,7 +130,7 @@ async def _try_index(session: MigrationSession, schema: str, relname: str, state
             [copy],
         )
         await session.execute("ROLLBACK TO probe")
-        if not await session.fetch(_IS_NAME_USED, [schema, name, statement.startswith("ALTER")]):
+        if name in freed or not await session.fetch(_IS_NAME_USED, [schema, name, statement.startswith("ALTER")]):
             return name, definition
         used.append(name)
 

@@ -6,7 +6,7 @@ import contextlib
 import json
 import shlex
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -31,6 +31,7 @@ from holdfast.migrate.types import (
     MigrationResult,
     MigrationState,
     Operation,
+    PrimaryChangedError,
     StatementError,
 )
 from holdfast.model.dcs_keys import DcsKeys
@@ -179,7 +180,9 @@ class Migration:
                 steps.append(ProcedureStep(_CONTRACT_KEY, "drop the former tables", action, is_irreversible=True))
             steps += [self._build_step(operation) for operation in plan.operations if operation.is_deferred]
         try:
-            await self._procedure.run(steps)
+            await self._procedure.run(
+                [replace(step, action=partial(self._run_last, plan, steps[:n])) for n, step in enumerate(steps, 1)]
+            )
         except (StatementError, LockWaitError) as error:
             raise await self._explain_failure(plan, error) from error
         await self.load()
@@ -194,6 +197,20 @@ class Migration:
         await self._context.progress.drop()
         await self._procedure.finish()
         return self._build_result(MigrationState.FINISHED, plan)
+
+    async def _run_last(self, plan: MigrationPlan, steps: Sequence[ProcedureStep]) -> None:
+        """Run the last of ``steps``. After a failover, first repeat what the new primary lacks of the earlier ones."""
+        with contextlib.suppress(PrimaryChangedError):
+            return await steps[-1].action()
+        while True:
+            self._procedure.progress("the primary has changed: continuing from the progress that it has")
+            with contextlib.suppress(PrimaryChangedError):
+                await execution.store_plan(self._context, plan)
+                await self.load()
+                for step in steps:
+                    if step.is_done is None or not await step.is_done():
+                        await step.action()
+                return None
 
     async def _explain_failure(self, plan: MigrationPlan, error: MigrationError) -> MigrationError:
         """End a migration that has changed nothing, so that a corrected file can run. Return the error with a hint."""
@@ -293,7 +310,7 @@ class Migration:
         if _CONTRACT_KEY in self._values:
             return "the former tables are dropped"
         for operation in plan.operations:
-            keys = {operation.key, f"{operation.key}.batches"}
+            keys = {operation.key, f"{operation.key}.batches", f"{operation.key}.finish"}
             if operation.is_deferred and not keys.isdisjoint(self._values):
                 return describe_operation(operation)
         return ""

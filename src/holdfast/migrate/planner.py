@@ -15,6 +15,7 @@ from holdfast.migrate.catalog import Catalog, Table
 from holdfast.migrate.context import MigrationContext
 from holdfast.migrate.rewrite.steps import Rewrite
 from holdfast.migrate.rules import REPLACES, Change, build_operations
+from holdfast.migrate.scans import check_domain
 from holdfast.migrate.statements import (
     DIRECT_HINT,
     DmlStatement,
@@ -160,6 +161,8 @@ class _Planner:
                 f"a DO block may lock or rewrite the large table {large}, and its statements cannot be run online. "
                 f"Move them out of the block. {DIRECT_HINT}"
             )
+        if sql.starts("alter domain"):
+            await check_domain(self._catalog, statement)
         if sql.starts("alter type") and sql.has("add value"):
             await self._catalog.attempt(str(sql))
         elif sql.starts("do|alter"):
@@ -207,7 +210,8 @@ class _Planner:
             result = await catalog.attempt(f"{index.verb} ON {await catalog.get_copy(table)} {index.definition}")
             check_error(catalog, statement, result if isinstance(result, psycopg.Error) else None)
         if index.name:
-            catalog.tables.setdefault((table.schema, index.name), Table(table.schema, index.name, "i"))
+            columns = [column.name for column in index.definition.get_list()]
+            catalog.tables.setdefault((table.schema, index.name), Table(table.schema, index.name, "i", columns=columns))
         is_concurrent = is_online or sql.has("concurrently")
         return replace(change, method=Method.INDEX, table=str(table)) if is_concurrent else change
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.migrate.statements import DIRECT_HINT, FileStatement, Sql, abbreviate
+from holdfast.migrate.statements import DIRECT_HINT, FileStatement, Sql, abbreviate, parse_alter_table
 from holdfast.migrate.types import Method, Operation
 
 REPLACES: Final = "it replaces a table or column to which clients write"
@@ -32,6 +32,10 @@ class Change:
     """
     filled: tuple[frozenset[str], ...] = ()
     """The names of each new table or column that it fills with data."""
+    dropped_keys: tuple[tuple[str, bool], ...] = ()
+    """The name of each unique constraint that it drops from a large table, and whether that is the primary key."""
+    replaced: tuple[str, ...] = ()
+    """The statements that drop the keys which it replaces. They run in the transaction that adds the new key."""
     is_additive: bool = False
     """True if its effect depends only on the objects that it names."""
     is_slow: bool = False
@@ -130,6 +134,61 @@ def _check_suspensions(changes: Sequence[Change]) -> list[Change]:
     return checked
 
 
+def _find_new_key(drop: Change, later: Sequence[Change]) -> int | None:
+    """Return the index in ``later`` of the change that replaces the keys which ``drop`` drops."""
+    ranks = {}
+    for index, change in enumerate(later):
+        if change.statement is not drop.statement and not 0 != drop.statement.block == change.statement.block:
+            break
+        sql = Sql.parse(change.sql)
+        is_key = sql.has("unique|primary") and (change.method is Method.INDEX or sql.has("using index"))
+        if is_key and sql.starts("alter table") and change.table == drop.table:
+            ranks[index] = max(
+                (name in sql.names, is_pk == sql.has("primary"), index) for name, is_pk in drop.dropped_keys
+            )
+    return max(ranks, key=ranks.__getitem__, default=None)
+
+
+def _drops_constraints(change: Change) -> bool:
+    sql = Sql.parse(change.sql)
+    return sql.starts("alter table") and all(a.starts("drop constraint") for a in parse_alter_table(sql)[1].split())
+
+
+def _can_precede(change: Change, drop: Change) -> bool:
+    """Return whether a change has the same effect while the keys that ``drop`` drops still exist."""
+    sql = Sql.parse(change.sql)
+    if sql.has("drop not null") or any(name in sql.names for name, _ in drop.dropped_keys):
+        return False
+    return change.is_additive or change.method in (Method.NOT_NULL, Method.INDEX) or _drops_constraints(change)
+
+
+def _join_keys(changes: Sequence[Change], *, is_undo: bool) -> Iterator[Change]:
+    """Yield the changes, with the drop of a key moved into the step that adds its replacement."""
+    rest = list(changes)
+    while rest:
+        drop = rest.pop(0)
+        index = _find_new_key(drop, rest) if drop.dropped_keys else None
+        if index is None or all(c.method is Method.TRANSACTION and not c.is_slow for c in rest[: index + 1]):
+            yield drop
+            continue
+        new = rest[index]
+        if _drops_constraints(drop) and all(_can_precede(change, drop) for change in rest[:index]):
+            rest[index] = replace(
+                new,
+                replaced=(*new.replaced, drop.sql),
+                irreversible=new.irreversible or drop.irreversible,
+                is_additive=False,
+                notes=(*new.notes, f"{abbreviate(drop.sql)} runs in the transaction that adds the new key"),
+            )
+        elif is_undo:
+            yield drop
+        else:
+            raise drop.statement.refuse(
+                f"{drop.table} would lack this key until line {new.statement.line} adds the new one. Put the drop "
+                f"directly before the addition, and the other changes before or after both. {DIRECT_HINT}"
+            )
+
+
 def _can_join(group: Sequence[Change], change: Change) -> bool:
     """Return whether ``change`` can share a transaction without prolonging a lock that blocks clients."""
     first = group[0]
@@ -150,6 +209,7 @@ def build_operations(changes: Sequence[Change], prefix: str, *, contract: bool) 
     groups: list[list[Change]] = []
     if not prefix:  # the plan of an undo must not be refused
         changes = _check_suspensions(list(_check_copies(changes)))
+    changes = list(_join_keys(changes, is_undo=bool(prefix)))
     for change in changes if contract else defer_changes(changes):
         if groups and _can_join(groups[-1], change):
             groups[-1].append(change)
@@ -161,7 +221,8 @@ def build_operations(changes: Sequence[Change], prefix: str, *, contract: bool) 
         first, reasons = group[0], [change.irreversible for change in group if change.irreversible]
         statements, settings = list[str](), first.statement.settings
         for change in group:
-            statements += [*change.statement.settings[len(settings) :], change.sql]
+            own = (change.sql, *change.replaced) if change.method is Method.INDEX else (*change.replaced, change.sql)
+            statements += [*change.statement.settings[len(settings) :], *own]
             settings = change.statement.settings
         operations.append(
             Operation(

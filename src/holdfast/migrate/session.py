@@ -19,7 +19,7 @@ from holdfast.config.timeouts import (
     MIGRATION_MAX_RETRY_DELAY_S,
     MIGRATION_RECONNECT_TIMEOUT_S,
 )
-from holdfast.migrate.types import LockWaitError, MigrationError, MigrationLimits
+from holdfast.migrate.types import LockWaitError, MigrationError, MigrationLimits, PrimaryChangedError
 from holdfast.model.errors import ConfigurationError
 from holdfast.postgres.session import ClosableConnection, format_error
 
@@ -28,6 +28,9 @@ T = TypeVar("T")
 _LOCK_STATES: Final = ("55P03", "40P01", "40001")
 _CONNECTION_STATES: Final = ("08", "57P0", "53300", "25006", "25P03", "40003")
 """Prefixes of the SQLSTATEs that a failover, a restart or the timeout of an idle transaction causes."""
+_START: Final = """
+SELECT pg_backend_pid(), extract(epoch FROM pg_postmaster_start_time()), set_config('lock_timeout', %s, true)
+"""
 _BLOCKERS: Final = """
 SELECT DISTINCT a.pid, w.relation::regclass::text, coalesce(h.mode = 'ShareUpdateExclusiveLock', false),
        concat_ws(', ', a.usename, nullif(a.application_name, ''), nullif(a.backend_type, 'client backend'), a.state,
@@ -80,6 +83,7 @@ class MigrationSession:
         self._connection: ClosableConnection | None = None
         self._settings: tuple[str, ...] = ()
         self._blockers: list[Blocker] = []
+        self._server_start: object = None
 
     async def open(self) -> None:
         """Connect for the first time. Raises `ConfigurationError`."""
@@ -115,10 +119,11 @@ class MigrationSession:
         return await self.transaction(lambda: self.fetch(query, parameters), exclusive=False)
 
     async def transaction(self, work: Callable[[], Awaitable[T]], *, exclusive: bool = True, commit: bool = True) -> T:
-        """Run ``work`` in a transaction with the lock timeout, and repeat it after a lock conflict or a failover.
+        """Run ``work`` in a transaction with the lock timeout, and repeat it after a conflict or a disconnection.
 
         A commit may succeed although its connection is lost, so ``work`` must be idempotent; see `ProgressTable.once`.
-        ``exclusive`` means that it takes locks that block clients. Raises `MigrationError` if the retries end.
+        ``exclusive`` means that it takes locks that block clients. Raises `MigrationError` if the retries end, and
+        `PrimaryChangedError` in the first transaction on another server.
         """
 
         async def attempt() -> T:
@@ -130,7 +135,10 @@ class MigrationSession:
                 await self.execute(f"SET LOCAL idle_in_transaction_session_timeout = {MIGRATION_IDLE_TIMEOUT_MS}")
             await self._displace_autovacuum()
             timeout = f"{self.limits.lock_timeout_ms}ms"
-            ((pid, _),) = await self.fetch("SELECT pg_backend_pid(), set_config('lock_timeout', %s, true)", [timeout])
+            ((pid, server_start, _),) = await self.fetch(_START, [timeout])
+            previous, self._server_start = self._server_start, server_start
+            if previous not in (None, server_start):  # a proxy can hide a failover, so each transaction checks
+                raise PrimaryChangedError("the primary has changed, and may have lost commits. Run the command again")
             async with self._observe_blockers(pid) if conflicts else contextlib.nullcontext():
                 result = await work()
             await self.execute("COMMIT" if commit else "ROLLBACK")

@@ -25,6 +25,10 @@ class LockWaitError(MigrationError):
     """A lock that was not granted within ``lock_wait_s``. The message names the holder and the remedy."""
 
 
+class PrimaryChangedError(MigrationError):
+    """A failover or restart, after which the stored progress must be read again, because commits may be lost."""
+
+
 class MigrationRefusedError(MigrationError):
     """A statement that cannot be run safely. The message names the object and the fix."""
 
@@ -51,7 +55,7 @@ class Operation(JsonRecord):
     """An identifier that is unique in the migration, and the prefix of the operation's progress keys."""
     method: Method
     statements: tuple[str, ...]
-    """SQL without semicolons. Only `Method.TRANSACTION` has more than one statement."""
+    """SQL without semicolons. `Method.TRANSACTION` has any number, and `Method.INDEX` also the drops of former keys."""
     line: int = 0
     table: str = ""
     """The large table, quoted and qualified, under the name that it has when the operation starts."""

@@ -66,11 +66,11 @@ WITH rel AS MATERIALIZED (
          concat(CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END) AS role WHERE grantee <> relowner
     UNION ALL SELECT 'null ' || id, 5, id, '', alter_column || 'DROP NOT NULL', alter_column || 'SET NOT NULL', '', ''
     FROM col WHERE attnotnull
-    UNION ALL SELECT 'index ' || i.oid, 6, rel.oid::text, '', 'DROP INDEX IF EXISTS ' || i.oid::regclass,
+    UNION ALL SELECT 'index ' || i.oid, 7, rel.oid::text, '', 'DROP INDEX IF EXISTS ' || i.oid::regclass,
            replace(pg_get_indexdef(i.oid), ' ON ONLY ', ' ON '), i.relname, 'ALTER INDEX ' || nsp || '.'
     FROM rel JOIN pg_index ON indrelid = rel.oid JOIN pg_class i ON i.oid = indexrelid WHERE NOT i.relispartition
       AND NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = rel.oid AND conindid = i.oid AND contype <> 'f')
-    UNION ALL SELECT concat('constraint ', c.oid, convalidated), CASE contype WHEN 'f' THEN {_FOREIGN_KEY} ELSE 7 END,
+    UNION ALL SELECT concat('constraint ', c.oid, convalidated), CASE contype WHEN 'f' THEN {_FOREIGN_KEY} ELSE 6 END,
            rel.oid::text, '', alter || format('DROP CONSTRAINT IF EXISTS %I', conname),
            alter || format('ADD CONSTRAINT %I ', conname) || pg_get_constraintdef(c.oid), conname,
            alter || 'RENAME CONSTRAINT '

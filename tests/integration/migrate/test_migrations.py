@@ -451,3 +451,108 @@ async def test_interrupted_detach_is_completed(db: Database) -> None:
         db.query("SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE query LIKE 'ALTER%CONCURRENTLY'")
     assert (await task).state is MigrationState.FINISHED
     assert db.query("SELECT FROM pg_inherits WHERE inhrelid = 'event_1'::regclass") == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "script",
+    [
+        "ALTER TABLE item DROP CONSTRAINT item_pkey, ADD PRIMARY KEY (id, parent_id)",
+        "BEGIN; ALTER TABLE item DROP CONSTRAINT u; ALTER TABLE item DROP CONSTRAINT item_pkey; ALTER TABLE item "
+        "ADD x int; ALTER TABLE item ADD CONSTRAINT u UNIQUE (id, x), ADD PRIMARY KEY (parent_id); COMMIT",
+        "BEGIN; ALTER TABLE item DROP CONSTRAINT item_pkey; CREATE UNIQUE INDEX i ON item (id, n);"
+        "ALTER TABLE item ADD PRIMARY KEY USING INDEX i; COMMIT",
+    ],
+    ids=["statement", "block", "using_index"],
+)
+async def test_replaced_key_is_never_absent(db: Database, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
+    unique, execute, states = "ALTER TABLE item ADD CONSTRAINT u UNIQUE (parent_id);", MigrationSession.execute, set()
+    db.query(unique + script)
+    direct = db.dump()
+    db.reset(unique)
+    original = db.dump()
+
+    async def observe(session: MigrationSession, query: str, parameters: Any = None) -> int:
+        count = await execute(session, query, parameters)
+        if query == "COMMIT":
+            keys = "SELECT count(*) FROM pg_constraint WHERE conrelid = 'item'::regclass AND contype IN ('p', 'u')"
+            states.update(await session.fetch(keys))
+        return count
+
+    monkeypatch.setattr(MigrationSession, "execute", observe)
+    await db.run(script)
+    assert db.dump() == direct
+    await db.abort(finished="file.sql")
+    assert db.dump() == original
+    with pytest.raises(MigrationError, match="Nothing has changed"):
+        await db.run("ALTER TABLE item DROP CONSTRAINT item_pkey, ADD UNIQUE (n)")
+    with pytest.raises(MigrationRefusedError, match="would lack this key"):
+        await db.run(
+            "BEGIN; ALTER TABLE item DROP CONSTRAINT u; UPDATE item SET n = id; ALTER TABLE item ADD UNIQUE (n); END"
+        )
+    assert (db.dump(), states) == (original, {(2,)})
+
+
+@pytest.mark.extended
+async def test_scans_under_blocking_locks_are_refused_and_their_alternatives_are_not(db: Database) -> None:
+    db.query("""CREATE DOMAIN amount AS int; CREATE DOMAIN unused AS int; ALTER TABLE pair ADD amount amount;
+        CREATE UNIQUE INDEX k ON keyless (k); CREATE TABLE loose AS SELECT 900 AS at, 'a' AS kind""")
+    attach = "ALTER TABLE event ATTACH PARTITION loose FOR VALUES FROM (900) TO (999)"
+    bounds = "ALTER TABLE loose ADD CHECK (at IS NOT NULL AND at >= 900 AND at < 999);"
+    default = "ALTER TABLE event_2 ADD CHECK (at < 900);"
+    for preparation, statement, reason in [
+        ("", "ALTER TABLE keyless ADD PRIMARY KEY USING INDEX k", "k SET NOT NULL"),
+        ("CREATE UNIQUE INDEX j ON keyless (k);", "ALTER TABLE keyless ADD PRIMARY KEY USING INDEX j", "for nulls"),
+        ("ALTER TABLE keyless ALTER k SET NOT NULL;", "ALTER TABLE keyless ADD PRIMARY KEY USING INDEX k", ""),
+        ("", "ALTER DOMAIN amount ADD CHECK (VALUE > 0)", "writes to pair"),
+        ("ALTER TABLE item ADD x unused;", "ALTER DOMAIN unused SET NOT NULL", "writes to .*item"),
+        ("", "ALTER DOMAIN amount ADD CHECK (VALUE > 0) NOT VALID", ""),
+        ("", "ALTER DOMAIN unused SET NOT NULL", ""),
+        (default, attach, "clients of .*loose"),
+        (bounds, attach, "clients of .*event_2"),
+        (bounds + default + "CREATE INDEX ON event (kind);", attach, "clients of .*loose"),
+        (bounds + default, attach, ""),
+    ]:
+        script = preparation + statement
+        if reason:
+            with pytest.raises(MigrationRefusedError, match=reason):
+                await db.run(script)
+            script = f"{preparation}\n-- holdfast: direct\n{statement}"
+        await db.call(partial(Migration.run, name="file.sql", script=script), dry_run=True)
+
+
+@pytest.mark.extended
+async def test_steps_that_a_failover_loses_are_repeated_before_later_ones(
+    db: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_over(message: str) -> None:
+        if message.startswith("step 2 of"):
+            db.query("DELETE FROM small; DELETE FROM holdfast_migrate.progress WHERE key = '1'")
+            monkeypatch.setattr(
+                "holdfast.migrate.session._START", "SELECT pg_backend_pid(), 0, set_config('lock_timeout', %s, true)"
+            )
+
+    async with open_migration(MigrationTarget(db.cluster, db.dsn, db.limits, fail_over)) as migration:
+        script = "INSERT INTO small VALUES (1); UPDATE small SET id = id + 1"
+        await migration.run("file.sql", script, contract=True, restore_point=False)
+    assert db.query("SELECT id FROM small") == [(2,)]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_partitioned", [False, True])
+async def test_backfill_stops_if_a_client_has_changed_a_key(db: Database, is_partitioned: bool) -> None:
+    db.query("ALTER TABLE event ADD PRIMARY KEY (at)")
+    table, key = ("event", "at") if is_partitioned else ("item", "id")
+    script = f"ALTER TABLE {table} ADD x int; UPDATE {table} SET x = 1"
+    triggers = "SELECT FROM pg_trigger WHERE NOT tgisinternal"
+
+    async def move_row(duration_s: float) -> None:
+        db.query(f"UPDATE {table} SET {key} = 0 WHERE {key} = 500")
+
+    with mock.patch("holdfast.migrate.pacing.Pacer.pause", side_effect=move_row):
+        for _ in range(2):
+            with pytest.raises(MigrationError, match=r"such as \(500\) to \(0\)"):
+                await db.run(script)
+    assert db.query(triggers) == []
+    db.query("DELETE FROM holdfast_migrate.progress WHERE key LIKE '2.moved.%'")
+    assert (await db.run(script)).state is MigrationState.FINISHED
