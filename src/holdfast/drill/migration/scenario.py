@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import tempfile
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import psycopg
 
@@ -49,9 +50,11 @@ _SAMPLE_INTERVAL_S: Final = 0.02
 _FAILOVER_STATES: Final = ("connection", "08", "57P", "40001", "40003", "25006")
 """Prefixes of the SQLSTATEs that the crash of a primary explains."""
 _COPIED_QUERY: Final = f"SELECT max((value ->> 'rows')::bigint) FROM {SCHEMA}.progress WHERE value ->> 'done' = 'false'"
-_LOCK_WAIT_QUERY: Final = f"""
-SELECT coalesce(max(extract(epoch FROM clock_timestamp() - waitstart)), 0)::float8
-  FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE NOT granted AND application_name = '{APPLICATION_NAME}'
+_WAITS_QUERY: Final = f"""
+SELECT coalesce(max(extract(epoch FROM clock_timestamp() - waitstart)), 0)::float8,
+       coalesce(array_agg(coalesce(wait_event, 'CPU')) FILTER (WHERE state = 'active'), '{{}}')
+  FROM pg_stat_activity a LEFT JOIN pg_locks l ON l.pid = a.pid AND NOT granted
+ WHERE application_name = '{APPLICATION_NAME}'
 """
 _SCHEMA_QUERY: Final = """
 WITH n AS (SELECT oid, nspname FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema'),
@@ -70,6 +73,14 @@ UNION ALL SELECT concat_ws(' ', seqrelid::regclass, seqtypid::regtype, seqmax) F
 UNION ALL SELECT oid::regprocedure::text FROM pg_proc WHERE pronamespace IN (SELECT oid FROM n)
 UNION ALL SELECT concat_ws(' ', 'owned', pg_get_serial_sequence(t, 'id')) FROM unnest('{accounts,entries}'::text[]) t
 """
+
+
+class _Sample(NamedTuple):
+    """The clients' longest current lock wait, and the wait event of each of their running statements."""
+
+    at_s: float
+    lock_wait_s: float
+    wait_events: list[str]
 
 
 @dataclass(slots=True)
@@ -117,13 +128,13 @@ class _Scenario:
         self._history = History(rows)
         self._clients = [Client(number, cluster.write_dsn, self._history, seed) for number in range(CLIENTS)]
         self._result = MigrationDrillResult(cluster.postgresql_version, rows)
-        self._lock_waits: list[tuple[float, float]] = []
+        self._samples: list[_Sample] = []
 
     async def run(self) -> MigrationDrillResult:
         result, stop, dsn = self._result, asyncio.Event(), self._cluster.write_dsn
         await wait_for_primary(self._cluster)
         clients = [asyncio.create_task(client.run(stop)) for client in self._clients]
-        sampler = asyncio.create_task(self._sample_lock_waits())
+        sampler = asyncio.create_task(self._sample_waits())
         try:
             await self._wait_for_clients()
             result.baseline_stall_ms, _ = self._measure(time.monotonic(), await self._run_steadily())
@@ -231,13 +242,13 @@ class _Scenario:
             await asyncio.sleep(5 * _SAMPLE_INTERVAL_S)
         raise FaultInjectionError(f"`holdfast migrate run` exited with status {process.returncode} before the fault")
 
-    async def _sample_lock_waits(self) -> None:
+    async def _sample_waits(self) -> None:
         while True:
             with contextlib.suppress(psycopg.Error):
                 async with await connect(self._cluster.write_dsn, close_on_cancel=True) as session:
                     while True:
-                        ((wait_s,),) = await (await session.execute(_LOCK_WAIT_QUERY)).fetchall()
-                        self._lock_waits.append((time.monotonic(), wait_s))
+                        (row,) = await (await session.execute(_WAITS_QUERY)).fetchall()
+                        self._samples.append(_Sample(time.monotonic(), *row))
                         await asyncio.sleep(_SAMPLE_INTERVAL_S)
             await asyncio.sleep(_SAMPLE_INTERVAL_S)
 
@@ -249,7 +260,7 @@ class _Scenario:
         outside = [r for r in requests if r.ended_s < crashed_s or r.started_s > recovered_s]
         result.max_stall_ms, result.errors = _summarize(outside)
         result.failover_stall_ms, result.failover_errors = self._measure(crashed_s, recovered_s)
-        waits_s = [wait_s for at_s, wait_s in self._lock_waits if started_s <= at_s < crashed_s or at_s > recovered_s]
+        waits_s = [s.lock_wait_s for s in self._samples if started_s <= s.at_s < crashed_s or s.at_s > recovered_s]
         result.max_lock_wait_ms = round(1000 * max(waits_s, default=0))
         unexplained = outside + [r for r in requests if r.sqlstate and not r.sqlstate.startswith(_FAILOVER_STATES)]
         errors = Counter(f"{r.sqlstate}: {r.message}" for r in set(unexplained) if r.sqlstate)
@@ -257,18 +268,29 @@ class _Scenario:
             f"{count} client errors that the crash does not explain: {e}" for e, count in errors.items()
         ]
         slow = [r for r in outside if r.ended_s - r.started_s > TARGET_STALL_MS / 1000]
-        slow_seconds = sorted({int(r.started_s - started_s) for r in slow})
         for line in (
             f"without a migration: longest statement {result.baseline_stall_ms:,} ms",
             f"plain ALTER TABLE:   longest statement {result.plain_stall_ms:,} ms, errors {result.plain_errors}",
             f"holdfast migrate:    longest statement {result.max_stall_ms:,} ms, errors {result.errors}",
             f"  longest wait of a client in pg_locks: {result.max_lock_wait_ms:,} ms",
             f"  target of {TARGET_STALL_MS} ms {'MISSED' if slow else 'met'}: exceeded by {len(slow):,} of "
-            f"{len(outside):,} statements in {result.duration_s} s" + f", in seconds {slow_seconds}" * bool(slow),
+            f"{len(outside):,} statements in {result.duration_s} s",
+            *self._describe_stalls(slow, started_s),
             f"failover ({recovered_s - crashed_s:.1f} s): longest statement {result.failover_stall_ms:,} ms, "
             f"errors {result.failover_errors}",
         ):
             self._report(line)
+
+    def _describe_stalls(self, slow: list[Request], started_s: float) -> Iterator[str]:
+        """Yield a line for each second in which slow statements began, with the clients' sampled wait events."""
+        for second, group in itertools.groupby(sorted(slow), lambda r: int(r.started_s - started_s)):
+            requests = list(group)
+            start_s, end_s = requests[0].started_s, max(r.ended_s for r in requests)
+            events = Counter(e for s in self._samples if start_s <= s.at_s <= end_s for e in s.wait_events)
+            yield (
+                f"    second {second}: {len(requests)} statements of up to {_summarize(requests)[0]:,} ms, "
+                f"wait events {dict(events.most_common(3))}"
+            )
 
 
 def _summarize(requests: list[Request]) -> tuple[int, dict[str, int]]:
