@@ -31,6 +31,8 @@ _CONNECTION_STATES: Final = ("08", "57P0", "53300", "25006", "25P03", "40003")
 _START: Final = """
 SELECT pg_backend_pid(), extract(epoch FROM pg_postmaster_start_time()), set_config('lock_timeout', %s, true)
 """
+_WRITEBACK: Final = "SET backend_flush_after = '256kB'"
+"""Limits the dirty pages that the migration leaves in the kernel. Commits wait while a sync writes them all at once."""
 _BLOCKERS: Final = """
 SELECT DISTINCT a.pid, w.relation::regclass::text, coalesce(h.mode = 'ShareUpdateExclusiveLock', false),
        concat_ws(', ', a.usename, nullif(a.application_name, ''), nullif(a.backend_type, 'client backend'), a.state,
@@ -209,7 +211,7 @@ class MigrationSession:
                 connect_timeout=MIGRATION_CONNECT_TIMEOUT_S,
                 application_name=self.application_name,
             )
-            for setting in (*self._settings, "SET statement_timeout = 0; SET lock_timeout = 0"):
+            for setting in (_WRITEBACK, *self._settings, "SET statement_timeout = 0; SET lock_timeout = 0"):
                 await self._connection.execute(setting.encode())
         return self._connection
 
