@@ -14,6 +14,8 @@ _MIN_SAMPLES: Final = 20
 _MIN_PAUSE_RATIO: Final = 0.25
 _MAX_PAUSE_RATIO: Final = 16.0
 """The work continues slowly at a high latency, because the cause may be another one."""
+_PAUSE_DECAY: Final = 0.97
+"""The factor per sample, which halves the pause in about 12 s. Written pages delay clients only at the next sync."""
 
 
 def choose_batch_rows(rows: int, duration_s: float, target_s: float) -> int:
@@ -40,4 +42,4 @@ def choose_pause_ratio(ratio: float, p99_ms: float | None, baseline_ms: float | 
     """Return the pause as a multiple of a batch's duration. It grows while clients are slower than both limits."""
     if p99_ms is not None and p99_ms >= limit_ms and p99_ms > (baseline_ms or 0):
         return min(_MAX_PAUSE_RATIO, max(1.0, 2 * ratio))
-    return max(_MIN_PAUSE_RATIO, ratio / 2)
+    return max(_MIN_PAUSE_RATIO, ratio * _PAUSE_DECAY)

@@ -73,4 +73,4 @@ def test_batches_follow_their_duration_and_the_clients_latency() -> None:
     assert [choose_batch_rows(100, duration_s, 0.05) for duration_s in (0.001, 0.1, 99)] == [200, 50, 1]
     counts = [90, 0, 0, 0, 0, 0, 0, 10]
     assert (estimate_p99_ms(counts), estimate_p99_ms(counts, own_count=10), estimate_p99_ms([5])) == (100, 0, None)
-    assert [choose_pause_ratio(4, p99_ms, 100, 100) for p99_ms in (250, 100, 10, None)] == [8, 2, 2, 2]
+    assert [choose_pause_ratio(4, p99_ms, 100, 100) for p99_ms in (250, 100, 10, None)] == [8, 3.88, 3.88, 3.88]
