@@ -201,7 +201,8 @@ class Migration:
     async def _run_last(self, plan: MigrationPlan, steps: Sequence[ProcedureStep]) -> None:
         """Run the last of ``steps``. After a failover, first repeat what the new primary lacks of the earlier ones."""
         with contextlib.suppress(PrimaryChangedError):
-            return await steps[-1].action()
+            await steps[-1].action()
+            return
         while True:
             self._procedure.progress("the primary has changed: continuing from the progress that it has")
             with contextlib.suppress(PrimaryChangedError):
@@ -210,7 +211,7 @@ class Migration:
                 for step in steps:
                     if step.is_done is None or not await step.is_done():
                         await step.action()
-                return None
+                return
 
     async def _explain_failure(self, plan: MigrationPlan, error: MigrationError) -> MigrationError:
         """End a migration that has changed nothing, so that a corrected file can run. Return the error with a hint."""
