@@ -208,7 +208,7 @@ class Runner:
             case Action.RAISE_UNKNOWN:
                 raise OutcomeUnknown(call.key) from error
             case Action.RAISE_OVERLOADED if cause is Cause.POOL_EXHAUSTED:
-                raise Overloaded(f"the call changed nothing: it got no connection. {_NO_CONNECTION}") from error
+                raise Overloaded(f"the call changed nothing: it got no pooled connection. {_NO_CONNECTION}") from error
             case Action.RAISE_OVERLOADED:
                 text = "the call changed nothing: it was rejected. Try again later."
                 raise Overloaded(text, hint_s or 1.0) from error

@@ -433,7 +433,7 @@ async def test_error_of_a_commit_hook_is_not_taken_for_a_failed_commit(
 def test_error_names_the_log_of_a_pool_that_cannot_log_in(dsn: str) -> None:
     with ConnectionPool(f"{dsn} user=other password=wrong", min_size=1) as pool:
         query = Database(pool).query(deadline=0.1)(lambda connection: None)
-        with pytest.raises(Unavailable, match=r"got no connection.*password.*psycopg\.pool"):
+        with pytest.raises(Unavailable, match=r"got no (pooled )?connection.*password.*psycopg\.pool"):
             query()
 
 
