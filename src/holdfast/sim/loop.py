@@ -164,7 +164,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             events._set_running_loop(None)
 
     def shut_down(self) -> None:
-        """Discard all remaining tasks."""
+        """Discard the tasks that remain at the end of a simulation."""
         self.stopping = True
         pending = [task for task in self._tasks if not task.done()]
         self._tasks = []

@@ -61,7 +61,7 @@ class UserRegistry:
         self._cached_users: dict[str, UserCredentials] = {}
         self._mock_auth_key = secrets.token_bytes(32)
         self.hba_rules: tuple[HbaRule, ...] = ()
-        """The rules that an agent reported last."""
+        """The server's ``pg_hba.conf`` rules, as an agent last reported them."""
         self.console_users: UserRegistry | None = None
         """The users file, if it applies only to the admin console."""
 

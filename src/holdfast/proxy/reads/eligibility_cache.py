@@ -28,7 +28,10 @@ _Value = TypeVar("_Value")
 
 @dataclass(eq=False)
 class EligibilityCache:
-    """Results shared by all sessions. Successes are specific to a login and its session settings."""
+    """Record of which statements have succeeded or failed on standbys, shared by the proxy's sessions.
+
+    A success applies only to the same login and session settings.
+    """
 
     _failed: dict[bytes, float] = field(default_factory=dict)
     _failed_settings: dict[tuple[PoolKey, bytes], float] = field(default_factory=dict)
