@@ -254,13 +254,15 @@ async def test_incomplete_clone_does_not_confirm_commits_under_old_name(lab: Lab
 
     # The rule: a new data directory is a new member. Neither pg_basebackup nor the clone uses the old name.
     names: set[str] = set()
+    # PostgreSQL 18 lists a connection, without a name, before it has read the client's start-up options.
+    named = "SELECT application_name FROM pg_stat_replication WHERE application_name <> ''"
     await lab.until_rows("a", "SELECT 1 FROM pg_stat_replication", present=False)
     async with committing(lab, "a", "INSERT INTO t VALUES (2)") as commit:
         await lab.until_rows("a", WAITING)
         renewed = Member("b", new_incarnation())
         copying = asyncio.ensure_future(standby.clone(lab.upstream("a"), renewed, lambda step, fraction: None))
         while not copying.done():
-            seen = await lab.execute("a", "SELECT application_name FROM pg_stat_replication")
+            seen = await lab.execute("a", named)
             names |= {name for (name,) in seen}
         await copying
         await lab.join(standby, "a", renewed)
