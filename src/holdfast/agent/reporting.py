@@ -8,13 +8,12 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.config.settings import NodeSettings
 from holdfast.ha.observation import Observation
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState
-from holdfast.model.cluster_state import Member, NodeRecord, NodeState
+from holdfast.model.cluster_state import NO_INCARNATION, Member, NodeRecord, NodeState
 from holdfast.model.findings import HealthFinding
 from holdfast.model.node_health import NodeHealth
 from holdfast.model.node_report import NodeReport, ReplicaReport
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 
-NO_INCARNATION = "00000000"
 _STATES = {
     ServerStatus.STANDBY: NodeState.STANDBY,
     ServerStatus.PRIMARY: NodeState.PRIMARY,

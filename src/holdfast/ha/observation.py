@@ -19,6 +19,7 @@ from holdfast.model.cluster_state import (
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition, is_on_history
 from holdfast.model.node_report import HealthStatus, NodeReport
+from holdfast.model.region import RemoteView
 from holdfast.model.server_view import ServerView
 
 
@@ -137,6 +138,8 @@ class Observation:
     """The nodes and witnesses that have a permanent address in the DCS."""
     retiring_since_ms: int | None = None
     """Time since which this node has been outside the cluster, or its removal or reinitialization pending."""
+    remote: RemoteView | None = None
+    """The other region; None if there is none, or it has not responded since this agent started."""
 
     @property
     def is_outside_cluster(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -120,6 +120,45 @@ class EpochPhase(StrEnum):
     SERVING = "serving"
     ELECTING = "electing"
     PROMOTING = "promoting"
+    STANDBY = "standby"
+    """The other region has the primary. ``committed`` names the relay and the timeline that it follows."""
+
+
+REGION_COUNT = 2
+NO_INCARNATION = "00000000"
+"""Incarnation in the records of a node without a data directory."""
+
+
+@dataclass(frozen=True, slots=True)
+class Region:
+    """The place of this cluster in a pair of regions (docs/internals/regions.md)."""
+
+    index: int
+    """0 or 1. The region opens only epochs and terms with this remainder modulo `REGION_COUNT`."""
+    term: int
+    """The newest region term known here. Its remainder identifies the region that may be writable."""
+    peer: str
+    """Name of the other region's cluster."""
+    peer_id: str
+    """Its ``cluster_id``."""
+    peer_urls: tuple[str, ...]
+    """URLs of the agents of its nodes."""
+    is_switching: bool = False
+    """True if the switchover in progress is one to the other region."""
+    handover: WalPosition | None = None
+    """After such a switchover, the final end of WAL. The other region promotes itself once it has that WAL."""
+    is_fenced: bool = False
+    """True from an unplanned promotion of the other region until ``holdfast region rejoin``. No server runs."""
+    may_rewind: bool = False
+    """True from ``region add`` or ``region rejoin`` until the relay streams. Divergent WAL may be discarded."""
+
+    @property
+    def is_primary(self) -> bool:
+        return self.term % REGION_COUNT == self.index
+
+    def round_up(self, number: int) -> int:
+        """Return the first epoch or term of this region that is at least ``number``."""
+        return number + (self.index - number) % REGION_COUNT
 
 
 ClusterStateVersion = tuple[int, int]
@@ -157,6 +196,7 @@ class Membership:
     version: ClusterStateVersion
     data_nodes: tuple[NodeName, ...]
     witnesses: tuple[NodeName, ...]
+    region: Region | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +226,7 @@ class ClusterState(JsonRecord):
     """Nodes whose last term as the primary ended in a failover. Only ``isolation.command`` depends on it."""
     node_change: NodeChange | None = None
     """The one addition, removal or reinitialization of a node that is in progress."""
+    region: Region | None = None
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
@@ -194,6 +235,8 @@ class ClusterState(JsonRecord):
             raise ValueError(f"phase {self.phase.value} and candidate {self.candidate} contradict each other")
         if self.phase is EpochPhase.SERVING and self.committed.epoch != self.epoch:
             raise ValueError(f"epoch {self.epoch} serves with the configuration of epoch {self.committed.epoch}")
+        if (self.phase is EpochPhase.STANDBY) != (self.region is not None and not self.region.is_primary):
+            raise ValueError(f"phase {self.phase.value} and the region term contradict each other")
 
     @property
     def version(self) -> ClusterStateVersion:
@@ -201,8 +244,27 @@ class ClusterState(JsonRecord):
 
     @property
     def leader(self) -> Member | None:
-        """The primary, or None during an election or a promotion."""
+        """The primary, or None during an election or a promotion, and in a standby region."""
         return self.committed.leader if self.phase is EpochPhase.SERVING else None
+
+    @property
+    def relay(self) -> NodeName | None:
+        """In a standby region, the node that streams from the other region."""
+        return self.committed.leader.node if self.phase is EpochPhase.STANDBY else None
+
+    @property
+    def next_epoch(self) -> int:
+        return self.epoch + 1 if self.region is None else self.region.round_up(self.epoch + 1)
+
+    @property
+    def opened_epochs(self) -> int:
+        """Number of epochs that have been opened since the committed one."""
+        return -((self.committed.epoch - self.epoch) // (1 if self.region is None else REGION_COUNT))
+
+    @property
+    def is_region_switchover(self) -> bool:
+        """True while the primary stops so that the other region can take over."""
+        return self.region is not None and self.region.is_switching
 
     @property
     def data_nodes(self) -> tuple[NodeName, ...]:
@@ -210,7 +272,7 @@ class ClusterState(JsonRecord):
 
     @property
     def membership(self) -> Membership:
-        return Membership(self.version, self.data_nodes, self.witnesses)
+        return Membership(self.version, self.data_nodes, self.witnesses, self.region)
 
     @property
     def lease_grantors(self) -> tuple[NodeName, ...]:
@@ -240,7 +302,7 @@ class ClusterState(JsonRecord):
         if self.candidate is not None:
             failed = (*(member for member in failed if member.node != self.candidate.node), self.candidate)
         return self._next_generation(
-            epoch=self.epoch + 1, phase=EpochPhase.ELECTING, candidate=None, failed_candidates=failed
+            epoch=self.next_epoch, phase=EpochPhase.ELECTING, candidate=None, failed_candidates=failed
         )
 
     def with_candidate(self, candidate: Member) -> ClusterState:
@@ -249,7 +311,7 @@ class ClusterState(JsonRecord):
 
     def open_switchover_epoch(self, candidate: Member) -> ClusterState:
         """Promote ``candidate`` in the next epoch without an election. It must have all WAL of the stopped primary."""
-        return self._next_generation(epoch=self.epoch + 1, phase=EpochPhase.PROMOTING, candidate=candidate)
+        return self._next_generation(epoch=self.next_epoch, phase=EpochPhase.PROMOTING, candidate=candidate)
 
     @property
     def is_switchover_promotion(self) -> bool:
@@ -278,12 +340,48 @@ class ClusterState(JsonRecord):
     def with_quorum(self, quorum: Quorum) -> ClusterState:
         return self._next_generation(committed=replace(self.committed, quorum=quorum))
 
+    def with_region(self, region: Region | None) -> ClusterState:
+        """Change the description of the regions, without changing this one's role."""
+        return self._next_generation(region=region)
+
+    def start_region_switchover(self, region: Region) -> ClusterState:
+        """Make the proxies hold clients and the primary stop, as for a planned restart."""
+        target = self.committed.leader.node
+        return self._next_generation(switchover_target=target, region=replace(region, is_switching=True))
+
+    def demote_region(self, region: Region) -> ClusterState:
+        """Become the standby region, with the committed leader as the relay. ``region`` has the other one's term."""
+        return self._next_generation(
+            phase=EpochPhase.STANDBY,
+            candidate=None,
+            committed=replace(self.committed, quorum=NO_QUORUM),
+            switchover_target=None,
+            failed_candidates=(),
+            deposed_leaders=(),
+            region=region,
+        )
+
+    def with_relay(self, relay: Member, timeline: int, region: Region) -> ClusterState:
+        """Record the relay of a standby region and the timeline that it follows. This opens no epoch."""
+        committed = LeaderConfiguration(relay, timeline, NO_QUORUM)
+        return self._next_generation(epoch=max(self.epoch, timeline), committed=committed, region=region)
+
+    def promote_region(self, region: Region, epoch: int, committed: LeaderConfiguration) -> ClusterState:
+        """Start promoting the leader of ``committed``, whose quorum lists the other nodes that could replace it."""
+        return self._next_generation(
+            epoch=epoch, phase=EpochPhase.PROMOTING, candidate=committed.leader, committed=committed, region=region
+        )
+
     def _next_generation(self, **changes: Any) -> ClusterState:
-        return replace(self, generation=self.generation + 1, **changes)
+        state = replace(self, generation=self.generation + 1, **changes)
+        if state.region is not None and state.region.is_switching and not (state.switchover_target and state.leader):
+            return replace(state, region=replace(state.region, is_switching=False))
+        return state
 
     def to_json(self) -> bytes:
         """Serialize the state, omitting the fields that are usually empty when they are."""
-        exclude = {name for name in ("failed_candidates", "deposed_leaders", "node_change") if not getattr(self, name)}
+        optional = ("failed_candidates", "deposed_leaders", "node_change", "region")
+        exclude = {name for name in optional if not getattr(self, name)}
         return get_adapter(ClusterState).dump_json(self, exclude=exclude)
 
     @classmethod

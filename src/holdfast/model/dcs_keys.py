@@ -19,6 +19,8 @@ class DcsKeys:
         self.proxy_addresses = f"{self.prefix}proxy-addresses/"
         self.proxy_epochs = f"{self.prefix}proxy-epochs/"
         self.cluster_move = f"{self.prefix}cluster-move"
+        self.remote_region = f"{self.prefix}remote-region"
+        """In a standby region, the relay's `RemoteRegion`, by which the proxies find the primary."""
         self.move_reports = f"{self.prefix}move-reports/"
         self.event_log_prefix = f"{self.prefix}journal"
         self.events = f"{self.event_log_prefix}/"
