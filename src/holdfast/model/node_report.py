@@ -11,6 +11,7 @@ from holdfast.model.findings import HealthFinding
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.node_health import NodeHealth
+from holdfast.model.region_health import RegionHealth
 from holdfast.model.server_view import ServerStatus
 
 DEFAULT_DISK_LOW_BYTES = 1024**3
@@ -177,3 +178,5 @@ class NodeReport(JsonRecord):
     delayed_standby: DelayedStandbyReport | None = None
     archive_command_position: WalPosition | None = None
     """With ``archive_mode = on``, the newest known position up to which ``archive_command`` has succeeded."""
+    region: RegionHealth | None = None
+    """None on a witness, and in a cluster without another region."""
