@@ -22,6 +22,23 @@ others need the walks above.
 
 Changes of the voters and lease grants are explored with --members, for example `--members 1 --faults 0 --changes 2`, or
 `--members 1 --faults 0 --k 0 --spare`. The rules about voters select such a scope themselves.
+
+--regions checks a second, more abstract model: two regions with synchronous replication, failovers, changes of the relay,
+planned moves, unplanned promotions, stale reports and rejoins. Its default scope finds a counterexample for each of its
+rules. The invariants are:
+
+- At most one region acknowledges commits.
+- Neither a planned move nor a failover loses an acknowledged commit, and a move survives the loss of one node.
+- No two promotions share a timeline, and timelines increase along every history.
+- A failover in the primary region does not leave the standby region diverged.
+- When two primary regions exchange reports, the one with the lower term is fenced, and only that one.
+- An unplanned promotion starts from all commits that the region has received.
+- Every acknowledged commit is still on a node or has been listed, and only a rejoin discards a region's WAL.
+
+It assumes that the operator runs one command at a time, and that a fencing command keeps a region down until the
+promotion is recorded and the regions can reach each other. --forced drops the latter assumption and allows promotions
+without fencing. The first invariant is then false and is not checked: both regions acknowledge commits until they
+reconnect, and those of the lower term are only listed. The others still hold.
 """
 from __future__ import annotations
 
@@ -470,55 +487,350 @@ def violated(s: State) -> bool:
     return s.stranded or (serves and not s.acked | s.released <= set(lead.wal))
 
 
-def report(trace: list[str], how: str) -> int:
-    print(f"violation after {len(trace)} steps, {how}:")
+# The model of two regions (see regions.md)
+
+SITES = ("east", "west")
+STOPPED, CLOSED, OPEN = "stopped", "behind the barrier", "open"
+OFF = "off"                           # the fencing command has stopped the whole region, with its agents
+
+REGION_RULES = {
+    "relay-quorum-lsn": "the relay receives WAL only up to the quorum LSN of the primary region",
+    "copy-confirmed": "a relay that was copied from the primary may be rewound again until the quorum has all of its WAL",
+    "disjoint-epochs": "a region opens only the epochs with its own remainder modulo 2",
+    "epoch-kept": "a region's epoch does not decrease when it rejoins on a lower timeline",
+    "above-timeline": "a region is promoted in an epoch above every timeline that it has received",
+    "demote-first": "in a planned move, a region promotes itself only after the other has recorded its demotion",
+    "fetch-demoted": "the relay bypasses the quorum LSN only after the other region has recorded its demotion",
+    "final-quorum": "a region records its demotion only after its quorum has the final WAL",
+    "final-received": "in a planned move, a region promotes itself only after it has received the final WAL",
+    "final-history": "the final WAL must be in the relay's history; a higher (timeline, LSN) is not enough",
+    "final-replicated": "the final WAL is on the new quorum before the promotion, because the candidate may fail",
+    "newer-term": "a report of the other region counts only if its term is higher than the recorded one",
+    "operator-only": "a standby region does not promote itself because the other is unreachable",
+    "fence-first": "an unplanned promotion needs a confirmed fence or a fencing command",
+    "fence-recorded": "a region confirms a fence only after it has recorded the new term",
+    "fence-standby": "a standby region records that term too, which cancels a planned move to it",
+    "fence-stopped": "a region confirms a fence only after its primary has stopped",
+    "most-wal": "the candidate of an unplanned promotion is the node with the most WAL",
+    "ask-first": "a returning region asks the other before it starts a server",
+    "ask-all": "it asks every agent, because the first response may be stale",
+    "higher-term": "a region that learns of a higher term stops its servers and is fenced",
+    "term-order": "regions are ordered by term before epoch, because an isolated region keeps opening epochs",
+    "rejoin-first": "a fenced or diverged region discards no WAL until the operator requests a rejoin",
+    "list-first": "divergent WAL is listed before it is discarded",
+}
+FORCED_RULES = ("higher-term", "term-order")  # only --force leaves two regions running
+
+
+class Report(NamedTuple):
+    """The part of its cluster state that a region shows to the other."""
+    term: int
+    epoch: int
+    final: Wal | None
+
+
+class Region(NamedTuple):
+    """A cluster, reduced to its leader and one node that stands for the quorum. The model above justifies that."""
+    term: int
+    epoch: int
+    server: str                       # the state of the primary; STOPPED in a standby region
+    wal: Wal                          # of the primary or the relay
+    copy: Wal                         # of the other node
+    switching: bool = False
+    final: Wal | None = None          # recorded with the demotion of a planned move
+    fenced: bool = False
+    may_rewind: bool = False
+    reports: frozenset[Report] = frozenset()  # earlier reports, which an agent without its DCS may still send
+    required: frozenset[tuple[int, int]] = frozenset()  # the acknowledged commits that its primary must have
+
+
+class Pair(NamedTuple):
+    regions: tuple[Region, ...]
+    writes: int
+    elections: int
+    faults: int
+    moves: int
+    promotions: int
+    forced: bool
+    promoting: tuple[int, int] | None = None  # the region and term of the running promote command
+    acked: frozenset[tuple[int, int]] = frozenset()
+    listed: frozenset[tuple[int, int]] = frozenset()
+    timelines: frozenset[int] = frozenset()
+    violation: str = ""               # set by a step that is itself a violation
+
+
+PairSteps = Iterator[tuple[str, Pair]]
+
+
+def initial_pair(a: argparse.Namespace) -> Pair:
+    boot = ((2, BARRIER),)
+    regions = (Region(0, 2, OPEN, boot, boot), Region(0, 2, STOPPED, boot, boot))
+    return Pair(regions, a.writes, a.elections, a.faults, a.moves, a.promotions, a.forced)
+
+
+def change(s: Pair, i: int, **kw) -> Pair:
+    before = s.regions[i]
+    after = before._replace(**kw)
+    if (after.term, after.final) != (before.term, before.final):
+        after = after._replace(reports=after.reports | {report_of(before)})
+    return s._replace(regions=(after, s.regions[1]) if i == 0 else (s.regions[0], after))
+
+
+def report_of(r: Region) -> Report:
+    return Report(r.term, r.epoch, r.final)
+
+
+def is_prefix(a: Wal, b: Wal) -> bool:
+    return b[:len(a)] == a
+
+
+def round_up(i: int, number: int) -> int:
+    return number + (i - number) % 2
+
+
+def pair_steps(s: Pair, broken: str | None) -> PairSteps:
+    """Yield every step. Any step can be delayed indefinitely, which includes every partition between the regions."""
+    for i, r in enumerate(s.regions):
+        if r.server == OFF:
+            yield from returning(s, i, broken)
+            continue
+        yield from (primary_region if r.term % 2 == i else standby_region)(s, i, broken)
+        if s.regions[1 - i].server != OFF:
+            for seen in sorted(s.regions[1 - i].reports | {report_of(s.regions[1 - i])}, key=repr):
+                if (after := learn(s, i, seen, broken)) != s:
+                    yield f"{SITES[i]} learns of term {seen.term}", after
+                yield from completing_move(s, i, seen, broken)
+    yield from promote_command(s, broken)
+
+
+def promote(s: Pair, i: int, term: int, wal: Wal, copy: Wal, broken: str | None) -> Pair:
+    """Promote the node with `wal` in the region's next epoch, behind the barrier."""
+    epoch = max(s.regions[i].epoch, 0 if broken == "above-timeline" else wal[-1][0]) + 1
+    if broken != "disjoint-epochs":
+        epoch = round_up(i, epoch)
+    if epoch in s.timelines or epoch <= wal[-1][0]:
+        s = s._replace(violation=f"timeline {epoch} is used twice, or is not above its parent")
+    return change(s._replace(timelines=s.timelines | {epoch}), i, term=term, epoch=epoch, server=CLOSED, copy=copy,
+                  wal=wal + ((epoch, BARRIER),), switching=False, final=None, fenced=False, may_rewind=False)
+
+
+def primary_region(s: Pair, i: int, broken: str | None) -> PairSteps:
+    r, o, me = s.regions[i], s.regions[1 - i], SITES[i]
+    if r.server == OPEN and s.writes:
+        v = (r.epoch, 10 - s.writes)
+        yield f"write {v} in {me}", change(s._replace(writes=s.writes - 1), i, wal=r.wal + (v,))
+    if r.server == STOPPED:
+        yield f"{me} {'cancels the move and ' * r.switching}starts its primary", change(
+            s, i, server=CLOSED, switching=False)
+        if r.copy != r.wal:
+            yield f"{me}'s quorum receives the final WAL", change(s, i, copy=r.wal)
+    elif r.copy != r.wal or r.server == CLOSED:
+        commits = {e for e in r.wal if e[1] != BARRIER}
+        yield f"{me}'s quorum confirms {r.wal[-1]}", change(
+            s._replace(acked=s.acked | commits), i, copy=r.wal, server=OPEN, required=r.required | commits)
+    if s.elections:
+        after = promote(s._replace(elections=s.elections - 1), i, r.term, r.copy, r.copy, broken)
+        follows = o.term == r.term and not o.fenced and not o.may_rewind and (r.server == OPEN or r.switching)
+        if follows and any(is_prefix(w, r.wal) and not is_prefix(w, r.copy) for w in (o.wal, o.copy)):
+            after = after._replace(violation="a failover leaves the standby region diverged")
+        yield f"{me} fails over to epoch {after.regions[i].epoch}", after
+    if s.moves and r.server == OPEN and o.term == r.term and not o.fenced and s.promoting is None:
+        yield f"{me} stops its primary for a move", change(
+            s._replace(moves=s.moves - 1), i, server=STOPPED, switching=True)
+    if r.switching and (r.copy == r.wal or broken == "final-quorum"):
+        yield f"{me} records its demotion", change(s, i, term=r.term + 1, switching=False, final=r.wal)
+
+
+def standby_region(s: Pair, i: int, broken: str | None) -> PairSteps:
+    r, o, me = s.regions[i], s.regions[1 - i], SITES[i]
+    if r.server != STOPPED:  # a primary that is cut off from its DCS learns of a fence late
+        yield f"{me} stops its primary", change(s, i, server=STOPPED)
+        return
+    is_diverged = not (is_prefix(r.wal, o.wal) and is_prefix(r.copy, o.wal))
+    has_upstream = o.server == OPEN and o.term == r.term
+    if has_upstream and s.promoting is None and (r.fenced or is_diverged) and not r.may_rewind:
+        yield f"the operator asks {me} to rejoin", change(s, i, fenced=False, may_rewind=True, final=None)
+    if has_upstream and is_diverged and (r.may_rewind or broken == "rejoin-first"):
+        divergent = frozenset(r.wal + r.copy) - set(o.wal)
+        after = s._replace(listed=s.listed if broken == "list-first" else s.listed | divergent & s.acked)
+        if not r.may_rewind:
+            after = after._replace(violation="WAL is discarded without a request")
+        yield f"{me} discards {sorted(divergent)} and copies the primary", change(
+            after, i, wal=o.wal, copy=o.wal, epoch=o.epoch if broken == "epoch-kept" else r.epoch)
+    if r.fenced:
+        return
+    if has_upstream and not is_diverged:
+        released = o.wal if broken == "relay-quorum-lsn" else o.copy
+        if len(r.wal) < len(released):
+            yield f"{me}'s relay receives {released[-1]}", change(s, i, wal=released)
+        if r.may_rewind and (is_prefix(max(r.wal, r.copy, key=len), released) or broken == "copy-confirmed"):
+            yield f"{me} completes its rejoin", change(s, i, may_rewind=False)
+    if len(r.copy) < len(r.wal):
+        yield f"{me}'s other node receives {r.wal[-1]}", change(s, i, copy=r.wal)
+    if s.faults and r.wal != r.copy:
+        after = s._replace(faults=s.faults - 1)
+        yield f"{me} changes its relay without an epoch", change(after, i, wal=r.copy, copy=r.wal)
+        yield f"{me} loses its relay's disk", change(after, i, wal=r.copy)
+    if broken == "operator-only" and s.promotions:
+        yield f"{me} gets no response, and promotes itself", promote_unplanned(
+            s._replace(promotions=s.promotions - 1), i, r.term + 1, broken)
+    if o.switching and broken == "demote-first":
+        yield from completing_move(s, i, Report(o.term + 1, o.epoch, o.wal), broken)
+    if o.switching and broken == "fetch-demoted" and not is_diverged:
+        yield f"{me}'s relay fetches {o.wal[-1]} directly", change(s, i, wal=o.wal)
+
+
+def completing_move(s: Pair, i: int, seen: Report, broken: str | None) -> PairSteps:
+    """Fetch the final WAL of a demoted region and promote the relay. The report may be stale."""
+    r, me, final = s.regions[i], SITES[i], seen.final
+    if final is None or r.term % 2 == i or r.fenced or (seen.term <= r.term and broken != "newer-term"):
+        return
+    o = s.regions[1 - i]
+    if r.wal != final and is_prefix(r.wal, final) and (is_prefix(final, o.wal) or is_prefix(final, o.copy)):
+        yield f"{me}'s relay fetches {final[-1]} directly", change(s, i, wal=final)
+
+    def has_final(wal: Wal) -> bool:
+        if broken == "final-history":
+            return (wal[-1][0], len(wal)) >= (final[-1][0], len(final))
+        return is_prefix(final, wal) or broken == "final-received"
+
+    if has_final(r.wal) and (has_final(r.copy) or broken == "final-replicated"):
+        after = promote(change(s, i, required=s.acked & set(final)), i, seen.term, r.wal, r.copy, broken)
+        yield f"{me} promotes itself in term {seen.term}, epoch {after.regions[i].epoch}", after
+
+
+def learn(s: Pair, i: int, seen: Report, broken: str | None) -> Pair:
+    """Record a higher term of the other region. A primary region is fenced by it."""
+    r = s.regions[i]
+    is_newer = seen.epoch > r.epoch if broken == "term-order" else seen.term > r.term
+    if seen.term % 2 == i or not is_newer or broken == "higher-term":
+        return s
+    return change(s, i, term=seen.term, server=STOPPED, switching=False, final=None, fenced=r.fenced or r.term % 2 == i)
+
+
+def returning(s: Pair, i: int, broken: str | None) -> PairSteps:
+    """Start a region again after the fencing command, which must last until the other region can respond."""
+    o, after = s.regions[1 - i], change(s, i, server=STOPPED)
+    if s.forced or (s.promoting is None and broken == "ask-first"):
+        yield f"{SITES[i]} returns without a response", after
+    if s.promoting is None and o.server != OFF:
+        for seen in sorted({report_of(o)} | (o.reports if broken == "ask-all" else set()), key=repr):
+            yield f"{SITES[i]} returns and is told of term {seen.term}", learn(after, i, seen, broken)
+
+
+def promote_command(s: Pair, broken: str | None) -> PairSteps:
+    """Fence one region and promote the other. The operator runs one command at a time, and may interrupt it."""
+    if s.promoting is not None:
+        i, term = s.promoting
+        after = s._replace(promoting=None)
+        yield "the promote command is interrupted", after
+        if s.regions[i].term < term and (s.regions[1 - i].server in (STOPPED, OFF) or broken == "fence-stopped"):
+            yield f"{SITES[i]} is promoted in term {term}", promote_unplanned(after, i, term, broken)
+        return
+    for i, r in enumerate(s.regions):
+        if not s.promotions or r.term % 2 == i or r.server != STOPPED:
+            continue
+        o, other, term = s.regions[1 - i], SITES[1 - i], r.term + 1
+        after = s._replace(promotions=s.promotions - 1)
+        if s.forced or broken == "fence-first":
+            yield f"{SITES[i]} is promoted in term {term} without fencing", promote_unplanned(after, i, term, broken)
+        yield f"the fencing command stops {other}", change(after._replace(promoting=(i, term)), 1 - i, server=OFF)
+        if o.server != OFF:
+            term = round_up(i, max(term, o.term))
+            after = after._replace(promoting=(i, term))
+            if broken == "fence-recorded" or (broken == "fence-standby" and o.term % 2 == i):
+                yield f"{other} stops without recording term {term}", change(after, 1 - i, server=STOPPED)
+            else:
+                yield f"{other} records a fence in term {term}", change(
+                    after, 1 - i, term=term, fenced=True, switching=False, final=None)
+
+
+def promote_unplanned(s: Pair, i: int, term: int, broken: str | None) -> Pair:
+    """Promote a region without the final WAL. Only commits that both of its nodes have are certain to survive."""
+    r = s.regions[i]
+    wal, copy = (r.wal, r.copy) if broken == "most-wal" else sorted((r.wal, r.copy), key=len, reverse=True)
+    if s.acked & set(copy) - set(wal):
+        s = s._replace(violation="a promotion discards a commit that the region had received")
+    return promote(change(s, i, required=s.acked & set(copy)), i, term, wal, copy, broken)
+
+
+def pair_violation(s: Pair, broken: str | None) -> str:
+    if s.violation:
+        return s.violation
+    if not s.forced and all(r.server == OPEN for r in s.regions):
+        return "two regions acknowledge commits"
+    if s.acked and not s.acked <= s.listed.union(*(r.wal + r.copy for r in s.regions)):
+        return "an acknowledged commit is neither kept nor listed"
+    for i, r in enumerate(s.regions):
+        o = s.regions[1 - i]
+        if r.term % 2 == i and not r.required <= set(r.wal):
+            return "a planned move or a failover loses an acknowledged commit"
+        if r.final and o.term < r.term and not any(is_prefix(r.final, w) for w in (r.wal, r.copy, o.wal, o.copy)):
+            return "no node has the final WAL, so the move cannot complete"
+        if r.term % 2 == i and o.term % 2 != i and OFF not in (r.server, o.server):
+            if learn(s, i, report_of(o), broken).regions[i].fenced != (r.term < o.term):
+                return "after a reconnection, the writable region is not the one with the newest term"
+    return ""
+
+
+def violation(s: State | Pair, broken: str | None) -> str:
+    if isinstance(s, Pair):
+        return pair_violation(s, broken)
+    return "WAL is lost, or no election is possible" * violated(s)
+
+
+def report(trace: list[str], how: str, what: str) -> int:
+    print(f"violation after {len(trace)} steps, {how}: {what}")
     print("\n".join(f"  {k}. {t}" for k, t in enumerate(trace, 1)))
     return 1
 
 
 def check(a: argparse.Namespace) -> int:
-    start = initial(a)
-    seen: dict[State, tuple[State, str] | None] = {start: None}
+    start, successors = (initial_pair(a), pair_steps) if a.regions else (initial(a), steps)
+    seen: dict[State | Pair, tuple[State | Pair, str] | None] = {start: None}
     queue = deque([start])
     while queue:
         s = queue.popleft()
-        if violated(s):
+        if what := violation(s, a.broken):
             trace, how = [], f"{len(seen)} states"
             while (previous := seen[s]) is not None:
                 s, label = previous
                 trace.append(label)
-            return report(trace[::-1], how)
-        for label, nxt in steps(s, a.broken):
+            return report(trace[::-1], how, what)
+        for label, nxt in successors(s, a.broken):
             if nxt not in seen:
                 seen[nxt] = (s, label)
                 queue.append(nxt)
         if len(seen) > a.limit:
             print(f"no violation in the first {len(seen)} states, breadth first (limit reached, scope not exhausted)")
             return 0
+    requests = (f"{a.moves} moves, {a.promotions} {'forced ' * a.forced}promotions" if a.regions
+                else f"{a.changes} changes, {a.members} membership requests")
     print(f"no violation: {len(seen)} states, every interleaving of {a.writes} writes, {a.elections} elections, "
-          f"{a.faults} faults, {a.changes} changes, {a.members} membership requests")
+          f"{a.faults} faults, {requests}")
     return 0
 
 
 def walk(a: argparse.Namespace) -> int:
     rng = random.Random(a.seed)
+    start, successors = (initial_pair(a), pair_steps) if a.regions else (initial(a), steps)
     for n in range(a.walks):
-        s, trace = initial(a), []
+        s, trace = start, []
         for _ in range(a.depth):
-            options = list(steps(s, a.broken))
+            options = list(successors(s, a.broken))
             if not options:
                 break
             label, s = rng.choice(options)
             trace.append(label)
-            if violated(s):
-                return report(trace, f"walk {n}, seed {a.seed}")
+            if what := violation(s, a.broken):
+                return report(trace, f"walk {n}, seed {a.seed}", what)
     print(f"no violation in {a.walks} random walks of up to {a.depth} steps (seed {a.seed})")
     return 0
 
 
-def main() -> int:
+def main(arguments: list[str] | None = None) -> int:
     p = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    p.add_argument("--break", dest="broken", choices=RULES)
+    p.add_argument("--break", dest="broken", choices=RULES | REGION_RULES, metavar="NAME")
     p.add_argument("--list", action="store_true")
     p.add_argument("--k", type=int, choices=(0, 1, 2), help="initial num_sync (default: 1, or 2 with --break slot)")
     p.add_argument("--writes", type=int, default=1)
@@ -527,11 +839,17 @@ def main() -> int:
     p.add_argument("--changes", type=int, default=0)
     p.add_argument("--members", type=int, default=0, help="requests to add or remove a node")
     p.add_argument("--spare", action="store_true", help="begin with a node that is not a voter")
+    p.add_argument("--regions", action="store_true", help="check the model of two regions")
+    p.add_argument("--moves", type=int, default=2, help="planned moves between the regions")
+    p.add_argument("--promotions", type=int, default=1, help="unplanned promotions of a region")
+    p.add_argument("--forced", action="store_true", help="allow those without fencing")
     p.add_argument("--limit", type=int, default=3_000_000)
     p.add_argument("--walks", type=int, default=0, help="random walks instead of every interleaving")
     p.add_argument("--depth", type=int, default=120)
     p.add_argument("--seed", type=int, default=1)
-    a = p.parse_args()
+    a = p.parse_args(arguments)
+    a.forced |= a.broken in FORCED_RULES
+    a.regions |= a.forced or a.broken in REGION_RULES
     if a.broken in VOTER_RULES and not a.members:
         a.members, a.faults = 1, 0
         if a.broken != "quorum-first":
@@ -541,7 +859,7 @@ def main() -> int:
     if a.k is None:
         a.k = 2 if a.broken == "slot" else 1
     if a.list:
-        print("\n".join(f"{k:22} {v}" for k, v in RULES.items()))
+        print("\n".join(f"{k:22} {v}" for k, v in (RULES | REGION_RULES).items()))
         return 0
     return walk(a) if a.walks else check(a)
 
