@@ -55,6 +55,8 @@ class Coordinator:
             await self._reload_cluster_state()
             return False
         self._dcs_cache.update_cluster_state(new, revision)
+        if kind == "epoch.opened" and o.cluster_state is not None and new.epoch == o.cluster_state.epoch + 2:
+            detail["skipped_epoch"] = str(new.epoch - 1)  # it belongs to the other region
         self._event_log.record(kind, new.epoch, rule, timestamp=timestamp, **detail)
         return True
 

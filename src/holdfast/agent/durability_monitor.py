@@ -10,6 +10,7 @@ import structlog
 from holdfast.agent.ha_loop import Agent
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
+from holdfast.model.cluster_state import REGION_COUNT
 from holdfast.model.errors import HoldfastError
 from holdfast.model.findings import UNLOGGED_TABLES
 from holdfast.postgres.durability import WEAKENING_CODES, DurabilityCheck
@@ -47,7 +48,9 @@ class DurabilityMonitor:
                 epoch, first_number = self._agent.control.epoch, number
             current = {(epoch, f.code, f.message) for f in findings if f.code in WEAKENING_CODES}
             if epoch > 1 and number - first_number < _CHECKS_AFTER_PROMOTION:
-                current |= {(epoch - 1, f.code, f.message) for f in findings if f.code == UNLOGGED_TABLES}
+                state = self._agent.control.cluster_state
+                previous = range(max(1, epoch - (REGION_COUNT if state and state.region else 1)), epoch)
+                current |= {(e, f.code, f.message) for e in previous for f in findings if f.code == UNLOGGED_TABLES}
             for affected, code, message in sorted(current - recorded):
                 self._event_log.record("durability.weakened", affected, code=code, reason=message)
             recorded = current

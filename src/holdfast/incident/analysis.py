@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from holdfast.config.policy import Policy
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
-from holdfast.forensics.lost.loss_proof import assess_losses, get_quorums_by_epoch, was_synchronous
+from holdfast.forensics.lost.loss_proof import assess_losses, was_synchronous
 from holdfast.incident import slo_impact
 from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
 from holdfast.incident.changes import RecentChange, list_recent_changes
@@ -219,7 +219,7 @@ def _assess_data_loss(
     replaced = [a for a in lost_reports if not opened.isdisjoint(a.superseding_epochs)]
     lost = [t for a in replaced for t in a.client_transactions]
     # Under a quorum these are normally commits in flight, so the RPO is unknown rather than missed.
-    local = [t for a in replaced if not was_synchronous(a, get_quorums_by_epoch(events)) for t in a.client_transactions]
+    local = [t for a in replaced if not was_synchronous(a, events) for t in a.client_transactions]
     committed_at = [t.committed_at for t in local]
     loss_window_ms = (
         0 if assessment.nothing_lost else slo_impact.compute_loss_window_ms(committed_at, history.began_at_ms)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.forensics.lost.attribution import attribute_transactions, filter_in_doubt
-from holdfast.forensics.lost.loss_proof import find_durability_exceptions, get_quorums_by_epoch
+from holdfast.forensics.lost.loss_proof import find_durability_exceptions, was_quorum_required
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.event import Event
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
@@ -330,11 +330,8 @@ class _OutcomeResolver:
 
     def _prove_quorum_required(self, epoch: int) -> str | None:
         after = next(e for e in self._lineage if e > epoch)
-        opened = get_quorums_by_epoch(self._evidence.events)
-        quorums = [opened.get(e) for e in range(epoch + 1, after + 1)]
-        if all(q is not None and q.num_sync > 0 for q in quorums) and not find_durability_exceptions(
-            self._evidence.events, {epoch}
-        ):
+        events = self._evidence.events
+        if was_quorum_required(events, range(epoch + 1, after + 1)) and not find_durability_exceptions(events, {epoch}):
             return (
                 f"commits needed a quorum, which confirmed nothing after the divergence of epoch {after} from {epoch}; "
                 "not checked: whether the session waited for it"

@@ -9,7 +9,6 @@ import pytest
 from holdfast.forensics.lost.loss_proof import (
     assess_losses,
     find_duplicate_reports,
-    get_quorums_by_epoch,
     was_synchronous,
 )
 from holdfast.ha.candidate_selection import ChoiceReason
@@ -124,7 +123,16 @@ def test_nothing_lost_is_reported_only_if_proven(
 
 
 def test_report_on_current_timeline_is_not_proven_synchronous() -> None:
-    assert not was_synchronous(report(CLIENT_WRITE, timeline=2, epoch=2), get_quorums_by_epoch([opened(2, QUORUM)]))
+    assert not was_synchronous(report(CLIENT_WRITE, timeline=2, epoch=2), [opened(2, QUORUM)])
+
+
+def test_epoch_of_the_other_region_is_not_taken_for_an_unrecorded_failover() -> None:
+    skipping = Event(3, "n2", "epoch.opened", 3, None, {"quorum": QUORUM, "skipped_epoch": "2"})
+    events = [SERVING, skipping, serving(3, "n2"), n1_event("node.rejoined", 3)]
+    assert assess_losses(events, [], [], 3).nothing_lost
+    assert "fsync is off" in assess_losses([*events, WEAKENED], [], [], 3, only_epochs={3}).doubts[0]
+    assert was_synchronous(report(CLIENT_WRITE, epoch=3), events)
+    assert not was_synchronous(report(CLIENT_WRITE, epoch=2), events), "the other region has been promoted"
 
 
 def test_transactions_reported_by_two_nodes_are_restored_once() -> None:

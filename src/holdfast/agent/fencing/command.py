@@ -33,7 +33,7 @@ class FencingCommand:
         lost_node = o.cluster_state.leader.node
         if lost_node == self._node:
             return
-        task = asyncio.create_task(self._run(lost_node, o.cluster_state.epoch + 1))
+        task = asyncio.create_task(self._run(lost_node, o.cluster_state.next_epoch))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

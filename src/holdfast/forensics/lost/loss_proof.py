@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from holdfast.ha.candidate_selection import ChoiceReason
@@ -49,10 +49,24 @@ def get_quorums_by_epoch(events: Sequence[Event]) -> dict[int, Quorum | None]:
     return {epoch: quorums[0] if len(quorums) == 1 else None for epoch, quorums in result.items()}
 
 
-def was_synchronous(report: LostTransactionReport, quorums_by_epoch: Mapping[int, Quorum | None]) -> bool:
+def find_skipped_epochs(events: Sequence[Event]) -> set[int]:
+    """Return the epochs that a failover or switchover has skipped because they belong to the other region."""
+    return {e.epoch - 1 for e in events if e.kind == "epoch.opened" and "skipped_epoch" in e.detail}
+
+
+def was_quorum_required(events: Sequence[Event], epochs: range) -> bool:
+    """Return whether commits required a quorum each time that one of ``epochs`` was opened.
+
+    The last one has replaced the WAL in question, so if this region has skipped it, the other one has opened it.
+    """
+    quorums, skipped = get_quorums_by_epoch(events), find_skipped_epochs(events)
+    found = [quorums.get(epoch) for epoch in epochs if epoch not in skipped or epoch == epochs[-1]]
+    return bool(found) and all(quorum is not None and quorum.num_sync > 0 for quorum in found)
+
+
+def was_synchronous(report: LostTransactionReport, events: Sequence[Event]) -> bool:
     """Return whether synchronous replication was in force for the commits in a divergent WAL."""
-    epochs = report.superseding_epochs
-    return len(epochs) > 0 and all(_was_quorum_required(quorums_by_epoch, epoch) for epoch in epochs)
+    return was_quorum_required(events, report.superseding_epochs)
 
 
 def has_no_client_transactions(report: LostTransactionReport) -> bool:
@@ -102,7 +116,6 @@ def assess_losses(
     if epoch is None:
         return LossAssessment(False, ("the event log is unavailable: the DCS is unreachable or has no cluster state",))
     doubts = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
-    quorums_by_epoch = get_quorums_by_epoch(events)
     epochs = range(2, epoch + 1) if only_epochs is None else only_epochs
     for report in (a for a in reports if only_epochs is None or not set(a.superseding_epochs).isdisjoint(only_epochs)):
         node = report.member.node
@@ -110,11 +123,13 @@ def assess_losses(
             doubts.append(f"the WAL of {node} was not read to its end: {report.read_error}")
         if count := len(report.client_transactions):
             doubt = f"{node} may have acknowledged {count} transactions that are not in epoch {report.epoch}"
-            doubts.append(f"{doubt}, {_QUORUM_CAVEAT}" if was_synchronous(report, quorums_by_epoch) else doubt)
+            doubts.append(f"{doubt}, {_QUORUM_CAVEAT}" if was_synchronous(report, events) else doubt)
     doubts += find_unexamined_wal(events, reports, epochs)
-    planned = _find_switchovers(events)
-    exceptions = [e for e in events if e.epoch + 1 not in planned or e.detail.get("code") == UNLOGGED_TABLES]
-    doubts += find_durability_exceptions(exceptions, {number - 1 for number in epochs})
+    skipped = find_skipped_epochs(events)
+    previous = {n: n - 1 - (n - 1 in skipped) for n in epochs if n not in skipped}
+    planned = {previous.get(number) for number in _find_switchovers(events)}
+    exceptions = [e for e in events if e.epoch not in planned or e.detail.get("code") == UNLOGGED_TABLES]
+    doubts += find_durability_exceptions(exceptions, previous.values())
     return LossAssessment(not doubts, tuple(doubts))
 
 
@@ -130,7 +145,7 @@ def find_unexamined_wal(
     """Describe each accounting step that was skipped, has failed or is pending for the epochs given."""
     quorums_by_epoch, examined = (
         get_quorums_by_epoch(events),
-        _find_examined_epochs(events, reports) | _find_switchovers(events),
+        _find_examined_epochs(events, reports) | _find_switchovers(events) | find_skipped_epochs(events),
     )
     leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
     listed = {(report.member.node, number) for report in reports for number in report.superseding_epochs}
@@ -193,8 +208,3 @@ def _find_examined_epochs(events: Sequence[Event], reports: Sequence[LostTransac
         if leaders.get(report.timeline) == report.member.node and not served_between:
             examined.update(replaced_by)
     return examined
-
-
-def _was_quorum_required(quorums_by_epoch: Mapping[int, Quorum | None], epoch: int) -> bool:
-    quorum = quorums_by_epoch.get(epoch)
-    return quorum is not None and quorum.num_sync > 0

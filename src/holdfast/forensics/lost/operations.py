@@ -46,8 +46,7 @@ async def read_loss_assessment(
         cluster_state, events = await cluster.read_cluster_state(), await cluster.events()
     except DcsUnavailableError:
         return loss_proof.assess_losses((), reports, unreachable, None), []
-    quorums = loss_proof.get_quorums_by_epoch(events)
-    synchronous = [a for a in reports if loss_proof.was_synchronous(a, quorums)]
+    synchronous = [a for a in reports if loss_proof.was_synchronous(a, events)]
     return loss_proof.assess_losses(
         events, reports, unreachable, None if cluster_state is None else cluster_state.epoch
     ), synchronous
