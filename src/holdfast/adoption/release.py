@@ -100,7 +100,9 @@ async def _check_cluster(settings: NodeSettings, facts: ServerFacts, dcs: Dcs) -
     has_agent = APPLICATION_NAME in facts.applications
     if (entry := await dcs.get(keys.cluster_state)) is not None:  # there is none during an adoption
         state, stored = ClusterState.from_json(entry.value), await dcs.get(keys.policy)
-        if state.leader is None or facts.is_standby == (state.leader.node == settings.node.name):
+        if state.region is not None:
+            reasons.append(f"the cluster is paired with region {state.region.peer}: run `holdfast region remove` first")
+        elif state.leader is None or facts.is_standby == (state.leader.node == settings.node.name):
             reasons.append("a failover or a rejoin is unfinished: wait until `holdfast status` shows a healthy cluster")
         if has_agent and is_async(state.committed.quorum):
             reasons.append(

@@ -202,6 +202,8 @@ class ClusterControl:
         state = self._dcs_cache.cluster_state
         if state is None:
             return False, "the cluster has not been initialized"
+        if state.no_primary_reason is not None:
+            return False, state.no_primary_reason
         if plan.target is not None and plan.target not in state.data_nodes:
             return False, f"there is no node {plan.target}; the nodes are {', '.join(state.data_nodes)}"
         timestamp = self._event_log.take_timestamp()
@@ -278,6 +280,8 @@ class ClusterControl:
         cluster_state = self._dcs_cache.cluster_state
         if o is None or cluster_state is None:
             return False, NOT_READY_MESSAGE
+        if cluster_state.no_primary_reason is not None:
+            return False, cluster_state.no_primary_reason
         if not self._dcs_cache.policy.needs_approval:
             return False, "failovers need no approval: the policy has promotion = automatic"
         leader = cluster_state.committed.leader.node
@@ -295,7 +299,8 @@ class ClusterControl:
         """Send an action to the traffic ramps of all proxies. Raises ConfigurationError for an unknown action."""
         cluster_state = self._dcs_cache.cluster_state
         if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
-            return False, "there is no primary: a ramp starts after a promotion"
+            reason = cluster_state.no_primary_reason if cluster_state is not None else None
+            return False, reason or "there is no primary: a ramp starts after a promotion"
         try:
             command = RampRequest(cluster_state.epoch, RampAction(str(body.get("action"))))
         except ValueError:

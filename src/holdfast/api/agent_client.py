@@ -106,6 +106,11 @@ class AgentClient:
         status, _ = await self._request("GET", "/primary")
         return status == HTTPStatus.OK
 
+    async def is_replica(self) -> bool:
+        """Return whether the node is a standby that serves reads."""
+        status, _ = await self._request("GET", "/replica")
+        return status == HTTPStatus.OK
+
     async def fetch_events(self) -> list[Event]:
         """Return the recent events that the agent keeps in memory."""
         return await self._get("/events", lambda body: [Event.from_json(line) for line in body.splitlines()])

@@ -237,11 +237,29 @@ class ClusterClient:
                 return leader.node
         return None
 
+    async def require_primary_region(self, action: str) -> None:
+        """Raise `HoldfastError` if the other region has the primary. A failure of the DCS is left to ``action``."""
+        with contextlib.suppress(DcsUnavailableError, StoredStateError):
+            if (state := await self.read_cluster_state()) is not None and state.no_primary_reason is not None:
+                raise HoldfastError(f"cannot {action}: {state.no_primary_reason}")
+
+    async def awaits_rejoin(self) -> bool:
+        """Return whether this region is fenced or has diverged, so that only ``region rejoin`` makes it serve."""
+        reports = (await self.fetch_reports()).values()
+        return any(r is not None and r.goal_state in ("region_fenced", "region_diverged") for r in reports)
+
+    async def has_started(self) -> bool:
+        """Return whether the primary accepts writes, the relay serves reads, or the region `awaits_rejoin`."""
+        with contextlib.suppress(DcsUnavailableError, AgentUnavailableError):
+            if (state := await self.read_cluster_state()) is not None and state.relay is not None:
+                return await self.awaits_rejoin() or await self.client_for(self.api_url(state.relay)).is_replica()
+        return await self.find_serving_primary() is not None
+
     async def wait_until_serving(self, progress: Callable[[str], None]) -> None:
-        """Wait until a primary accepts writes. Raises `HoldfastError` on timeout."""
+        """Wait until the cluster `has_started`. Raises `HoldfastError` on timeout."""
         progress("waiting for a primary")
         deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
-        while await self.find_serving_primary() is None:
+        while not await self.has_started():
             if time.monotonic() > deadline:
                 raise HoldfastError(f"timed out waiting for a primary; {self.format_log_hint()}")
             await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
@@ -249,7 +267,8 @@ class ClusterClient:
     async def wait_until_healthy(self, deadline_s: float) -> bool:
         """Wait until a primary serves and every other node is a streaming, non-isolated quorum member.
 
-        Returns False if that does not happen within ``deadline_s`` seconds.
+        In a standby region, every node must stream and serve reads. Returns False if that does not happen within
+        ``deadline_s`` seconds.
         """
         deadline = time.monotonic() + deadline_s
         while True:
@@ -262,6 +281,9 @@ class ClusterClient:
 
     async def _is_healthy(self) -> bool:
         cluster_state = await self.read_cluster_state()
+        if cluster_state is not None and cluster_state.relay is not None:
+            serving = {n for n, r in (await self.node_records()).items() if r.epoch == cluster_state.committed.epoch}
+            return all(r is not None and r.streaming and n in serving for n, r in (await self.fetch_reports()).items())
         if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
             return False
         leader = cluster_state.committed.leader

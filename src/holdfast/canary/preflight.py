@@ -77,6 +77,7 @@ async def _choose_node(
     cluster: ClusterClient, base: ConfigSnapshot
 ) -> tuple[str, NodeConfigStatus, dict[str, NodeConfigStatus]]:
     """Return the canary, the status of the primary, and that of each readable standby."""
+    await cluster.require_primary_region("run a canary")
     state, policy = await cluster.read_cluster_state(), await cluster.read_policy()
     running = {name: status for name, status in base.nodes.items() if status and status.started_at}
     if state is None or state.leader is None or state.leader.node not in running:

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+import click
+
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import CONFIG_ENV_VAR, DEFAULT_CONFIG, DEFAULT_DIRECTORY, get_cluster_option
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
@@ -17,22 +19,31 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+PRIMARY_REGION_COMMANDS = frozenset({
+    "advise", "check consistency", "config edit", "config set", "config unset", "game-day run", "index build",
+    "index drop-invalid", "migrate abort", "migrate check", "migrate contract", "migrate run", "outcome",
+})  # fmt: skip
+"""The commands that a standby or fenced region refuses before they begin. Agents refuse requests themselves."""
+
 
 def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]], *, discover: bool = True) -> T:
     """Discover the cluster that the command's `cluster_options` select, and run ``operation`` with a client for it.
 
-    Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if it is stopped and the DCS is needed.
+    Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if it is stopped and the DCS is needed, or
+    if the command is one of `PRIMARY_REGION_COMMANDS` and the other region has the primary.
     """
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     source, path = _select_source()
-    cluster = _open_cluster(source, path)
+    cluster, command = _open_cluster(source, path), _get_command_name()
 
     async def run() -> T:
         try:
             if discover:
                 await cluster.discover()
+            if command in PRIMARY_REGION_COMMANDS:
+                await cluster.require_primary_region(f"run `holdfast {command}`")
             return await operation(cluster)
         except DcsUnavailableError as error:
             if cluster.is_running():
@@ -42,6 +53,15 @@ def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]], *, disc
             await cluster.close()
 
     return run_async(run())
+
+
+def _get_command_name() -> str:
+    """Return the words of the running command, without the program's name."""
+    context, words = click.get_current_context(silent=True), []
+    while context is not None and context.parent is not None:
+        words.append(context.info_name or "")
+        context = context.parent
+    return " ".join(reversed(words))
 
 
 def read_voter_settings() -> NodeSettings | WitnessSettings | None:

@@ -13,7 +13,9 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
     """Return the target, or None if the switchover is refused, with the reason for the operator."""
     state = o.cluster_state
     if state is None or state.phase is not EpochPhase.SERVING:
-        return None, "there is no primary: wait until `holdfast status` shows one"
+        return None, (
+            state and state.no_primary_reason
+        ) or "there is no primary: wait until `holdfast status` shows one"
     if state.leader != o.member:
         return None, "this node is not the primary: send the request to the primary's agent"
     if o.policy.paused:

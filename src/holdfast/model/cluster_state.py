@@ -253,6 +253,24 @@ class ClusterState(JsonRecord):
         return self.committed.leader.node if self.phase is EpochPhase.STANDBY else None
 
     @property
+    def upstream_node(self) -> NodeName | None:
+        """The primary or the relay, which carries out changes. None during a failover, and in a fenced region."""
+        is_fenced = self.region is not None and self.region.is_fenced
+        return self.committed.leader.node if (self.leader or self.relay) and not is_fenced else None
+
+    @property
+    def no_primary_reason(self) -> str | None:
+        """The message with which a standby or fenced region refuses a request for the primary; otherwise None."""
+        if self.region is None or self.region.is_primary:
+            return None
+        if self.region.is_fenced:
+            return f"region {self.cluster} is fenced: use region {self.region.peer}, or run `holdfast region rejoin`"
+        return (
+            f"{self.cluster} is the standby region and has no primary: use region {self.region.peer}, "
+            "or see `holdfast region status`"
+        )
+
+    @property
     def next_epoch(self) -> int:
         return self.epoch + 1 if self.region is None else self.region.round_up(self.epoch + 1)
 

@@ -86,6 +86,7 @@ def _check_target(cluster: ClusterClient, target: str | None) -> None:
 async def _require_serving(cluster: ClusterClient) -> ClusterState:
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
+        await cluster.require_primary_region("switch over")
         raise HoldfastError("cannot switch over: there is no primary; see `holdfast status`")
     return cluster_state
 

@@ -143,7 +143,8 @@ class OutcomeService:
         entry = await self._dcs.get(self._keys.cluster_state)
         cluster_state = None if entry is None else ClusterState.from_json(entry.value)
         if cluster_state is None or cluster_state.leader is None:
-            raise HoldfastError("no primary is available. Check `holdfast status` and retry")
+            reason = cluster_state.no_primary_reason if cluster_state is not None else None
+            raise HoldfastError(reason or "no primary is available. Check `holdfast status` and retry")
         if cluster_state.leader.node != self._node:
             raise NotPrimaryError(f"{self._node} is not the primary. Query the agent of {cluster_state.leader.node}")
         return cluster_state.epoch

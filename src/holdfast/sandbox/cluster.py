@@ -273,7 +273,7 @@ class LocalCluster(ClusterClient):
     async def wait_until_serving(
         self, progress: StartupProgressCallback, on_primary_ready: Callable[[], None] | None = None
     ) -> None:
-        """Wait until the primary accepts writes. On the first start, also create the application's role and database.
+        """Wait until the cluster `has_started`. On the first start, also create the application's role and database.
 
         ``on_primary_ready`` is called while the standbys are being cloned, when the CPU is idle enough to preload
         modules. Raises `ClusterStartupError` if a process or node fails to start, and `HoldfastError` on timeout.
@@ -296,6 +296,8 @@ class LocalCluster(ClusterClient):
             primary = await self.find_serving_primary()
             if primary is not None:
                 break
+            if self.file.complete and await self.has_started():
+                return
             if time.monotonic() > deadline:
                 last = "; ".join(f"{name} {text}" for name, text in sorted(last_status.items()))
                 raise HoldfastError(
@@ -315,6 +317,9 @@ class LocalCluster(ClusterClient):
         deadline = time.monotonic() + self.timeouts.local_join_timeout_ms / 1000
         while not await self.wait_until_healthy(0):
             self._check_processes()
+            if await self.awaits_rejoin():
+                progress("the region does not follow the primary region: see `holdfast region status`")
+                return
             await monitor.poll(await self.fetch_reports(), prefix)
             if time.monotonic() > deadline:
                 monitor.raise_if_unresolved(prefix)

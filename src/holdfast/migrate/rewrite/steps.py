@@ -25,6 +25,7 @@ from holdfast.migrate.rewrite.rules import Side, Transfer, find_differences, get
 from holdfast.migrate.rewrite.shadow import ShadowBuilder, apply_settings
 from holdfast.migrate.rewrite.types import Definition, RewritePlan, Stage, select_stages, unmark
 from holdfast.migrate.types import SCHEMA, MigrationError, MigrationRefusedError, Operation
+from holdfast.model.errors import DcsUnavailableError
 from holdfast.postgres.session import format_error
 from holdfast.procedure.hold import HoldError, hold_clients
 
@@ -361,6 +362,12 @@ class Rewrite:
             if (cluster := self._context.cluster) is not None:
                 ((database,),) = await self._session.fetch("SELECT current_database()")
                 self._hold_count += 1
+                with contextlib.suppress(DcsUnavailableError):  # the hold reports it
+                    if self._hold_count == 1 and (state := await cluster.read_cluster_state()) and state.region:
+                        self._context.report(
+                            f"the proxies of region {state.region.peer} are not held: if a column's type changes, "
+                            "the clients there must prepare their statements again"
+                        )
                 hold = hold_clients(
                     cluster,
                     f"the swap of {self._table}",
