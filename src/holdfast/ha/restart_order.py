@@ -10,7 +10,7 @@ from holdfast.config.policy import Policy
 from holdfast.ha.observation import Observation
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_config import NEW_BINARIES, NodeConfigStatus
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, Quorum
+from holdfast.model.cluster_state import ClusterState, Member, Quorum
 from holdfast.model.server_view import ServerStatus
 
 
@@ -43,17 +43,17 @@ class RestartStep:
 
 
 def plan_rolling_restart(
-    primary: str, nodes: Mapping[str, NodeConfigStatus], due: Collection[str], *, can_switch_over: bool = True
+    primary: str | None, nodes: Mapping[str, NodeConfigStatus], due: Collection[str], *, can_switch_over: bool = True
 ) -> list[RestartStep]:
     """Return the steps that restart the nodes in ``due`` and those with a pending restart.
 
     Standbys go first, because they need at least the primary's limits and should not run older binaries. A limit cannot
     be lowered by a switchover, since every standby runs with the old primary's value. The primary then restarts in
-    place, and the standbys after it.
+    place, and the standbys after it. ``primary`` is None in a standby region.
     """
     selected = [name for name, status in nodes.items() if name in due or status.pending_restart]
     standbys = [RestartStep(name, RestartMethod.STANDBY) for name in selected if name != primary]
-    if primary not in selected:
+    if primary is None or primary not in selected:
         return standbys
     if not nodes[primary].pending_decreases:
         method = RestartMethod.SWITCHOVER if can_switch_over else RestartMethod.IN_PLACE
@@ -78,8 +78,8 @@ def has_regained_quorum_place(policy: Policy, state: ClusterState, node: str, me
 def find_restart_blocker(o: Observation) -> str | None:
     """Return why the local server cannot be restarted now, or None."""
     state = o.cluster_state
-    if state is None or o.state_problem is not None or state.phase is not EpochPhase.SERVING:
-        return "there is no primary: wait until `holdfast status` shows one"
+    if state is None or o.state_problem is not None or state.upstream_node is None:
+        return (state and state.no_primary_reason) or "there is no primary: wait until `holdfast status` shows one"
     if o.policy.paused:
         return "the cluster is paused: `holdfast resume` first"
     if state.switchover_target is not None:
@@ -94,7 +94,7 @@ def find_agent_restart_blocker(o: Observation) -> str | None:
     state = o.cluster_state
     if o.rebuilding:
         return "a clone or rewind is running: wait until it has ended"
-    if state is not None and (state.phase is not EpochPhase.SERVING or state.switchover_target is not None):
+    if state is not None and (not (state.leader or state.relay) or state.switchover_target is not None):
         return None if o.policy.paused else "a failover or switchover is in progress: wait, or run `holdfast pause`"
     return None
 

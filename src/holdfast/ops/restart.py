@@ -70,7 +70,7 @@ async def restart_node(
     """
     if node not in cluster.nodes:
         raise ConfigurationError(f"there is no node {node}; the nodes are {', '.join(cluster.nodes)}")
-    is_primary = (await _require_serving(cluster)).committed.leader.node == node
+    is_primary = await _find_primary(cluster) == node
     steps = [RestartStep(node, RestartMethod.IN_PLACE if is_primary else RestartMethod.STANDBY)]
     await _check_steps(cluster, steps, force=force)
     if not dry_run:
@@ -93,6 +93,7 @@ async def restart_rolling(
     """
     initial = replace(ROLLING_RESTART, resume_command=ROLLING_RESTART.resume_command + " --pending" * only_pending)
     async with open_procedure(cluster, initial, progress, dry_run=dry_run) as procedure:
+        relay = await _find_relay(cluster)
         nodes, started_at = await _wait_for_all_nodes(cluster, progress), procedure.data.get("started_at")
         if only_pending:
             due = []
@@ -101,7 +102,8 @@ async def restart_rolling(
         else:
             progress("continuing an interrupted rolling restart")
             due = [name for name, status in nodes.items() if started_at.get(name) == status.started_at]
-        primary, policy = (await _require_serving(cluster)).committed.leader.node, await cluster.read_policy()
+        primary, policy = await _find_primary(cluster), await cluster.read_policy()
+        nodes = dict(sorted(nodes.items(), key=lambda item: item[0] == relay))  # the others keep their upstream
         can_switch_over = any(policy.is_promotable(name) for name in nodes if name != primary)
         steps = plan_rolling_restart(primary, nodes, due, can_switch_over=can_switch_over)
         progress("checking that the nodes can be restarted")
@@ -201,9 +203,22 @@ async def _wait_for_all_nodes(cluster: ClusterClient, progress: Progress) -> Map
 
 async def _require_serving(cluster: ClusterClient) -> ClusterState:
     state = await cluster.read_cluster_state()
-    if state is None or state.leader is None:
+    if state is None or state.upstream_node is None:
+        await cluster.require_primary_region("restart")
         raise HoldfastError("cannot restart: there is no primary; see `holdfast status`")
     return state
+
+
+async def _find_primary(cluster: ClusterClient) -> str | None:
+    """Return the primary, or None in a standby region."""
+    state = await _require_serving(cluster)
+    return None if state.leader is None else state.leader.node
+
+
+async def _find_relay(cluster: ClusterClient) -> str | None:
+    """Return the relay of a standby region. Raises `HoldfastError` if the region is fenced."""
+    state = await cluster.read_cluster_state()
+    return None if state is None or state.relay is None else (await _require_serving(cluster)).relay
 
 
 async def _check_steps(cluster: ClusterClient, steps: list[RestartStep], *, force: bool) -> None:
@@ -237,7 +252,7 @@ async def _run_step(
     cluster: ClusterClient, step: RestartStep, steps: list[RestartStep], progress: Progress, *, force: bool
 ) -> None:
     is_standby = step.method is RestartMethod.STANDBY
-    if ((await _require_serving(cluster)).committed.leader.node == step.node) is is_standby:
+    if (await _find_primary(cluster) == step.node) is is_standby:
         raise HoldfastError("the primary has changed: check `holdfast status`, and run the command again")
     before = await cluster.agent_client(step.node).fetch_config_status()
     if is_standby and not force:
@@ -280,6 +295,10 @@ async def _wait_until_serving(
             start_failures.observe((await cluster.agent_client(node).fetch_report()).findings)
             return False
         state, primary = await cluster.read_cluster_state(), await cluster.find_serving_primary()
+        if state is not None and state.relay is not None:
+            own, source = [await cluster.agent_client(name).fetch_report() for name in (node, state.relay)]
+            target_lsn = target_lsn or source.replay_lsn
+            return (own.replay_lsn or 0) >= (target_lsn or 0) and await cluster.agent_client(node).is_replica()
         if state is None or primary is None or state.switchover_target is not None:
             return False
         if primary == node:
