@@ -216,6 +216,7 @@ class ActionExecutor(Coordinator):
         epoch = previous.epoch if previous else 0
         name = self._settings.cluster.name
         state = PersistentState(name, cluster_state.cluster_id, max(epoch, cluster_state.epoch), incarnation)
+        state = replace(state, membership=cluster_state.membership)  # the role of the region must never be unknown
         await self._state_store.save(replace(state, replaced_incarnation=previous.incarnation if previous else None))
         self._event_log.record("clone.started", cluster_state.epoch, rule, source=source.node)
         try:

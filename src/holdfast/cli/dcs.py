@@ -33,7 +33,8 @@ def rebuild(dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -
 
     While the cluster state is missing or older than their promised epoch, agents raise an alarm and neither promote nor
     stop any server. The rebuilt state opens an epoch above every promised epoch and timeline. The node with the newest
-    WAL, or one that has all of that WAL, becomes primary. Clients wait as in a failover.
+    WAL, or one that has all of that WAL, becomes primary. Clients wait as in a failover. A standby or fenced region
+    keeps its role, and no node is promoted.
     """
     if not (dry_run or yes) and (as_json or not sys.stdin.isatty()):
         raise click.UsageError("cannot ask for confirmation: review the plan with --dry-run, then use --yes.")
@@ -50,9 +51,11 @@ def rebuild(dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -
                 click.confirm("Write this cluster state?", abort=True)
             steps = StepPrinter(quiet=as_json)
             await apply_rebuild(cluster, proposal)
-            steps(f"opened epoch {proposal.recovery.cluster_state.epoch}")
-            await cluster.wait_until_serving(steps)
-            steps("the primary accepts writes")
+            state = proposal.recovery.cluster_state
+            steps(f"opened epoch {state.epoch}" if state.relay is None else "restored the cluster state")
+            await cluster.wait_until_serving(steps if state.relay is None else lambda message: None)
+            state = await cluster.read_cluster_state() or state  # the agents may have learned of a higher term
+            steps(state.no_primary_reason or "the primary accepts writes")
         return proposal
 
     _print_result(run_with_cluster(run), as_json, done=not dry_run)

@@ -1,7 +1,7 @@
 """Reconstruction of the cluster state from agent reports after etcd was lost or restored (docs/runbooks/dcs-loss.md).
 
 The new state names the node with the newest WAL as an asynchronous primary. The election then needs that node or one
-with all of its WAL, so the former quorum need not be known.
+with all of its WAL, so the former quorum need not be known. In a standby region, that node becomes the relay.
 """
 
 from __future__ import annotations
@@ -10,7 +10,15 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from holdfast.ha.sync_standbys import parse_effective_quorum
-from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum
+from holdfast.model.cluster_state import (
+    NO_QUORUM,
+    ClusterState,
+    EpochPhase,
+    LeaderConfiguration,
+    Membership,
+    Quorum,
+    Region,
+)
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 
@@ -25,6 +33,10 @@ class RebuildInput:
     reports: Mapping[str, NodeReport | None]
     ignored: frozenset[str] = frozenset()
     existing_state: ClusterState | None = None
+    region: Region | None = None
+    """Set from the reports, like the voters."""
+    seen_epoch: int = 0
+    """The epoch of the newest cluster state that an agent remembers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,38 +68,59 @@ def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
         epoch = inputs.existing_state.epoch if inputs.existing_state else 0
         return RebuildRefusal((f"the cluster state of epoch {epoch} is valid: nothing to do",))
     newest = max(counted.values(), key=_wal_sort_key)
-    epoch = 1 + max(
+    known_epoch = max(
         [r.promised_epoch for r in known.values()]
         + [r.position.timeline for r in counted.values() if r.position is not None]
-        + [inputs.existing_state.epoch if inputs.existing_state is not None else 0]
+        + [inputs.existing_state.epoch if inputs.existing_state is not None else 0, inputs.seen_epoch]
     )
-    leader = newest.member
+    leader, region = newest.member, inputs.region
+    epoch = known_epoch + 1 if region is None else region.round_up(known_epoch + 1)
     assert leader is not None
     members = frozenset(r.member for r in counted.values() if r.member is not None and r.member != leader)
+    phase, committed = EpochPhase.ELECTING, LeaderConfiguration(leader, known_epoch, Quorum(members, 0))
+    if region is not None and not region.is_primary:
+        phase, committed = EpochPhase.STANDBY, LeaderConfiguration(leader, _wal_sort_key(newest)[0], NO_QUORUM)
     cluster_state = ClusterState(
         cluster=inputs.cluster,
         cluster_id=str(newest.cluster_id),
         system_identifier=str(newest.system_identifier),
         epoch=epoch,
-        phase=EpochPhase.ELECTING,
+        phase=phase,
         candidate=None,
         voters=(*inputs.data_nodes, *inputs.witnesses),
-        committed=LeaderConfiguration(leader, epoch - 1, Quorum(members, 0)),
+        committed=committed,
         witnesses=inputs.witnesses,
+        region=region,
     )
-    return RebuildPlan(cluster_state, _explain_plan(newest, epoch, inputs), _list_risks(inputs, newest))
+    risks = _list_risks(inputs, newest)
+    if region is not None and region.is_primary and newest.status is not ServerStatus.PRIMARY:
+        risks += (f"if region {region.peer} has been promoted and is unreachable, both regions accept writes",)
+    return RebuildPlan(cluster_state, _explain_plan(newest, epoch, inputs), risks)
 
 
 def _apply_newest_membership(inputs: RebuildInput) -> RebuildInput:
-    """Prefer the voters that the agents remember: configuration files and backups of etcd may predate a change."""
+    """Use the voters and the region that the agents remember: files and backups of etcd may predate a change."""
     reports = [r for name, r in inputs.reports.items() if r is not None and name not in inputs.ignored]
     cluster_ids = {r.cluster_id for r in reports if r.node in inputs.data_nodes and r.member is not None}
     seen = [r.membership for r in reports if r.membership is not None and r.cluster_id in cluster_ids]
-    if not seen:
-        return inputs
+    is_remembered = bool(seen)
     if inputs.existing_state is not None and inputs.existing_state.cluster_id in cluster_ids:
         seen.append(inputs.existing_state.membership)
-    return replace(inputs, data_nodes=max(seen).data_nodes, witnesses=max(seen).witnesses)
+    # An ignored node's data is not trusted, but it may be the only one that knows of a demotion.
+    ignored = (r for name in inputs.ignored if (r := inputs.reports.get(name)) and r.cluster_id in cluster_ids)
+    inputs = replace(inputs, region=_select_region([*seen, *(r.membership for r in ignored if r.membership)]))
+    if not is_remembered:
+        return inputs
+    newest = max(seen)
+    return replace(inputs, data_nodes=newest.data_nodes, witnesses=newest.witnesses, seen_epoch=newest.version[0])
+
+
+def _select_region(seen: Sequence[Membership]) -> Region | None:
+    """Return the current pairing in its highest term. A switchover or rejoin must be requested again."""
+    if not seen or (current := max(seen).region) is None:
+        return None
+    regions = [m.region for m in sorted(seen, reverse=True) if m.region and m.region.peer_id == current.peer_id]
+    return replace(max(regions, key=lambda region: region.term), is_switching=False, may_rewind=False)
 
 
 def _find_blockers(inputs: RebuildInput, known: Mapping[str, NodeReport]) -> list[str]:
@@ -134,16 +167,22 @@ def _explain_plan(newest: NodeReport, epoch: int, inputs: RebuildInput) -> tuple
         if inputs.existing_state is None
         else f"the cluster state in etcd has epoch {inputs.existing_state.epoch}"
     )
+    result = f"all nodes join the election of epoch {epoch}; {newest.node}, or a node with all of its WAL, is promoted"
+    if (region := inputs.region) is not None and region.is_primary:
+        result += f"; region {region.peer} remains the standby region"
+    elif region is not None:
+        role = "remains fenced" if region.is_fenced else f"remains the standby region, with {newest.node} as the relay"
+        result = f"no node is promoted: region {region.peer} has the primary, and {inputs.cluster} {role}"
     return (
         state_text,
         f"{newest.node} has the newest WAL: it {role_text}, and its WAL ends at {end}",
         f"epoch {epoch} is above every promised epoch and every timeline",
-        f"all nodes join the election of epoch {epoch}; {newest.node}, or a node with all of its WAL, is promoted",
+        result,
     )
 
 
 def _list_risks(inputs: RebuildInput, newest: NodeReport) -> tuple[str, ...]:
-    if not inputs.ignored:
+    if not inputs.ignored or (inputs.region is not None and not inputs.region.is_primary):
         return ()
     names = ", ".join(sorted(inputs.ignored))
     quorum = parse_effective_quorum(newest.synchronous_standby_names) if newest.status is ServerStatus.PRIMARY else None

@@ -58,4 +58,7 @@ async def apply_rebuild(cluster: ClusterClient, proposal: RebuildProposal) -> No
     await dcs.delete(keys.planned_switchover)  # a restored backup may contain an obsolete one
     reason = "the cluster state was rebuilt from the agents: " + "; ".join(proposal.recovery.reasons)
     detail: dict[str, JsonValue] = {"reason": reason, **get_requester(cluster).detail}
-    await dcs.append_event(Event(timestamp.ms, "commands", "epoch.opened", state.epoch, None, detail, timestamp))
+    kind = "epoch.opened" if state.relay is None else "region.relay_changed"
+    if state.relay is not None:
+        detail["relay"] = state.relay
+    await dcs.append_event(Event(timestamp.ms, "commands", kind, state.epoch, None, detail, timestamp))

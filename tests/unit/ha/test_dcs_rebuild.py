@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
 from holdfast.ha.dcs_rebuild import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
 from holdfast.ha.quorum import has_enough_participants
-from holdfast.model.cluster_state import ClusterState, EpochPhase
+from holdfast.model.cluster_state import ClusterState, EpochPhase, Membership, Region
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, participant, report
@@ -106,3 +108,44 @@ def test_valid_state_is_kept_and_outdated_state_is_replaced() -> None:
     assert old.reasons[0] == "the cluster state in etcd has epoch 2"
     ahead = expect_plan(ALL, make_state(9, EpochPhase.ELECTING))
     assert ahead.cluster_state.epoch == 10
+
+
+PRIMARY_REGION = Region(0, 2, "dr", "dr-id", ("http://dr",))
+
+
+def remembering(*memberships: tuple[tuple[int, int], Region | None]) -> dict[str, NodeReport | None]:
+    """Return the reports of three standbys that remember these versions and regions; the last one repeats."""
+    seen = [Membership(version, ("n1", "n2", "n3"), (), region) for version, region in memberships]
+    return {
+        member.node: node(member, position=at(4, 500 + i), membership=seen[min(i, len(seen) - 1)])
+        for i, member in enumerate((N1, N2, N3))
+    }
+
+
+def test_primary_region_stays_paired_and_opens_one_of_its_own_epochs() -> None:
+    result = expect_plan(remembering(((4, 1), replace(PRIMARY_REGION, is_switching=True))))
+    new = result.cluster_state
+    assert (new.epoch, new.phase, new.region, new.opened_epochs) == (6, EpochPhase.ELECTING, PRIMARY_REGION, 1)
+    assert "both regions accept writes" in result.risks[0]
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_standby_or_fenced_region_is_not_rebuilt_into_a_writable_one(is_fenced: bool) -> None:
+    demoted = replace(PRIMARY_REGION, term=3, is_fenced=is_fenced)
+    backup = replace(make_state(), region=PRIMARY_REGION)
+    reports = remembering(
+        ((4, 1), PRIMARY_REGION), ((7, 9), replace(demoted, may_rewind=True)), ((4, 1), PRIMARY_REGION)
+    )
+    new = expect_plan(reports, backup).cluster_state
+    assert (new.phase, new.region, new.relay, new.committed.epoch) == (EpochPhase.STANDBY, demoted, "n3", 4)
+    assert new.version > (7, 9)
+    assert expect_plan(reports, backup, "n2").cluster_state.region == demoted, "only the ignored node knows the term"
+
+
+def test_report_of_later_epoch_does_not_lower_the_region_term() -> None:
+    demoted = replace(PRIMARY_REGION, term=3)
+    assert expect_plan(remembering(((8, 0), PRIMARY_REGION), ((4, 2), demoted))).cluster_state.region == demoted
+
+
+def test_removed_region_is_not_paired_again() -> None:
+    assert expect_plan(remembering(((4, 1), PRIMARY_REGION), ((4, 2), None))).cluster_state.region is None
