@@ -462,7 +462,9 @@ class ActionExecutor(Coordinator):
             self._event_log.record("alarm", o.promised_epoch, rule, reason=action.reason)
         return True
 
-    def _find_upstream(self, member: Member) -> Upstream | None:
+    def _find_upstream(self, member: Member | Upstream) -> Upstream | None:
+        if isinstance(member, Upstream):
+            return member
         record = self._dcs_cache.nodes.get(member.node)
         return None if record is None else Upstream(member.node, record.postgres_host, record.postgres_port)
 

@@ -17,6 +17,7 @@ from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
+from holdfast.model.region import RegionReport, RegionRequest
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.role_lookup import RoleLookup
 from holdfast.model.server_activity import ServerActivity
@@ -114,6 +115,14 @@ OPERATIONS: Final = {
     "POST /authorize": _describe_request("Confirm that the token has the operator right, and change nothing."),
     "POST /membership": _describe_request(
         "Start the `operation` `add`, `remove` or `reinit` for `node`. Removing a non-member needs `if_exists`."
+    ),
+    "GET /region": Operation(
+        "Return the state of this region and the node's WAL position, for the other region.",
+        {"tag": "Wait up to a second while the report has this tag."},
+        response=RegionReport,
+    ),
+    "POST /region": Operation(
+        "Change the pairing or the role of the region.", request=RegionRequest, response=RequestResult
     ),
     "GET /config": Operation("Return the node's configuration and pending restart.", response=NodeConfigStatus),
     "POST /config/check": _describe_request("Check cluster-wide `parameters` and `hba` without storing them."),

@@ -57,7 +57,8 @@ class Coordinator:
         self._dcs_cache.update_cluster_state(new, revision)
         if kind == "epoch.opened" and o.cluster_state is not None and new.epoch == o.cluster_state.epoch + 2:
             detail["skipped_epoch"] = str(new.epoch - 1)  # it belongs to the other region
-        self._event_log.record(kind, new.epoch, rule, timestamp=timestamp, **detail)
+        if kind:
+            self._event_log.record(kind, new.epoch, rule, timestamp=timestamp, **detail)
         return True
 
     async def _reload_cluster_state(self) -> None:
@@ -100,6 +101,9 @@ class Coordinator:
             o, o.cluster_state.with_switchover_target(None), "switchover.cancelled", rule
         )
 
+    async def _update_region(self, action: a.UpdateRegion, rule: str, o: Observation) -> bool:
+        return await self._swap_cluster_state(o, action.state, action.event, rule, **action.detail)
+
     async def _revoke_lease(self, action: a.RevokeLease, rule: str, o: Observation) -> bool:
         if o.cluster_state is None or is_lease_revoked(o, o.cluster_state):
             return False
@@ -141,5 +145,6 @@ class Coordinator:
         a.OpenSwitchoverEpoch: _choose_switchover_target,
         a.ChooseCandidate: _choose_candidate,
         a.RevokeLease: _revoke_lease,
+        a.UpdateRegion: _update_region,
         a.ReportWait: _wait,
     }

@@ -12,6 +12,7 @@ from typing import Literal, Protocol
 
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateStore
 from holdfast.agent.probes import PeerClient, SessionProbe
+from holdfast.agent.region import RegionClient
 from holdfast.api.service import AgentContext
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
@@ -132,3 +133,4 @@ class AgentDependencies:
     create_capture_hooks: Callable[[AgentContext], CaptureHooks]
     access_control: AccessControl | None = None
     """None disables isolation of this node."""
+    region_client: RegionClient | None = None

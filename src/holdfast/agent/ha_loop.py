@@ -25,6 +25,7 @@ from holdfast.agent.peers import PeerMonitor, PrimaryProbe
 from holdfast.agent.poll_interval import needs_fast_polling
 from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.agent.publisher import NodePublisher
+from holdfast.agent.region import RegionMonitor
 from holdfast.agent.reporting import build_node_record, build_node_report
 from holdfast.agent.slots import SlotManager
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
@@ -36,6 +37,7 @@ from holdfast.ha.election import CoordinationDecision, coordinate, switchover_ti
 from holdfast.ha.membership import COMPLETION_RULE, find_missing_membership, plan_completion
 from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms
+from holdfast.ha.region import is_on_remote_history
 from holdfast.ha.repair_backoff import ActionBackoff, find_blocked_rebuild, find_external_changes
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
@@ -54,6 +56,7 @@ log = structlog.get_logger(__name__)
 
 _BACKGROUND_ACTIONS = (a.Initialize, a.ReadEndOfWal, a.Rewind, a.Clone, a.StopForSwitchover)
 """Actions that run as background jobs; `ActionExecutor.finished_jobs` has their results."""
+_STABLE_PHASES = (EpochPhase.SERVING, EpochPhase.STANDBY)
 
 
 class Agent:
@@ -118,6 +121,7 @@ class Agent:
         self.report_extensions: list[Callable[[NodeReport], NodeReport]] = []  # filled by services
         self.pending_restart: Callable[[], tuple[str, ...]] = tuple  # replaced by the configuration service
         self.is_draining: Callable[[], bool] = bool  # replaced by the restart handler
+        self.region = RegionMonitor(dcs, self._dcs_cache, keys, timeouts, dependencies.region_client, self._wake.set)
         self._slot_manager = SlotManager(server, timeouts, self._peers, event_log, lambda: self._last_observation)
 
     async def prepare(self) -> None:
@@ -147,6 +151,8 @@ class Agent:
             helper_tasks.append(group.create_task(self._probe.run(self._find_probe_target, self._wake.set)))
             try:
                 await self._dcs_cache.wait_for_dcs(self._wake, lambda: self._stopping)
+                if not self._ever_started:  # a running server is not kept waiting for its agent
+                    await self.region.poll_once()
                 self._watchdog.on_dcs_connected()
                 while not self._stopping:
                     await self._run_iteration()
@@ -157,6 +163,7 @@ class Agent:
                     helper.cancel()
                 if self._exit_watch is not None:
                     self._exit_watch.cancel()
+                await self.region.close()
                 await self._peers.close()
                 await self._probe.close()
         await self._shut_down()
@@ -195,6 +202,8 @@ class Agent:
         """
         o, interval_s = self._last_observation, self._timeouts.busy_loop_interval_ms / 1000
         if o is None or o.cluster_state is None or o.cluster_state.committed.leader != o.member:
+            return
+        if o.cluster_state.phase is EpochPhase.STANDBY:
             return
         if self.serves_writes() and self._dcs_cache.connected:
             self._wake.set()  # the standbys may just have stopped, as when a whole cluster is shut down
@@ -241,6 +250,7 @@ class Agent:
             server = await self._poll_server()
         o = self._observer.observe(self._build_poll_result(server))
         self._last_observation = o
+        self.region.observe(o)
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         try:
             decision = decide(o)
@@ -260,6 +270,8 @@ class Agent:
             self._executor.alarm = None
         self._executor.observe(o)
         self._executor.begin_iteration()
+        if o.region is not None:  # the other region's slot must reserve WAL before a promotion starts a checkpoint
+            await self._slot_manager.ensure(o)
         acted = await self._execute_actions(decision.actions, decision.rule.id, o)
         if coordination is not None:
             opened = await self._execute_actions(coordination.actions, coordination.rule.id, o)
@@ -278,7 +290,8 @@ class Agent:
             acted = await self._execute_actions(plan_completion(o, o.cluster_state), COMPLETION_RULE, o)
         if acted:
             self._wake.set()
-        epoch = self.epoch if self.serves_writes() or self.serves_reads() else 0
+        epoch = self.epoch if o.cluster_state is None or not o.cluster_state.relay else o.cluster_state.committed.epoch
+        epoch = epoch if self.serves_writes() or self.serves_reads() else 0
         self._publisher.publish(build_node_record(self.settings, o, epoch), is_member=not o.is_outside_cluster)
         await self._slot_manager.ensure(o)
         await self._report_repairs(o)
@@ -432,6 +445,7 @@ class Agent:
             lease_granted_until_ms=self._lease_grant.expires_at_ms(),
             addressed_nodes=self._dcs_cache.addressed_nodes,
             progress=self._executor.progress,
+            remote=self.region.view,
         )
 
     def _manage_lease(self, decision: NodeDecision, o: Observation) -> None:
@@ -562,22 +576,21 @@ class Agent:
         )
 
     def serves_reads(self) -> bool:
-        o = self._last_observation
-        return (
-            o is not None
-            and o.server.streaming
-            and o.retiring_since_ms is None
-            and not self.is_draining()
-            and not self._isolation.blocks_clients
-            and (
-                self._is_in_state(ObservedState.ATTACHED, GoalState.FOLLOW)
-                or self._is_paused_as(ObservedState.ATTACHED, is_leader=False)
-            )
+        o, decision = self._last_observation, self._decision
+        if o is None or o.retiring_since_ms is not None or self.is_draining() or self._isolation.blocks_clients:
+            return False
+        if decision is not None and o.cluster_state is not None and o.cluster_state.phase is EpochPhase.STANDBY:
+            # A standby region also serves reads while the other one is unreachable.
+            is_following = decision.goal_state in (GoalState.RELAY, GoalState.FOLLOW_RELAY, GoalState.PAUSED)
+            return is_following and o.server.status is ServerStatus.STANDBY and is_on_remote_history(o) is not False
+        return o.server.streaming and (
+            self._is_in_state(ObservedState.ATTACHED, GoalState.FOLLOW)
+            or self._is_paused_as(ObservedState.ATTACHED, is_leader=False)
         )
 
     def enforces_limits(self) -> bool:
         o = self._last_observation
-        if o is None or o.cluster_state is None or o.cluster_state.phase is not EpochPhase.SERVING:
+        if o is None or o.cluster_state is None or o.cluster_state.phase not in _STABLE_PHASES:
             return False
         return self.serves_writes() or o.server.status is ServerStatus.STANDBY
 

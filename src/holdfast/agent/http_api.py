@@ -138,6 +138,7 @@ class AgentApi:
             HttpRoute("POST", "/policy", self._wrap_control_handler(control.set_policy), operator_tokens),
             HttpRoute("POST", "/authorize", _confirm_operator_right, operator_tokens),
             HttpRoute("POST", "/membership", self._wrap_control_handler(control.change_node), operator_tokens),
+            HttpRoute("POST", "/region", self._wrap_control_handler(control.change_region), operator_tokens),
             HttpRoute("POST", "/approve", self._wrap_control_handler(self._handle_approve), operator_tokens),
             HttpRoute("POST", "/game-day", self._wrap_control_handler(control.request_game_day), operator_tokens),
             HttpRoute("POST", "/ramp", self._wrap_control_handler(control.control_ramp), operator_tokens),

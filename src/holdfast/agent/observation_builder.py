@@ -14,6 +14,7 @@ from holdfast.ha.election import find_best_candidate, is_leader_suspected
 from holdfast.ha.failure_detection import any_standby_has_free_space, assess_local, assess_peer
 from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
+from holdfast.ha.region import find_remote_primary, is_relay_failed, select_relay_upstream
 from holdfast.model.cluster_state import (
     ClusterState,
     ClusterStateVersion,
@@ -27,7 +28,8 @@ from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.node_health import NodeHealth
 from holdfast.model.node_report import HealthStatus, ProxyHealthReport
-from holdfast.model.server_view import ServerStatus, ServerView
+from holdfast.model.region import RemoteView
+from holdfast.model.server_view import ServerStatus, ServerView, Upstream
 
 MAX_TIMEOUT_DOUBLINGS: Final = 5
 
@@ -61,6 +63,7 @@ class PollResult:
     addressed_nodes: frozenset[str] = frozenset()
     progress: str | None = None
     """The step of this agent's background job."""
+    remote: RemoteView | None = None
 
 
 @dataclass(slots=True)
@@ -134,7 +137,8 @@ class Observer:
         self._track_suspension(poll.now_ms)
         self._track_server(poll)
         self._track_phase(poll)
-        self._track_streaming(poll)
+        upstream = self._find_region_upstream(poll)
+        self._track_streaming(poll, upstream)
         streaming_overdue = self._is_rejoin_overdue(self._not_streaming_since_ms, poll.now_ms)
         member, saved = self._local_member(poll), poll.persistent_state
         state_problem = self._validate_cluster_state(poll)
@@ -154,7 +158,7 @@ class Observer:
             seen_alive=self._seen_alive,
             unresponsive_since_ms=self._unresponsive_since_ms,
             max_unresponsive_ms=self._unresponsive_timeout_ms,
-            leader_address=_find_leader_address(poll),
+            leader_address=_find_leader_address(poll) if upstream is None else upstream.address,
             is_streaming_stuck=streaming_overdue and not self._restarted_for_streaming,
             needs_reinit=self._needs_reinit(poll, streaming_overdue=streaming_overdue),
             barrier_lsn=self.barrier_lsn,
@@ -180,6 +184,8 @@ class Observer:
             membership=self._membership or (saved.membership if saved else None),
             addressed_nodes=poll.addressed_nodes,
             retiring_since_ms=self._retiring_since_ms,
+            upstream=upstream,
+            remote=poll.remote,
         )
         return self._add_onset_times(o)
 
@@ -278,10 +284,31 @@ class Observer:
         if progress_key != self._progress_key:
             self._progress_key, self._progress_ms = progress_key, poll.now_ms
 
-    def _track_streaming(self, poll: PollResult) -> None:
+    def _find_region_upstream(self, poll: PollResult) -> Upstream | None:
+        state = poll.cluster_state
+        if state is None or state.region is None or state.relay is None:
+            return None
+        local = {name: Upstream(name, r.postgres_host, r.postgres_port) for name, r in poll.nodes.items()}
+        if state.relay != self.node:
+            return local.get(state.relay)
+        addresses = {upstream.address for upstream in local.values()}
+        return select_relay_upstream(state.region, poll.remote, poll.server, addresses, poll.now_ms)
+
+    def _should_stream_in_region(self, poll: PollResult, state: ClusterState) -> bool:
+        """Return whether the upstream has WAL for this node. Only a request makes a relay give up its own data."""
+        if state.relay == self.node:
+            return bool(state.region and state.region.may_rewind and find_remote_primary(state.region, poll.remote))
+        peer, position = poll.peers.get(state.relay or ""), poll.server.position
+        report = peer.report if peer is not None and self._is_peer_responsive(peer, poll.now_ms) else None
+        return bool(report and report.streaming and report.position and position and report.position >= position)
+
+    def _track_streaming(self, poll: PollResult, upstream: Upstream | None) -> None:
         self._is_rewound |= poll.server.is_rewound
         if poll.server.streaming:
             self._reset_rejoin_tracking()
+        elif poll.server.status is ServerStatus.STANDBY and upstream is not None and poll.cluster_state is not None:
+            is_due = poll.server.upstream_host is not None and self._should_stream_in_region(poll, poll.cluster_state)
+            self._not_streaming_since_ms = (self._not_streaming_since_ms or poll.now_ms) if is_due else None
         elif poll.server.status is ServerStatus.STANDBY:
             leader = find_leader_or_candidate(poll.cluster_state)
             peer = poll.peers.get(leader.node) if leader is not None else None
@@ -367,6 +394,8 @@ class Observer:
     def _is_failover_stalled(self, o: Observation) -> bool:
         if o.cluster_state is None or o.cluster_state.phase is EpochPhase.SERVING:
             return False
+        if o.cluster_state.phase is EpochPhase.STANDBY:
+            return is_relay_failed(o, o.cluster_state)
         return o.now_ms - o.progress_ms >= min(o.timeouts.election_timeout_ms, o.timeouts.promotion_timeout_ms)
 
 

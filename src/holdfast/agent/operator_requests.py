@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import time
 from collections.abc import Awaitable, Callable
@@ -20,16 +21,24 @@ from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry
+from holdfast.ha import region_requests
 from holdfast.ha.durability import is_async
 from holdfast.ha.membership import validate_policy_change
 from holdfast.ha.observation import Observation
 from holdfast.ha.switchover import describe_switchover_steps, select_switchover_target
-from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord
+from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, PostgresError, StoredStateError
+from holdfast.model.errors import (
+    ConfigurationError,
+    DcsUnavailableError,
+    HoldfastError,
+    PostgresError,
+    StoredStateError,
+)
 from holdfast.model.event import HlcTimestamp
 from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery
 from holdfast.model.ramp import RampAction, RampRequest
+from holdfast.model.region import RegionOperation, RegionRequest
 from holdfast.model.requester import Requester
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.server_view import ServerStatus
@@ -125,8 +134,12 @@ class ClusterControl:
         select_target: Callable[[Observation, str | None], tuple[str | None, str]] = select_switchover_target,
         *,
         force: bool = False,
+        region: Region | None = None,
     ) -> tuple[bool, str]:
-        """Start a switchover to ``to``, or to the best standby if None. With ``force``, it may lose logical slots."""
+        """Start a switchover to ``to``, to the peer of ``region``, or else to the best standby.
+
+        With ``force``, it may lose logical slots.
+        """
         o = self._last_observation()
         target, message = await self._select_target(o, to, select_target, force=force)
         if o is None or target is None or o.cluster_state is None:
@@ -140,13 +153,18 @@ class ClusterControl:
             if confirmed_target is None:
                 return False, message
             new_state = cluster_state.with_switchover_target(target)
+            if region is not None:
+                new_state, target = cluster_state.start_region_switchover(region), region.peer
             timestamp = self._event_log.take_timestamp()
             new_revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), revision)
         except (PostgresError, DcsUnavailableError) as error:
             return False, str(error) if self._dcs_cache.cluster_state == o.cluster_state else CONCURRENT_CHANGE_MESSAGE
         if new_revision is None:
             return False, CONCURRENT_CHANGE_MESSAGE
-        self._record("switchover.started", cluster_state.epoch, timestamp, target=target)
+        if region is None:
+            self._record("switchover.started", cluster_state.epoch, timestamp, target=target)
+        else:
+            self._record("region.switchover_started", cluster_state.epoch, timestamp, peer=target)
         self._dcs_cache.update_cluster_state(new_state, new_revision)
         return True, f"switching over to {target}: {message}"
 
@@ -238,6 +256,39 @@ class ClusterControl:
         record = partial(self._record, "membership.requested", self.epoch, self._event_log.take_timestamp())
         o, count_free = self._last_observation(), self._server.count_free_replication
         return await request_node_change(body, o, self._dcs, self._dcs_cache, self._keys, record, count_free)
+
+    async def change_region(self, body: dict[str, Any]) -> tuple[bool, str]:
+        """Execute a `RegionRequest`. Raises ConfigurationError if it is malformed."""
+        try:
+            request = RegionRequest.from_json(json.dumps(body).encode())
+        except StoredStateError as error:
+            raise ConfigurationError(f'the body must be JSON such as {{"operation": "rejoin"}}: {error}') from None
+        o = self._last_observation()
+        if o is None or o.cluster_state is None or o.state_problem is not None:
+            return False, "the agent has no valid cluster state: check `holdfast status`"
+        state = o.cluster_state
+        if o.node not in state.data_nodes:
+            return False, f"{o.node} is not a node of the cluster: send the request to the agent of a node"
+        if request.operation is RegionOperation.SWITCHOVER:
+            node, message = region_requests.select_switchover_node(o, None)
+            if node is None or state.region is None:
+                return False, message
+            if request.dry_run:
+                return True, "\n".join((message, *region_requests.describe_switchover_steps(o, state.region.peer)))
+            return await self.switchover(None, region_requests.select_switchover_node, region=state.region)
+        try:
+            change, message = region_requests.plan_request(o, state, request)
+            if change is None or request.dry_run:
+                return True, message
+            timestamp, value = self._event_log.take_timestamp(), change.state.to_json()
+            revision = await self._dcs.compare_and_swap(self._keys.cluster_state, value, o.cluster_state_revision)
+        except HoldfastError as error:
+            return False, str(error)
+        if revision is None:
+            return False, CONCURRENT_CHANGE_MESSAGE
+        self._record(change.event, change.state.epoch, timestamp, **change.detail)
+        self._dcs_cache.update_cluster_state(change.state, revision)
+        return True, message
 
     def policy(self) -> Policy:
         return self._dcs_cache.policy

@@ -1,4 +1,4 @@
-"""Service that admits the other nodes and the witnesses to PostgreSQL, in whatever subnet they are."""
+"""Service that admits the other nodes, the witnesses and the other region to PostgreSQL, in any subnet."""
 
 from __future__ import annotations
 
@@ -67,7 +67,14 @@ class PeerAccessService:
         if o is None or o.cluster_state is None or o.state_problem is not None:
             return _list_hosts(records.values()), False
         members = o.cluster_state.lease_grantors
-        return _list_hosts(records[name] for name in members if name in records), set(members) <= records.keys()
+        hosts = _list_hosts(records[name] for name in members if name in records)
+        if o.region is not None:
+            hosts |= {host for url in o.region.peer_urls if (host := urlsplit(url).hostname)}
+            hosts |= _list_hosts(() if o.remote is None else o.remote.region.nodes)
+            # The other region's relay connects through these proxies.
+            proxies = self._dcs_cache.proxy_addresses.values()
+            hosts |= {proxy.write_address.rpartition(":")[0].strip("[]") for proxy in proxies}
+        return hosts, set(members) <= records.keys() and (o.region is None or o.remote is not None)
 
     async def _admit(self, hosts: set[str], is_complete: bool) -> None:
         resolved = await asyncio.gather(*map(self._resolve, hosts))

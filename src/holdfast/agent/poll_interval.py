@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast.ha.observation import Observation
+from holdfast.ha.region import find_final_position
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState
 from holdfast.model.cluster_state import EpochPhase
 
@@ -11,6 +12,8 @@ def needs_fast_polling(o: Observation | None, decision: NodeDecision | None) -> 
     """Return whether a role change is in progress, so that clients are waiting for the next iteration."""
     if o is None or decision is None or o.cluster_state is None:
         return False
+    if o.remote is not None and o.remote.reports and find_final_position(o.region, o.remote) is not None:
+        return True
     if o.now_ms - o.progress_ms >= o.timeouts.promotion_timeout_ms:
         return False
     transitional = (

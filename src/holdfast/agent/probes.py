@@ -20,6 +20,7 @@ from holdfast.model.cluster_state import Member, NodeRecord
 from holdfast.model.errors import StoredStateError
 from holdfast.model.event import HlcTimestamp
 from holdfast.model.node_report import NodeReport
+from holdfast.model.region import REGION_PATH, RegionReport
 from holdfast.model.requester import CLOCK_HEADER
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import connect
@@ -114,6 +115,20 @@ class HttpPeerClient:
             async with self._get_session().get(build_api_url(api_url, "/hot"), timeout=timeout) as response:
                 response.raise_for_status()
                 return await response.text()
+        except aiohttp.ClientError as error:
+            raise OSError(str(error)) from error
+
+    async def fetch_region(self, api_url: str, tag: str) -> RegionReport:
+        """Return a report from the other region; see `RegionClient`."""
+        wait_ms = 2 * self._timeouts.heartbeat_interval_ms if tag else 0
+        timeout = aiohttp.ClientTimeout(total=(wait_ms + self._timeouts.agent_statement_timeout_ms) / 1000)
+        url = build_api_url(api_url, REGION_PATH)
+        try:
+            async with self._get_session().get(url, params={"tag": tag}, timeout=timeout) as response:
+                if not response.ok:
+                    raise OSError(f"status {response.status}: {(await response.text()).strip()[:200]}")
+                self._update_clock(response)
+                return RegionReport.from_json(await response.read())
         except aiohttp.ClientError as error:
             raise OSError(str(error)) from error
 

@@ -29,6 +29,7 @@ from holdfast.agent.probation_memory import ProbationMemoryLimiter
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
+from holdfast.agent.region import build_region_route
 from holdfast.agent.role_lookup import build_role_route
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness
@@ -223,10 +224,11 @@ def _create_node_dependencies(
     settings: NodeSettings, dcs: Dcs, token: Tokens, server: Server, collector: CaptureCollector
 ) -> AgentDependencies:
     instance = server.instance
+    peer_client = HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls)
     return AgentDependencies(
         server=server,
         dcs=dcs,
-        peer_client=HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls),
+        peer_client=peer_client,
         sql_probe=SqlProbe(settings.postgres.replication_password_file, instance.configuration.tls.ca_file),
         state_store=PersistentStateFile(
             settings.node.state_dir, instance.disk, settings.timeouts.agent_statement_timeout_ms
@@ -235,6 +237,7 @@ def _create_node_dependencies(
         id_generator=IdGenerator(),
         create_capture_hooks=lambda agent: CaptureManager(agent, collector),
         access_control=server,
+        region_client=peer_client.fetch_region,
     )
 
 
@@ -268,6 +271,7 @@ def build_service_routes(
 
     return [
         ServiceRoute("GET", "/topology", handle_topology),
+        build_region_route(voter.region if isinstance(voter, Agent) else None),
         WorkerService(None if instance is None else get_environment).route,
         WorkerService(None if instance is None else get_environment, read_only=True).route,
         (process or ProcessControl(voter, settings)).build_route(),

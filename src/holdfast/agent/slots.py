@@ -16,6 +16,7 @@ from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import HealthState
+from holdfast.model.region import REGION_SLOT_NODE
 from holdfast.model.server_view import ServerStatus, WalSender
 from holdfast.system.clock import monotonic_ms
 
@@ -58,8 +59,12 @@ class SlotManager:
         """Create and drop slots to match the cluster's nodes. A failure is retried in the next iteration."""
         # A cluster state that was restored from a backup may lack a node that has since been added.
         state = o.cluster_state if o.state_problem is None else None
-        if state is not None and o.server.status in _RUNNING and self._slot_nodes != state.data_nodes:
-            await self._create_slots(state.data_nodes)
+        if state is None or o.server.status not in _RUNNING:
+            return
+        region = state.region
+        sends_wal = region is not None and (region.is_primary or region.final_position is not None)
+        if (nodes := (*state.data_nodes, REGION_SLOT_NODE) if sends_wal else state.data_nodes) != self._slot_nodes:
+            await self._create_slots(nodes)
 
     async def _create_slots(self, nodes: tuple[str, ...]) -> None:
         try:
@@ -79,11 +84,12 @@ class SlotManager:
                 if o.server.replicas or self._walsenders:
                     await self._terminate_stale_walsenders(o)
                 # A slot cannot be acquired while it is being advanced, so leave slots alone during a failover.
-                serving = o.cluster_state is not None and o.cluster_state.phase is EpochPhase.SERVING
+                state = o.cluster_state
+                serving = state is not None and state.phase in (EpochPhase.SERVING, EpochPhase.STANDBY)
                 if serving and monotonic_ms() - self._last_check_ms >= self._timeouts.slot_check_interval_ms:
                     await self._create_slots(self._slot_nodes)
                     if o.server.status is ServerStatus.STANDBY:
-                        await self._server.advance_slots(self._peer_positions())
+                        await self._server.advance_slots(self._peer_positions() | _find_region_position(o))
             except PostgresError as error:
                 log.warning("slots.stuck", error=str(error))
 
@@ -140,3 +146,14 @@ class SlotManager:
             for name, peer in self._peers.states.items()
             if peer.report is not None and peer.report.position is not None
         }
+
+
+def _find_region_position(o: Observation) -> dict[str, Lsn]:
+    """Return the position of the standby region's slowest node, which may become its relay, while its relay streams.
+
+    Otherwise the slot stays, and so also keeps the WAL that a promotion of that region would make divergent.
+    """
+    reports = {} if o.remote is None else o.remote.reports
+    relay = None if o.remote is None else reports.get(o.remote.region.state.relay or "")
+    positions = [report.position.lsn for report in reports.values() if report.streaming and report.position]
+    return {REGION_SLOT_NODE: min(positions)} if positions and relay is not None and relay.streaming else {}

@@ -17,7 +17,7 @@ from holdfast.agent.peers import PeerMonitor, PrimaryProbe
 from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.agent.probes import PeerClient, SessionProbe
 from holdfast.agent.publisher import NodePublisher
-from holdfast.agent.reporting import NO_INCARNATION, build_node_report
+from holdfast.agent.reporting import build_node_report
 from holdfast.config.settings import NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
@@ -26,7 +26,7 @@ from holdfast.ha.durability import may_grant_lease
 from holdfast.ha.election import coordinate
 from holdfast.ha.membership import find_missing_membership
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import EpochPhase, Member, NodeRecord, NodeState
+from holdfast.model.cluster_state import NO_INCARNATION, EpochPhase, Member, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, PostgresError, ProtocolViolationError, StoredStateError
 from holdfast.model.event import Event

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from holdfast.ha.candidate_selection import ChoiceReason
-from holdfast.model.cluster_state import ClusterStateVersion, Member, Quorum
+from holdfast.model.cluster_state import ClusterState, ClusterStateVersion, Member, Quorum
+from holdfast.model.server_view import Upstream
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +68,9 @@ class KillPostgres:
 
 @dataclass(frozen=True, slots=True)
 class Follow:
-    """Stream from a member."""
+    """Stream from a member, or from an address in a standby region."""
 
-    member: Member
+    member: Member | Upstream
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,14 +129,14 @@ class ReadEndOfWal:
 class Rewind:
     """Run pg_rewind against the primary."""
 
-    source: Member
+    source: Member | Upstream
 
 
 @dataclass(frozen=True, slots=True)
 class Clone:
-    """Replace the data directory with a base backup of the primary."""
+    """Replace the data directory with a base backup of the primary or the relay."""
 
-    source: Member
+    source: Member | Upstream
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +179,15 @@ class ChooseCandidate:
 @dataclass(frozen=True, slots=True)
 class RevokeLease:
     """Prevent the failed primary from renewing its lease."""
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateRegion:
+    """Replace the cluster state with one that changes the region, and record ``event`` unless it is empty."""
+
+    state: ClusterState
+    event: str = ""
+    detail: Mapping[str, str] = field(default_factory=dict)
 
 
 class WaitCondition(StrEnum):
@@ -229,6 +240,7 @@ Action = (
     | OpenSwitchoverEpoch
     | ChooseCandidate
     | RevokeLease
+    | UpdateRegion
     | ReportWait
     | RaiseAlarm
 )

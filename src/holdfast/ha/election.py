@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
+from holdfast.ha import region
 from holdfast.ha.actions import (
     Action,
     CancelSwitchover,
@@ -41,6 +42,11 @@ class CoordinationTrigger(StrEnum):
     """A participant can be promoted safely."""
     STALLED = "stalled"
     """The phase has timed out."""
+    REGION_REPLACED = "region_replaced"
+    """The other region has been promoted in a later term."""
+    REGION_DEMOTED = "region_demoted"
+    """The other region has stepped down in a switchover."""
+    RELAY_FAILED = "relay_failed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +207,7 @@ def find_best_candidate(o: Observation, state: ClusterState) -> CandidateChoice 
     criteria = SelectionCriteria(
         preferred=state.switchover_target,
         allow_former_leader=o.now_ms - o.phase_since_ms >= o.timeouts.leader_restart_grace_ms,
-        leader_failed=state.epoch - state.committed.epoch > 2,
+        leader_failed=state.opened_epochs > 2,
         policy=o.policy,
         loss_limit=get_loss_limit(o, state),
         failed_candidates=state.failed_candidates,
@@ -256,9 +262,15 @@ _REPLACE = CoordinationRule(
     EpochPhase.ELECTING,
 )
 _IDLE = CoordinationRule("epoch.idle", "no coordination is needed", _no_action)
+_RECORD = CoordinationRule(
+    "region.record", "store what has changed in the other region, if any", region.record_progress
+)
+_FENCE = CoordinationRule(
+    "region.fence", "the other region has a later term: fence this one", region.fence_region, EpochPhase.STANDBY
+)
 
 COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRule] = {
-    (EpochPhase.SERVING, CoordinationTrigger.IDLE): _IDLE,
+    (EpochPhase.SERVING, CoordinationTrigger.IDLE): _RECORD,
     (EpochPhase.SERVING, CoordinationTrigger.LEADER_FAILED): _OPEN,
     (EpochPhase.SERVING, CoordinationTrigger.STALLED): CoordinationRule(
         "switchover.expire", "cancel a switchover that the primary has not completed in time", _cancel_switchover
@@ -279,6 +291,17 @@ COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRul
         EpochPhase.ELECTING,
     ),
     (EpochPhase.PROMOTING, CoordinationTrigger.STALLED): _REPLACE,
+    **{(phase, CoordinationTrigger.REGION_REPLACED): _FENCE for phase in EpochPhase if phase is not EpochPhase.STANDBY},
+    (EpochPhase.STANDBY, CoordinationTrigger.IDLE): _RECORD,
+    (EpochPhase.STANDBY, CoordinationTrigger.RELAY_FAILED): CoordinationRule(
+        "region.replace-relay", "the relay is down: the standby with the most WAL replaces it", region.become_relay
+    ),
+    (EpochPhase.STANDBY, CoordinationTrigger.REGION_DEMOTED): CoordinationRule(
+        "region.complete-switchover",
+        "promote this region once it has all WAL of the one that has stepped down",
+        region.complete_switchover,
+        EpochPhase.PROMOTING,
+    ),
 }
 
 
@@ -286,7 +309,7 @@ def phase_timeout_ms(o: Observation, state: ClusterState) -> int:
     """Return the phase's timeout, doubled for each failed epoch and staggered by voter to avoid races."""
     is_electing = state.phase is EpochPhase.ELECTING
     base_ms = o.timeouts.election_timeout_ms if is_electing else o.timeouts.promotion_timeout_ms
-    replaced = min(state.epoch - state.committed.epoch - 1, 16)
+    replaced = min(state.opened_epochs - 1, 16)
     rank = state.voters.index(o.node) if o.node in state.voters else len(state.voters)
     return min(base_ms << max(replaced, 0), o.timeouts.max_phase_backoff_ms) + rank * base_ms // 8
 
@@ -327,7 +350,11 @@ def _votes_for_failover(health_status: HealthStatus | None, subject: Member, sta
 
 
 def detect_trigger(o: Observation, state: ClusterState) -> CoordinationTrigger:
+    if region.is_replaced(o):
+        return CoordinationTrigger.REGION_REPLACED
     match state.phase:
+        case EpochPhase.STANDBY:
+            return _detect_region_trigger(o, state)
         case EpochPhase.SERVING:
             if is_leader_suspected(o, state):
                 return CoordinationTrigger.LEADER_FAILED
@@ -351,6 +378,13 @@ def detect_trigger(o: Observation, state: ClusterState) -> CoordinationTrigger:
             return _check_phase_timeout(o, state)
 
 
+def _detect_region_trigger(o: Observation, state: ClusterState) -> CoordinationTrigger:
+    if region.should_become_relay(o, state):
+        return CoordinationTrigger.RELAY_FAILED
+    is_due = region.find_final_position(state.region, o.remote) is not None and region.acts_for_relay(o, state)
+    return CoordinationTrigger.REGION_DEMOTED if is_due else CoordinationTrigger.IDLE
+
+
 def _check_phase_timeout(o: Observation, state: ClusterState) -> CoordinationTrigger:
     return (
         CoordinationTrigger.STALLED
@@ -362,7 +396,9 @@ def _check_phase_timeout(o: Observation, state: ClusterState) -> CoordinationTri
 def coordinate(o: Observation) -> CoordinationDecision | None:
     """Return this voter's decision; None if it is not a voter, is paused or has no valid cluster state."""
     state = o.cluster_state
-    if state is None or o.state_problem is not None or o.node not in state.voters or o.policy.paused:
+    if state is None or o.state_problem is not None or o.node not in state.voters:
+        return None
+    if o.policy.paused and not region.is_replaced(o):
         return None
     trigger = detect_trigger(o, state)
     rule = COORDINATION_TABLE.get((state.phase, trigger))

@@ -15,12 +15,13 @@ from holdfast.model.cluster_state import (
     EpochPhase,
     Member,
     Membership,
+    Region,
 )
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition, is_on_history
 from holdfast.model.node_report import HealthStatus, NodeReport
 from holdfast.model.region import RemoteView
-from holdfast.model.server_view import ServerView
+from holdfast.model.server_view import ServerView, Upstream
 
 
 class ClusterStateProblem(StrEnum):
@@ -138,6 +139,8 @@ class Observation:
     """The nodes and witnesses that have a permanent address in the DCS."""
     retiring_since_ms: int | None = None
     """Time since which this node has been outside the cluster, or its removal or reinitialization pending."""
+    upstream: Upstream | None = None
+    """In a standby region, the server that this node must stream from. ``leader_address`` is then its address."""
     remote: RemoteView | None = None
     """The other region; None if there is none, or it has not responded since this agent started."""
 
@@ -146,6 +149,13 @@ class Observation:
         """True if a valid cluster state does not list this node as a voter."""
         state = self.cluster_state
         return state is not None and self.state_problem is None and self.node not in state.voters
+
+    @property
+    def region(self) -> Region | None:
+        """The region in the cluster state, or in the last valid one."""
+        if self.cluster_state is not None and self.state_problem is None:
+            return self.cluster_state.region
+        return None if self.membership is None else self.membership.region
 
     @property
     def leader_or_candidate(self) -> Member | None:
@@ -161,7 +171,8 @@ class Observation:
     @property
     def has_foreign_wal(self) -> bool:
         """True if the standby was promoted outside Holdfast, unless the operator has rebuilt the cluster around it."""
-        is_leader = self.cluster_state is not None and self.cluster_state.committed.leader == self.member
+        state = self.cluster_state
+        is_leader = state is not None and state.relay is None and state.committed.leader == self.member
         return self.server.promoted_externally and not is_leader
 
     @property

@@ -34,6 +34,13 @@ from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.read_fencing import have_old_read_leases_expired
+from holdfast.ha.region import (
+    build_demotion,
+    build_remote_upstream,
+    find_remote_primary,
+    get_following_relay,
+    is_on_remote_history,
+)
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, Quorum
 from holdfast.model.errors import ProtocolViolationError
@@ -78,7 +85,8 @@ def _persist_state_version(o: Observation) -> tuple[Action, ...]:
     """Defer this write until the cluster is stable; the running agent keeps the version in memory."""
     state = _require_cluster_state(o)
     is_quiet = state.phase is EpochPhase.SERVING and state.switchover_target is None and not _is_leader_change_recent(o)
-    return (PersistStateVersion(state.version),) if o.persisted_version < state.version and is_quiet else ()
+    is_due = o.persisted_version < state.version and (is_quiet or state.phase is EpochPhase.STANDBY)
+    return (PersistStateVersion(state.version),) if is_due and o.cluster_id is not None else ()
 
 
 def expected_quorum(o: Observation) -> Quorum | None:
@@ -188,9 +196,12 @@ def has_all_wal(o: Observation, successor: NodeReport) -> bool:
 
 
 def _complete_switchover(o: Observation) -> tuple[Action, ...]:
-    if _require_cluster_state(o).switchover_target == o.node:  # a planned restart
+    state = _require_cluster_state(o)
+    if state.is_region_switchover and (demotion := build_demotion(o, state)) is not None:
+        return (demotion,)
+    if state.switchover_target == o.node and not state.is_region_switchover:  # a planned restart
         return (StartPostgres(standby=False),)
-    target = o.peers.get(_require_cluster_state(o).switchover_target or "")
+    target = o.peers.get(state.switchover_target or "")
     report = target.report if target is not None else None
     if report is not None and report.member is not None and has_all_wal(o, report):
         return (OpenSwitchoverEpoch(report.member),)
@@ -259,9 +270,34 @@ def _stop_retired(o: Observation) -> tuple[Action, ...]:
     return (StopPostgres(immediate=not (is_standby and o.is_outside_cluster)),)
 
 
-def _wait_for_membership(o: Observation) -> tuple[Action, ...]:
-    """Remember the removal, so that a rebuilt cluster state does not list this node again."""
-    return _persist_state_version(o) if o.cluster_id is not None else ()
+def _clone_in_region(o: Observation) -> tuple[Action, ...]:
+    """Clone the relay, so that only the relay copies data from the other region."""
+    state = _require_cluster_state(o)
+    if state.relay != o.node:
+        return (Clone(o.upstream),) if o.upstream is not None and get_following_relay(o, state) is not None else ()
+    primary = find_remote_primary(state.region, o.remote)
+    return (Clone(build_remote_upstream(state.region, primary)),) if state.region and primary else ()
+
+
+def _attach_in_region(o: Observation) -> tuple[Action, ...]:
+    if o.upstream is not None:
+        return (Follow(o.upstream),)
+    return _persist_state_version(o) if o.server.upstream_host is None else (Detach(),)
+
+
+def _rejoin_region(o: Observation) -> tuple[Action, ...]:
+    """Rewind to the other region's primary; pg_rewind cannot use a standby as its source."""
+    region = _require_cluster_state(o).region
+    if o.needs_reinit:
+        return _clone_in_region(o)
+    if is_on_remote_history(o) is not False:
+        return (StartPostgres(standby=True),)
+    primary = find_remote_primary(region, o.remote)
+    return (Rewind(build_remote_upstream(region, primary)),) if region and primary else ()
+
+
+def _wait_in_region(o: Observation) -> tuple[Action, ...]:
+    return _persist_state_version(o) if o.cluster_state is not None and o.state_problem is None else ()
 
 
 def _reinit(o: Observation) -> tuple[Action, ...]:
@@ -363,7 +399,7 @@ _ALL = (
     NodeRule("switchover.stop", "drain transactions, then shut down the primary", lambda o: (StopForSwitchover(),)),
     NodeRule(
         "switchover.open-epoch",
-        "name the target as the candidate once it has the shutdown checkpoint; on timeout, restart the primary",
+        "switch over to the target or the other region once the WAL is replicated; on timeout, restart the primary",
         _complete_switchover,
         EpochPhase.PROMOTING,
     ),
@@ -377,7 +413,21 @@ _ALL = (
     ),
     NodeRule("rejoin.rewind", "run pg_rewind, or clone the primary if that did not help", _rejoin),
     NodeRule("membership.stop", "stop the server of a node that was removed or is to be cloned again", _stop_retired),
-    NodeRule("membership.wait", "the node is not a member: wait for `holdfast node add`", _wait_for_membership),
+    # It stores the removal, so that a rebuilt cluster state does not list this node again.
+    NodeRule("membership.wait", "the node is not a member: wait for `holdfast node add`", _persist_state_version),
+    NodeRule("region.clone", "take a base backup of the relay or, on the relay, of the primary", _clone_in_region),
+    NodeRule("region.start", "start as a standby of the other region", lambda o: (StartPostgres(standby=True),)),
+    NodeRule(
+        "region.attach",
+        "stream from the relay or, on the relay, from a proxy of the other region",
+        _attach_in_region,
+    ),
+    NodeRule("region.steady", "continue as a standby of the other region", _persist_state_version),
+    NodeRule(
+        "region.stop", "the other region has the primary: stop at once", lambda o: (StopPostgres(immediate=True),)
+    ),
+    NodeRule("region.wait", "leave the data unchanged until `holdfast region rejoin`", _wait_in_region),
+    NodeRule("region.rewind", "run pg_rewind against the other region, or clone if that did not help", _rejoin_region),
     NodeRule("reinit.clone", "take a capture, then replace the data directory as the operator asked", _reinit),
     NodeRule("external.stop", "stop a server that runs in the wrong role or with unusable parameters", _stop_unusable),
     NodeRule("external.abstain", "a standby that was promoted outside Holdfast takes no part in elections", _no_action),

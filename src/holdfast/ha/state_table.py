@@ -13,6 +13,14 @@ from holdfast.ha.discard_wal import get_promoted_report, may_rebuild, should_dis
 from holdfast.ha.durability import commits_asynchronously, holds_lease
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import is_flushed_by_quorum
+from holdfast.ha.region import (
+    DIVERGED_GOAL,
+    FOLLOW_RELAY_GOAL,
+    RELAY_GOAL,
+    is_on_remote_history,
+    is_replaced,
+    may_discard_wal,
+)
 from holdfast.ha.rules import NODE_RULES, NodeRule, expected_quorum
 from holdfast.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase, NodeOperation
 from holdfast.model.errors import ProtocolViolationError
@@ -78,6 +86,14 @@ class GoalState(StrEnum):
     """The node is not a voter: it has not been added yet, or has been removed."""
     REINIT = "reinit"
     """The operator has asked for a new clone, and the quorum no longer needs the data directory."""
+    RELAY = RELAY_GOAL
+    """This node of a standby region streams from the other region."""
+    FOLLOW_RELAY = FOLLOW_RELAY_GOAL
+    REGION_FENCED = "region_fenced"
+    """The other region has replaced this one without a switchover."""
+    REGION_DIVERGED = DIVERGED_GOAL
+    """The WAL has diverged from the other region's, and may not be discarded."""
+    REGION_REJOIN = "region_rejoin"
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +110,12 @@ _S, _D = ObservedState, GoalState
 _PRIMARIES = (_S.BARRIER_SET, _S.BARRIER_WRITTEN, _S.BARRIER_REPLICATED, _S.WRITABLE)
 _STANDBYS = (_S.DETACHED, _S.ATTACHED, _S.WRONG_UPSTREAM)
 _COULD_ACKNOWLEDGE = (_S.BARRIER_REPLICATED, _S.WRITABLE, _S.UNRESPONSIVE, _S.MUST_STOP)
+_IN_STANDBY_REGION = {
+    _S.ABSENT: "region.clone", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end",
+    _S.STOPPED: "region.start", _S.STARTING: "wait.busy", _S.DETACHED: "region.attach", _S.ATTACHED: "region.steady",
+    _S.WRONG_UPSTREAM: "region.attach", _S.UNRESPONSIVE: "follow.unresponsive", _S.MUST_STOP: "external.stop",
+    **dict.fromkeys(_PRIMARIES, "region.stop"),
+}  # fmt: skip
 
 
 _ROWS: dict[GoalState, dict[ObservedState, str]] = {
@@ -174,6 +196,20 @@ _ROWS: dict[GoalState, dict[ObservedState, str]] = {
         **dict.fromkeys((*_PRIMARIES, *_STANDBYS, _S.STARTING, _S.UNRESPONSIVE, _S.MUST_STOP), "membership.stop"),
         **dict.fromkeys((_S.WAL_END_UNKNOWN, _S.STOPPED, _S.FOREIGN_WAL), "reinit.clone"),
     },
+    _D.RELAY: _IN_STANDBY_REGION,
+    _D.FOLLOW_RELAY: _IN_STANDBY_REGION,
+    _D.REGION_FENCED: {
+        **dict.fromkeys(_S, "region.stop"), _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end",
+        **dict.fromkeys((_S.ABSENT, _S.STOPPED, _S.FOREIGN_WAL), "region.wait"),
+    },
+    _D.REGION_DIVERGED: {
+        **_IN_STANDBY_REGION, **dict.fromkeys((_S.ATTACHED, _S.WRONG_UPSTREAM), "election.detach-again"),
+        **dict.fromkeys((_S.DETACHED, _S.STOPPED, _S.FOREIGN_WAL), "region.wait"),
+    },
+    _D.REGION_REJOIN: {
+        **_IN_STANDBY_REGION, **dict.fromkeys(_STANDBYS, "region.stop"),
+        **dict.fromkeys((_S.STOPPED, _S.FOREIGN_WAL), "region.rewind"),
+    },
 }  # fmt: skip
 
 _EXTERNAL_CHANGES: dict[ObservedState, dict[GoalState, str]] = {
@@ -245,6 +281,8 @@ def _get_primary_state(o: Observation) -> ObservedState:
 
 
 def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
+    if is_replaced(o) or (o.region is not None and o.region.is_fenced):
+        return GoalState.REGION_FENCED  # also while paused, and without a valid cluster state
     if o.state_problem is not None:
         return GoalState.ALARM
     state = o.cluster_state
@@ -265,6 +303,8 @@ def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
         return GoalState.PAUSED
     if o.is_outside_cluster:
         return GoalState.AWAIT_MEMBERSHIP
+    if state.phase is EpochPhase.STANDBY:
+        return _get_region_goal(o, state, observed_state)
     if state.phase is EpochPhase.ELECTING:
         return _get_election_goal(o, state)
     if is_leader:
@@ -272,6 +312,20 @@ def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
             return GoalState.PROMOTE
         return GoalState.LEAD if state.switchover_target is None else GoalState.SWITCHOVER
     return _get_follower_goal(o, state, observed_state)
+
+
+def _get_region_goal(o: Observation, state: ClusterState, observed_state: ObservedState) -> GoalState:
+    follow = GoalState.RELAY if state.relay == o.node else GoalState.FOLLOW_RELAY
+    if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
+        return follow
+    on_history = is_on_remote_history(o)
+    if on_history is False:
+        return GoalState.REGION_REJOIN if may_discard_wal(o, state) else GoalState.REGION_DIVERGED
+    is_stopped = observed_state is ObservedState.STOPPED
+    if on_history is None and is_stopped and state.region is not None and state.region.may_rewind:
+        return GoalState.CHECK_DIVERGENCE  # a start would overwrite the row versions that salvage reads
+    is_stuck = o.needs_reinit or (o.is_streaming_stuck and not is_stopped)
+    return GoalState.REGION_REJOIN if is_stuck and may_discard_wal(o, state) else follow
 
 
 def _get_election_goal(o: Observation, state: ClusterState) -> GoalState:

@@ -145,7 +145,7 @@ class Region:
     """URLs of the agents of its nodes."""
     is_switching: bool = False
     """True if the switchover in progress is one to the other region."""
-    handover: WalPosition | None = None
+    final_position: WalPosition | None = None
     """After such a switchover, the final end of WAL. The other region promotes itself once it has that WAL."""
     is_fenced: bool = False
     """True from an unplanned promotion of the other region until ``holdfast region rejoin``. No server runs."""

@@ -59,6 +59,13 @@ class RegionReport(JsonRecord):
     position: WalPosition | None = None
     history: TimelineHistory = ()
     streaming: bool = False
+    promotion_blocker: str | None = None
+    """In the relay's report, the reason why its region could not take over now."""
+
+    @property
+    def tag(self) -> str:
+        """The facts whose change ends a waiting poll at once."""
+        return ".".join(map(str, (*self.region.version, self.status.value, self.streaming)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +92,7 @@ class RegionOperation(StrEnum):
     SWITCHOVER = "switchover"
     """Stop the primary and let the other region promote itself. Sent to the primary's agent."""
     FENCE = "fence"
-    """Stop every server, because the other region is about to be promoted. Sent to any node of the primary region."""
+    """Stop every server, because the other region is about to be promoted. Sent to any node."""
     PROMOTE = "promote"
     """Promote the standby region without a switchover. Sent to any of its nodes."""
     REJOIN = "rejoin"
@@ -102,6 +109,8 @@ class RegionRequest(JsonRecord):
     """For ``add``, the name of the new region's cluster. ``peer_id`` and ``peer_urls`` are as in `Region`."""
     peer_id: str = ""
     peer_urls: tuple[str, ...] = ()
+    term: int = 0
+    """For ``fence``, the term that the other region will have. A standby region then no longer promotes itself."""
     fencing: str = ""
     """For ``promote``, how the other region was fenced, or ``forced``. It is required, and is recorded."""
 

@@ -37,6 +37,12 @@ class Upstream:
     node: str
     host: str
     port: int
+    is_remote: bool = False
+    """True if it is in the other region."""
+
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +96,8 @@ class ServerView:
     """True from a rewind until the server streams or is promoted, even across restarts of the agent."""
     is_exiting: bool = False
     """True if a stopped primary has written its shutdown checkpoint, but its walsenders may still be sending it."""
+    relay_flush_lsn: Lsn | None = None
+    """The position that the other region's relay has confirmed to this server."""
 
 
 ABSENT_SERVER = ServerView(ServerStatus.ABSENT)

@@ -19,6 +19,7 @@ from holdfast.config.settings import PostgresSettings
 from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.cluster_state import BARRIER_NAME, NODE_NAME, Member
 from holdfast.model.errors import ConfigurationError
+from holdfast.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
 from holdfast.model.server_view import Upstream
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
@@ -136,9 +137,9 @@ class RuntimeConfig:
 
     @property
     def uses_slot(self) -> bool:
-        """True if the standby streams through its replication slot, which requires a member's `application_name`."""
-        is_member = self.application_name is None or Member.parse(self.application_name) is not None
-        return self.upstream is not None and is_member
+        """True if the standby streams through its replication slot, which requires a member's or the relay's name."""
+        name = self.application_name
+        return self.upstream is not None and (name in (None, REGION_APPLICATION_NAME) or bool(Member.parse(name or "")))
 
 
 class ConfigWriter:
@@ -251,7 +252,8 @@ class ConfigWriter:
 
     def build_upstream(self, runtime: RuntimeConfig) -> tuple[str, str]:
         """Return the values of ``primary_conninfo`` and ``primary_slot_name``."""
-        return self._build_conninfo(runtime), get_slot_name(self._node) if runtime.uses_slot else ""
+        node = REGION_SLOT_NODE if runtime.application_name == REGION_APPLICATION_NAME else self._node
+        return self._build_conninfo(runtime), get_slot_name(node) if runtime.uses_slot else ""
 
     def find_conflicts(self, options: Mapping[str, str]) -> list[str]:
         """Return the names of the command-line settings that keep the agent from managing the server."""
@@ -352,10 +354,11 @@ class ConfigWriter:
                 runtime = replace(runtime, cancel_conflicts=value == "0")
             elif name == "primary_conninfo" and value:
                 options = conninfo_to_dict(value)
-                member = Member.parse(str(options.get("application_name")))
+                written = str(options.get("application_name"))
+                is_remote = written == REGION_APPLICATION_NAME
                 host, port = str(options.get("host")), int(options.get("port") or 5432)
-                upstream = Upstream(str(options.get("fallback_application_name") or ""), host, port)
-                application_name = member.application_name if member else None
+                upstream = Upstream(str(options.get("fallback_application_name") or ""), host, port, is_remote)
+                application_name = written if is_remote or Member.parse(written) else None
                 runtime = replace(runtime, upstream=upstream, application_name=application_name)
             elif name == "primary_slot_name":
                 slot = value

@@ -12,6 +12,7 @@ from typing import Any
 from holdfast.model.cluster_state import Member
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.model.region import REGION_APPLICATION_NAME
 from holdfast.model.server_view import Replica, ServerStatus, ServerView
 from holdfast.postgres.config import REPLICATION_ROLE, parse_upstream_address
 from holdfast.postgres.instance import Instance
@@ -87,6 +88,7 @@ class ServerPoll:
     primary_slot_name: str
     syncrep_processes: Mapping[int, bool]
     """PIDs of the checkpointer and the walsenders, each with True if the process is idle (see `ReloadTracker`)."""
+    relay_flush_lsn: Lsn | None = None
 
     @property
     def is_wal_end_known(self) -> bool:
@@ -133,6 +135,7 @@ async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll
         replay_blocked=row[15],
         primary_slot_name=row[16],
         syncrep_processes={int(pid): bool(is_idle) for pid, is_idle in (row[17] or {}).items()},
+        relay_flush_lsn=next((_parse_lsn(r[2]) for r in row[13] or () if r[0] == REGION_APPLICATION_NAME), None),
     )
 
 
@@ -177,6 +180,7 @@ def build_server_view(
         standby_names_applied=pid is not None
         and instance.reload_tracker.is_applied(poll.conf_load_time, poll.syncrep_processes, pid),
         replicas=poll.replicas,
+        relay_flush_lsn=poll.relay_flush_lsn,
     )
 
 

@@ -18,6 +18,7 @@ import structlog
 from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.model.region import REGION_APPLICATION_NAME
 from holdfast.model.server_view import Upstream, WalSender
 from holdfast.postgres.activity_stats import HEARTBEAT_SQL, LOCAL_ROW
 from holdfast.postgres.config import BARRIER, RuntimeConfig, get_slot_name, get_slot_node
@@ -30,7 +31,7 @@ from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT, REWIND_SLOT
 from holdfast.postgres.wal.spare_segments import remove_spare_segments
-from holdfast.postgres.wal.timelines import read_history, write_placeholders
+from holdfast.postgres.wal.timelines import expects_later_timeline, read_history, write_placeholders
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.003
@@ -189,7 +190,8 @@ def _terminate(pid: int) -> None:
 async def follow(instance: Instance, upstream: Upstream, member: Member) -> None:
     poll = await poll_server(instance.get_session("work"), instance.timeouts.agent_statement_timeout_ms)
     _require_standby(poll)
-    desired = RuntimeConfig(BARRIER, upstream, member.application_name, cancel_conflicts=False)
+    name = REGION_APPLICATION_NAME if upstream.is_remote else member.application_name
+    desired = RuntimeConfig(BARRIER, upstream, name, cancel_conflicts=False)
     if instance.runtime != desired or not instance.is_config_applied or not has_managed_upstream(poll, instance):
         await instance.apply_config(desired)
 
@@ -213,6 +215,10 @@ async def promote(instance: Instance, epoch: int) -> None:
         raise PostgresError(
             f"cannot promote: synchronous_standby_names is {poll.synchronous_names!r}, which is not the barrier"
         )
+    if await asyncio.to_thread(expects_later_timeline, instance.layout.wal_dir, poll.end_lsn):
+        # PostgreSQL would record that timeline as the parent of the new one. A start removes its history file.
+        await instance.stop("fast", instance.timeouts.stop_timeout_ms)
+        raise PostgresError("the standby was stopped because it was waiting for a timeline that it has not reached")
     if instance.change_trial is not None and not await instance.change_trial.prepare_promotion():
         return
     if instance.before_promotion is not None:
