@@ -49,12 +49,14 @@ def show(ctx: click.Context, as_json: bool) -> None:
     lists what is unknown. It also names the clients whose transactions were interrupted, as seen by the proxies. Exit
     with status 1 if a node does not respond, because its transactions are then missing from the list.
     """
+    from holdfast.forensics.lost.loss_proof import remove_duplicates
     from holdfast.forensics.lost.operations import read_attribution, read_loss_assessment, read_lost_reports
 
     async def work(
         cluster: ClusterClient,
     ) -> tuple[list[LostTransactionReport], list[str], LossAssessment, list[LostTransactionReport], Attribution]:
         reports, unreachable = await read_lost_reports(cluster)
+        reports = remove_duplicates(reports)
         return (
             reports,
             unreachable,
@@ -87,11 +89,14 @@ def rows(table: str | None, node: str | None, epoch: int | None, as_json: bool) 
     """
     from holdfast.forensics.lost.operations import read_salvaged_rows
 
-    report = _select_report_with_rows(node, epoch)
-    salvaged_rows = run_with_cluster(lambda cluster: read_salvaged_rows(cluster, report, table))
-    notes = report.salvage.notes if report.salvage is not None else ()
+    async def work(cluster: ClusterClient) -> list[SalvagedRow]:
+        with_table = [a for a in reports if table is None or (a.salvage is not None and table in a.salvage.files)]
+        return [row for a in with_table or reports for row in await read_salvaged_rows(cluster, a, table)]
+
+    reports, notes = _select_reports_with_rows(node, epoch)
+    salvaged_rows = run_with_cluster(work)
     if as_json:
-        chosen = {"node": report.member.node, "epoch": report.epoch}
+        chosen = {"node": reports[0].member.node, "epoch": reports[0].epoch}
         print_json({**chosen, "is_complete": not notes, "notes": notes, "rows": [asdict(row) for row in salvaged_rows]})
         return
     for row in salvaged_rows:
@@ -112,30 +117,32 @@ def script(node: str | None, epoch: int | None, as_json: bool) -> None:
     """
     from holdfast.forensics.lost.operations import read_script
 
-    report = _select_report_with_rows(node, epoch)
-    text = run_with_cluster(lambda cluster: read_script(cluster, report))
-    notes = report.salvage.notes if report.salvage is not None else ()
+    reports, notes = _select_reports_with_rows(node, epoch)
+    text = run_with_cluster(lambda cluster: read_script(cluster, *reports))
     if as_json:
-        print_json({"node": report.member.node, "epoch": report.epoch, "notes": notes, "sql": text})
+        print_json({"node": reports[0].member.node, "epoch": reports[0].epoch, "notes": notes, "sql": text})
         return
     click.echo(text, nl=False)
     for note in notes:
         echo(f"incomplete: {note}", err=True)
 
 
-def _select_report_with_rows(node: str | None, epoch: int | None) -> LostTransactionReport:
-    """Return the one matching report with salvaged rows. Raises `ConfigurationError` if there are none or several."""
-    from holdfast.forensics.lost.loss_proof import find_duplicate_reports
+def _select_reports_with_rows(node: str | None, epoch: int | None) -> tuple[list[LostTransactionReport], list[str]]:
+    """Return the matching reports with salvaged rows, without duplicates, and the notes on missing rows.
+
+    Raises `ConfigurationError` if there are none, or if they have different divergence points.
+    """
     from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 
     reports, unreachable = run_with_cluster(read_lost_reports)
     with_rows = [a for a in reports if a.salvage is not None]
-    matching = [a for a in with_rows if node in (None, a.member.node) and epoch in (None, a.epoch)]
-    matching = matching if node is not None else drop_duplicate_reports(matching)
-    if len(matching) == 1:
-        if (other := find_duplicate_reports(reports).get(reports.index(matching[0]))) is not None:
-            echo(f"{_format_duplicate_notice(other)}: reapply the rows from only one of them", err=True)
-        return matching[0]
+    matching = drop_duplicate_reports(
+        [a for a in with_rows if node in (None, a.member.node) and epoch in (None, a.epoch)]
+    )
+    if len({a.divergence_lsn for a in matching}) == 1:
+        if node is not None and sum(a.divergence_lsn == matching[0].divergence_lsn for a in with_rows) > 1:
+            echo("other nodes list transactions of the same failover: omit --node to get each of them once", err=True)
+        return matching, list(dict.fromkeys(note for a in matching if a.salvage for note in a.salvage.notes))
     choices = ", ".join(f"--node {a.member.node} --epoch {a.epoch}" for a in with_rows) or "none"
     unknown = f" ({', '.join(unreachable)} did not respond)" if unreachable else ""
     problem = "more than one report" if matching else "no report"
@@ -148,20 +155,20 @@ def _print_reports(
     loss_assessment: LossAssessment,
     synchronous: list[LostTransactionReport],
 ) -> None:
-    from holdfast.forensics.lost.loss_proof import NOT_CHECKED, find_duplicate_reports
+    from holdfast.forensics.lost.loss_proof import NOT_CHECKED
 
-    duplicates = find_duplicate_reports(reports)
-    for i, report in enumerate(reports):
+    for report in reports:
         internal_count = len(report.transactions) - len(report.client_transactions)
         echo(
             f"{report.member.node}, replaced by epoch {report.epoch}: {report.lost_bytes:,} bytes of WAL after "
             f"{report.divergence_lsn}, {len(report.client_transactions)} client transactions "
             f"({internal_count} internal)"
         )
+        spans_epochs = len(report.split_by_timeline()) > 1
         for transaction in report.client_transactions:
-            echo(f"  {_format_transaction(transaction)}")
-        if i in duplicates:
-            echo(f"  {_format_duplicate_notice(duplicates[i])}")
+            echo(f"  {_format_transaction(transaction)}{f'  epoch {transaction.timeline}' if spans_epochs else ''}")
+        if report.duplicate_count:
+            echo(f"  and {report.duplicate_count} client transactions that are listed for another node")
         if report in synchronous and report.client_transactions:
             echo("  the quorum never confirmed them, so a session that waited for it received no acknowledgement")
         if report.read_error:
@@ -200,13 +207,9 @@ def print_clients(attribution: Attribution) -> None:
         echo(f"  and {attribution.omitted_count:,} more that the proxies did not identify")
 
 
-def _format_duplicate_notice(other: LostTransactionReport) -> str:
-    return f"all of these transactions are also listed for {other.member.node} (epoch {other.epoch})"
-
-
 def _print_salvage_summary(report: LostTransactionReport) -> None:
     salvage = report.salvage
-    if salvage is None:
+    if salvage is None or not report.client_transactions:
         return
     tables = f" in {len(salvage.files)} tables" if salvage.files else ""
     echo(f"  rows: {salvage.rows} changes{tables} extracted in {salvage.duration_ms / 1000:.1f} s")
@@ -263,6 +266,7 @@ def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -
         "lost_bytes": report.lost_bytes,
         "evidence_dir": report.evidence_dir,
         "omitted": list(report.omitted),
+        "duplicate_count": report.duplicate_count,
         "read_error": report.read_error,
         "proved_unacknowledged": has_no_client_transactions(report),
         "quorum_required": quorum_required,
@@ -270,6 +274,7 @@ def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -
         "transactions": [
             {
                 "xid": t.xid,
+                "epoch": report.get_timeline(t),
                 "lsn": str(t.lsn),
                 "committed_at": t.committed_at,
                 "subxids": list(t.subxids),

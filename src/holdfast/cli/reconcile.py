@@ -325,8 +325,9 @@ def _serialize_result(
         "unreachable": result.unreachable,
         "transactions": [
             {
-                "transaction": n, "node": w.report.member.node, "epoch": w.report.timeline, "xid": w.transaction.xid,
-                "committed_at": w.transaction.committed_at, "prepared_gid": w.transaction.prepared_gid,
+                "transaction": n, "node": w.report.member.node, "epoch": w.report.get_timeline(w.transaction),
+                "xid": w.transaction.xid, "committed_at": w.transaction.committed_at,
+                "prepared_gid": w.transaction.prepared_gid,
                 "reapply": n in selection.transactions, "depends_on": selection.dependencies.get(n, ()),
             }
             for n, w in enumerate(result.transactions)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from holdfast.config.policy import Policy
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
-from holdfast.forensics.lost.loss_proof import assess_losses, was_synchronous
+from holdfast.forensics.lost.loss_proof import assess_losses, remove_duplicates, was_synchronous
 from holdfast.incident import slo_impact
 from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
 from holdfast.incident.changes import RecentChange, list_recent_changes
@@ -217,7 +217,7 @@ def _assess_data_loss(
 ) -> slo_impact.DataLoss:
     assessment = assess_losses(events, lost_reports, unreachable, max(opened), only_epochs=opened)
     replaced = [a for a in lost_reports if not opened.isdisjoint(a.superseding_epochs)]
-    lost = [t for a in replaced for t in a.client_transactions]
+    lost = [t for a in remove_duplicates(replaced) for t in a.client_transactions]
     # Under a quorum these are normally commits in flight, so the RPO is unknown rather than missed.
     local = [t for a in replaced if not was_synchronous(a, events) for t in a.client_transactions]
     committed_at = [t.committed_at for t in local]

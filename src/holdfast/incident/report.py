@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from holdfast import __version__
 from holdfast.forensics.lost.attribution import Attribution
+from holdfast.forensics.lost.loss_proof import remove_duplicates
 from holdfast.incident.analysis import Incident, compute_incident_slo_impact, describe_against_objectives
 from holdfast.incident.changes import CHANGES_PERIOD_H
 from holdfast.incident.outage import OutageBasis
@@ -307,7 +308,7 @@ def _render_causes(incident: Incident) -> list[str]:
 def _build_lost_rows(lost_reports: Sequence[LostTransactionReport]) -> list[_LostRow]:
     return [
         _LostRow(report.member.node, t.xid, t.committed_at, _format_changes(t.relations))
-        for report in lost_reports
+        for report in remove_duplicates(lost_reports)
         for t in report.client_transactions
     ]
 

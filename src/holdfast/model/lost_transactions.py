@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.cluster_state import Member
@@ -47,6 +47,8 @@ class LostTransaction:
     is_partial: bool = False
     client: ClientIdentity | None = None
     tokens: tuple[str, ...] = ()
+    timeline: int | None = None
+    """Timeline of the COMMIT or PREPARE record; None stands for that of the report."""
 
     @property
     def is_internal(self) -> bool:
@@ -69,13 +71,16 @@ class SalvageResult:
     files: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     duration_ms: int = 0
+    incomplete_rows: int = 0
+    """Number of ``rows`` that lack an image."""
 
 
 @dataclass(frozen=True, slots=True)
 class LostTransactionReport(JsonRecord):
     """Analysis of one node's divergent WAL, which is copied to ``evidence_dir`` except for ``omitted``.
 
-    Unacknowledged transactions are included, because WAL does not record what a client was told.
+    Unacknowledged transactions are included, because WAL does not record what a client was told. The WAL ends on
+    ``timeline``. It begins on an earlier one if the node's region failed over while it was cut off from the other.
     """
 
     member: Member
@@ -92,6 +97,18 @@ class LostTransactionReport(JsonRecord):
     """None if no client transaction was lost or ``postgres.salvage`` is off."""
     next_xid: int | None = None
     """Upper bound (32 bits, exclusive) of the transaction IDs in the WAL; None if it has none."""
+    duplicate_count: int = 0
+    """Number of transactions that were removed from this copy of the report, because another report has them."""
+
+    def get_timeline(self, transaction: LostTransaction) -> int:
+        return transaction.timeline or self.timeline
+
+    def split_by_timeline(self) -> list[LostTransactionReport]:
+        """Return one report for the last timeline, and one for each earlier timeline that has a transaction."""
+        return [
+            replace(self, timeline=n, transactions=tuple(t for t in self.transactions if self.get_timeline(t) == n))
+            for n in sorted({self.timeline, *map(self.get_timeline, self.transactions)})
+        ]
 
     @property
     def lost_bytes(self) -> int:

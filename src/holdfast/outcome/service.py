@@ -179,7 +179,7 @@ class OutcomeService:
                     lost_reports += await AgentClient(session, other.api_url, self._token.headers).fetch_lost_reports()
                 except (AgentUnavailableError, IncompatibleVersionError):
                     unreachable.append(other.member.node)
-        return tuple(lost_reports), tuple(unreachable)
+        return tuple(part for report in lost_reports for part in report.split_by_timeline()), tuple(unreachable)
 
 
 def build_routes(service: OutcomeService | None) -> list[ServiceRoute]:

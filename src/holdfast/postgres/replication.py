@@ -18,7 +18,7 @@ import structlog
 from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
-from holdfast.model.region import REGION_APPLICATION_NAME
+from holdfast.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
 from holdfast.model.server_view import Upstream, WalSender
 from holdfast.postgres.activity_stats import HEARTBEAT_SQL, LOCAL_ROW
 from holdfast.postgres.config import BARRIER, RuntimeConfig, get_slot_name, get_slot_node
@@ -87,7 +87,7 @@ SELECT pg_replication_slot_advance(s.slot_name, w.lsn)
 _CHECKPOINT_QUERY = """
 SELECT checkpoint_lsn::text, redo_lsn::text,
        (SELECT min(restart_lsn)::text FROM pg_replication_slots WHERE slot_name = ANY(%s) AND wal_status <> 'lost')
-  FROM pg_control_checkpoint() WHERE NOT pg_is_in_recovery()
+  FROM pg_control_checkpoint() WHERE %s OR NOT pg_is_in_recovery()
 """
 
 
@@ -289,10 +289,13 @@ async def count_active_transactions(instance: Instance) -> int:
 
 
 async def ensure_slots(instance: Instance, nodes: Collection[str]) -> None:
-    """Keep one replication slot for each other node and, on a primary, the rewind slot. Replace lost slots."""
+    """Keep one replication slot for each other node and, on a primary, the rewind slot. Replace lost slots.
+
+    With a second region, a standby has the rewind slot too: it diverges with its primary if that region is promoted.
+    """
     session = instance.get_session("slots")
     desired = {get_slot_name(node) for node in nodes if node != instance.node}
-    checkpoint_rows = await session.fetch(_CHECKPOINT_QUERY, (sorted(desired),))
+    checkpoint_rows = await session.fetch(_CHECKPOINT_QUERY, (sorted(desired), REGION_SLOT_NODE in nodes))
     if checkpoint_rows:
         desired.add(REWIND_SLOT)
     slots = {name: (lost, active) for name, lost, active in await session.fetch(_SLOTS_QUERY)}

@@ -8,6 +8,7 @@ from dataclasses import replace
 from holdfast.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.config.policy import Policy
 from holdfast.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, Timeouts
+from holdfast.forensics.lost.loss_proof import remove_duplicates
 from holdfast.incident.analysis import Incident
 from holdfast.incident.slo_impact import compute_loss_window_ms
 from holdfast.model.formatting import format_duration, pluralize
@@ -66,7 +67,7 @@ def evaluate_game_day(
     if not has_recovered:
         problems.append(f"the cluster was not healthy again within {GAME_DAY_RECOVERY_TIMEOUT_MS // 60_000} minutes")
     max_rpo_ms, notes = None, [f"the RPO is unknown: {doubt}" for doubt in incident.losses.doubts[:1] if rpo_ms is None]
-    with_commits = [report for report in lost_reports if report.client_transactions]
+    with_commits = [report for report in remove_duplicates(lost_reports) if report.client_transactions]
     if rpo_ms is None and 0 < len(with_commits) == len(incident.losses.doubts):  # each such report causes one doubt
         committed_at = [t.committed_at for report in with_commits for t in report.client_transactions]
         max_rpo_ms = compute_loss_window_ms(committed_at, incident.history.began_at_ms)

@@ -9,7 +9,7 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.forensics.lost.loss_proof import find_duplicate_reports
+from holdfast.forensics.lost.loss_proof import remove_duplicates
 from holdfast.forensics.lost.operations import (
     drop_duplicate_reports,
     read_lost_reports,
@@ -80,7 +80,7 @@ async def test_transaction_lost_on_two_nodes_is_salvaged_once(policy_cluster: Lo
     assert unreachable == []
     assert {a.member.node: len(a.client_transactions) for a in current} == {ahead: 1, old: 2}
     assert [a.member.node for a in drop_duplicate_reports(current)] == [old]
-    assert [other.member.node for other in find_duplicate_reports(current).values()] == [old]
+    assert {a.member.node: a.duplicate_count for a in remove_duplicates(current)} == {ahead: 1, old: 0}
     (needed,) = drop_duplicate_reports(current)
     assert [row.after for row in await read_salvaged_rows(policy_cluster, needed)] == [{"n": "1"}, {"n": "2"}]
     async with await connect(policy_cluster.superuser_dsn(successor, "app")) as connection:

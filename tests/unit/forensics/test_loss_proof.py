@@ -8,7 +8,8 @@ import pytest
 
 from holdfast.forensics.lost.loss_proof import (
     assess_losses,
-    find_duplicate_reports,
+    find_salvage_gaps,
+    remove_duplicates,
     was_synchronous,
 )
 from holdfast.ha.candidate_selection import ChoiceReason
@@ -135,31 +136,52 @@ def test_epoch_of_the_other_region_is_not_taken_for_an_unrecorded_failover() -> 
     assert not was_synchronous(report(CLIENT_WRITE, epoch=2), events), "the other region has been promoted"
 
 
+def list_xids(*reports: LostTransactionReport) -> list[list[int]]:
+    return [[t.xid for t in a.client_transactions] for a in remove_duplicates(reports)]
+
+
 def test_transactions_reported_by_two_nodes_are_restored_once() -> None:
     """A standby had received more of the old primary's WAL than the promoted one."""
     other = LostTransaction(9, Lsn(150), "then", relations={"app.public.t": TupleCounts(inserted=1)})
     salvaged = SalvageResult(is_complete=True, rows=1)
     old = replace(report(CLIENT_WRITE, other), salvage=salvaged)
     standby = replace(report(CLIENT_WRITE, HEARTBEAT, node="n2"), salvage=salvaged)
-    assert find_duplicate_reports([standby, old]) == {0: old}
-    assert find_duplicate_reports([old, replace(standby, transactions=(CLIENT_WRITE, other))]) == {1: old}
+    assert list_xids(standby, old) == [[], [7, 9]]
+    assert [a.duplicate_count for a in remove_duplicates([standby, old])] == [1, 0]
+    assert remove_duplicates(remove_duplicates([standby, old])) == remove_duplicates([standby, old])
+    assert list_xids(old, replace(standby, transactions=(CLIENT_WRITE, other))) == [[7, 9], []]
     later = replace(CLIENT_WRITE, lsn=Lsn(190))  # reused XID
-    assert find_duplicate_reports([replace(standby, transactions=(later,)), old]) == {}
-    assert find_duplicate_reports([replace(standby, timeline=2), old]) == {}
-    assert find_duplicate_reports([standby, replace(old, salvage=SalvageResult(is_complete=False))]) == {}
-    assert find_duplicate_reports([report(HEARTBEAT, node="n2"), old]) == {}
+    assert list_xids(replace(standby, transactions=(later,)), old) == [[7], [7, 9]]
+    assert list_xids(replace(standby, timeline=2), old) == [[7], [7, 9]]
+    assert list_xids(standby, replace(old, salvage=SalvageResult(is_complete=False))) == [[7], [9]]
+    assert list_xids(report(HEARTBEAT, node="n2"), old) == [[], [7, 9]]
 
 
 def test_complete_report_supersedes_incomplete_one_in_either_order() -> None:
     old = replace(report(CLIENT_WRITE), salvage=SalvageResult(is_complete=True))
-    standby = replace(report(CLIENT_WRITE, node="n0"), salvage=SalvageResult(is_complete=False))
-    assert find_duplicate_reports([standby, old]) == {0: old}
-    assert find_duplicate_reports([old, standby]) == {1: old}
+    standby = replace(report(CLIENT_WRITE, node="n0"), salvage=SalvageResult(is_complete=False, notes=("too old",)))
+    assert list_xids(standby, old) == [[], [7]]
+    assert list_xids(old, standby) == [[7], []]
+    assert find_salvage_gaps(FAILOVER, [standby, old], [], 2) == []
+
+
+def test_incomplete_report_with_most_complete_rows_is_preferred() -> None:
+    worse = replace(report(CLIENT_WRITE), salvage=SalvageResult(False, rows=9, incomplete_rows=8))
+    better = replace(report(CLIENT_WRITE, node="n2"), salvage=SalvageResult(False, rows=8, incomplete_rows=1))
+    assert list_xids(report(CLIENT_WRITE, node="n3"), worse, better) == [[], [], [7]]
 
 
 def test_commit_prepared_supersedes_prepare_on_standby() -> None:
     salvaged = SalvageResult(is_complete=True)
     old = replace(report(CLIENT_WRITE), salvage=salvaged)
     standby = replace(report(replace(CLIENT_WRITE, lsn=Lsn(105), prepared_gid="p"), node="n2"), salvage=salvaged)
-    assert find_duplicate_reports([standby, old]) == {0: old}
-    assert find_duplicate_reports([old, standby]) == {1: old}
+    assert list_xids(standby, old) == [[], [7]]
+    assert list_xids(old, standby) == [[7], []]
+
+
+def test_reports_that_end_on_different_timelines_share_their_common_transactions() -> None:
+    """n1 failed in epoch 2 with one unreplicated commit, whose XID and LSN n2 used again in epoch 4."""
+    shared, last = replace(CLIENT_WRITE, timeline=2), replace(CLIENT_WRITE, xid=8, lsn=Lsn(150))
+    n1, n2 = report(shared, last, timeline=2, epoch=3), report(shared, last, node="n2", timeline=4, epoch=3)
+    assert list_xids(n1, n2) == [[7, 8], [8]]
+    assert [(a.timeline, a.transactions) for a in n2.split_by_timeline()] == [(2, (shared,)), (4, (last,))]

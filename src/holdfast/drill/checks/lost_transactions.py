@@ -177,15 +177,16 @@ class LossVerifier:
         self.problems += describe_incomplete_salvage(reports)
         rows: dict[TransactionKey, list[operations.SalvagedRow]] = defaultdict(list)
         for report in operations.drop_duplicate_reports(reports):
+            timelines = {t.xid: report.get_timeline(t) for t in report.transactions}
             for row in await operations.read_salvaged_rows(self._cluster, report):
-                rows[report.timeline, row.xid].append(row)
+                rows[timelines[row.xid], row.xid].append(row)
         history, ledger_transactions = self._workload.history, self._ledger_transactions()
         dsn = await self._cluster.reader_dsn(self._primary)
         async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
             await self._commit_prepared(connection)
             missing = await self._find_missing_transactions(connection)
             known = [t.key for t in missing if t.is_acknowledged]
-            listed = {(report.timeline, t.xid) for report in reports for t in report.client_transactions}
+            listed = {(a.get_timeline(t), t.xid) for a in reports for t in a.client_transactions}
             comparison = compare(
                 self._workload.schema, rows, listed, self._attempted_payloads(history), lost, ledger_transactions, known
             )
@@ -242,9 +243,8 @@ class LossVerifier:
         lost: Sequence[WriteId],
     ) -> int:
         """Run the salvage scripts and return the number of rows that are still missing or different."""
-        for report in operations.drop_duplicate_reports(list(reports)):
-            if report.salvage is not None:
-                await self._run_script(await operations.read_script(self._cluster, report))
+        salvaged = [a for a in operations.drop_duplicate_reports(list(reports)) if a.salvage is not None]
+        await self._run_script(await operations.read_script(self._cluster, *salvaged))
         await connection.execute("SET search_path = pg_catalog")
         copies = Counter((r.writer, r.sequence, r.payload) for r in await read_rows(connection, self._workload.schema))
         unrestored = sum(copies[(*key, self._workload.expected_payload(*key))] != 1 for key in lost)

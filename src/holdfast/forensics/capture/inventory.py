@@ -13,9 +13,9 @@ from pathlib import Path
 from holdfast.config.settings import CaptureSettings
 from holdfast.forensics.capture.rules import CaptureCandidate
 from holdfast.model.capture import CaptureFileKind
-from holdfast.model.lsn import Lsn
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.postgres.wal.timelines import format_segment_name
+from holdfast.postgres.wal.timelines import format_segment_name, list_segment_names
 
 _CONTROL_FILES = (
     "global/pg_control", "PG_VERSION", "postmaster.opts", "postmaster.pid", "backup_label", "tablespace_map",
@@ -46,6 +46,7 @@ class CaptureWalRange:
     end: Lsn
     divergence_lsn: Lsn | None
     segment_bytes: int
+    history: TimelineHistory = ()
 
 
 def collect_sources(
@@ -113,14 +114,13 @@ def _collect_wal(
         if wal_range is None
         else format_segment_name(wal_range.timeline, Lsn(max(0, wal_range.end - 1)), wal_range.segment_bytes)
     )
-    first = (
-        None
-        if wal_range is None or wal_range.divergence_lsn is None
-        else format_segment_name(wal_range.timeline, wal_range.divergence_lsn, wal_range.segment_bytes)
-    )
+    names: set[str] = set()
+    if wal_range is not None and wal_range.divergence_lsn is not None:
+        end = WalPosition(wal_range.timeline, wal_range.end)
+        names = set(list_segment_names(wal_range.divergence_lsn, end, wal_range.history, wal_range.segment_bytes))
     # Segments after the end of WAL are preallocated or recycled.
     written = [p for p in segments if last is None or p.name[:24] <= last]
-    divergent = [] if first is None else [p for p in written if p.name >= first]
+    divergent = [p for p in written if p.name[:24] in names]
     for rank, path in enumerate(divergent):
         size_bytes = _get_file_size(path) or 0
         yield CaptureSource(

@@ -136,15 +136,16 @@ class CaptureCollector:
 
     async def _find_wal_range(self, request: CaptureRequest, control: ControlFile | None) -> CaptureWalRange | None:
         """Return the end of WAL and, if it can be determined, the divergence point."""
-        if request.end_of_wal is None:
+        if (end := request.end_of_wal) is None:
             return None
         divergence_lsn: Lsn | None = None
-        if request.leader_history is not None and not is_on_history(request.end_of_wal, *request.leader_history):
-            history = await asyncio.to_thread(read_history, self._instance.layout.wal_dir, request.end_of_wal.timeline)
+        history = None
+        if request.leader_history is not None and not is_on_history(end, *request.leader_history):
+            history = await asyncio.to_thread(read_history, self._instance.layout.wal_dir, end.timeline)
             with contextlib.suppress(PostgresError):
-                divergence_lsn = find_divergence_point(request.end_of_wal, history or (), *request.leader_history).lsn
+                divergence_lsn = find_divergence_point(end, history or (), *request.leader_history).lsn
         segment_bytes = control.segment_bytes if control is not None else _DEFAULT_SEGMENT_BYTES
-        return CaptureWalRange(request.end_of_wal.timeline, request.end_of_wal.lsn, divergence_lsn, segment_bytes)
+        return CaptureWalRange(end.timeline, end.lsn, divergence_lsn, segment_bytes, history or ())
 
     def _write_snapshot(self, content: bytes) -> None:
         timestamp = time.strftime("%Y%m%dT%H%M%S", time.gmtime()) + f"{time.time() % 1:.3f}Z"[1:]

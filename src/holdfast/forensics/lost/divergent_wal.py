@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import tempfile
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +29,9 @@ from holdfast.postgres.wal.control_file import build_waldump_arguments, read_con
 from holdfast.postgres.wal.timelines import (
     DivergencePoint,
     find_divergence_point,
+    find_timeline_at,
     format_segment_name,
+    list_segment_names,
     parse_segment_number,
     read_history,
 )
@@ -73,12 +77,17 @@ async def build_lost_transaction_report(
     target = instance.state_dir / EVIDENCE_DIR / f"epoch-{timeline}-{incarnation}"
     progress("copying divergent WAL", None)
     control = await read_control(instance.installation, instance.layout.data_dir, instance.user)
-    omitted = await asyncio.to_thread(
-        _copy_evidence, instance, target, divergence, local_end.lsn, control.segment_bytes
-    )
+    start, segment_bytes = Lsn(max(0, divergence.lsn - LOOK_BACK_BYTES)), control.segment_bytes
+    paths = [wal_dir / name for name in list_segment_names(start, local_end, local_history, segment_bytes)]
+    segments = await asyncio.to_thread(lambda: list(takewhile(Path.exists, reversed(paths)))[::-1])
+    divergent = [p for p in segments if parse_segment_number(p.name, segment_bytes) >= divergence.lsn // segment_bytes]
+    omitted = await asyncio.to_thread(_copy_evidence, instance, target, divergent)
     progress("listing lost transactions", None)
-    wal, read_error = await _scan_divergent_wal(instance, divergence, local_end.lsn, control.segment_bytes)
-    transactions = await _resolve_relation_names(wal.list_transactions(), source_conninfo)
+    wal, read_error = await _scan_divergent_wal(instance, segments, divergence, local_end.lsn, segment_bytes)
+    transactions = tuple(
+        replace(t, timeline=find_timeline_at(Lsn(t.lsn + 1), local_end.timeline, local_history))
+        for t in await _resolve_relation_names(wal.list_transactions(), source_conninfo)
+    )
     report = LostTransactionReport(
         member=Member(instance.node, incarnation),
         epoch=timeline,
@@ -119,19 +128,9 @@ def _find_salvaged(state_dir: Path, divergence: DivergencePoint, end: Lsn) -> Lo
     return None
 
 
-def _list_segments(instance: Instance, timeline: int, start: Lsn, end: Lsn, segment_bytes: int) -> list[Path]:
-    """Return the segments from ``start`` to ``end``. Later ones are preallocated or recycled, and hold no new WAL."""
-    first, last = (format_segment_name(timeline, lsn, segment_bytes) for lsn in (start, end))
-    names = f"{timeline:08X}" + "?" * 16
-    return sorted(p for p in instance.layout.wal_dir.glob(names) if first <= p.name <= last)
-
-
-def _copy_evidence(
-    instance: Instance, target: Path, divergence: DivergencePoint, end: Lsn, segment_bytes: int
-) -> list[str]:
+def _copy_evidence(instance: Instance, target: Path, segments: list[Path]) -> list[str]:
     layout, omitted = instance.layout, []
     target.mkdir(parents=True, exist_ok=True, mode=0o700)
-    segments = _list_segments(instance, divergence.timeline, divergence.lsn, end, segment_bytes)
     needed_bytes = sum(p.stat().st_size for p in segments)
     if needed_bytes > MAX_COPY_BYTES or 2 * needed_bytes > get_free_bytes(target):
         omitted.append(f"{needed_bytes:,} bytes of WAL: over the size limit or not enough free space")
@@ -160,22 +159,30 @@ def _prune_reports(directory: Path) -> None:
 
 
 async def _scan_divergent_wal(
-    instance: Instance, divergence: DivergencePoint, end: Lsn, segment_bytes: int
+    instance: Instance, segments: list[Path], divergence: DivergencePoint, end: Lsn, segment_bytes: int
 ) -> tuple[DivergentWalParser, str]:
     """Return the parser with its results, and an error message if not all of the WAL could be read."""
-    segments = _list_segments(instance, divergence.timeline, Lsn(0), end, segment_bytes)
     if not segments:
         raise PostgresError(f"no WAL segments of timeline {divergence.timeline} remain")
     oldest = Lsn(parse_segment_number(segments[0].name, segment_bytes) * segment_bytes)
     start = max(oldest, Lsn(max(0, divergence.lsn - LOOK_BACK_BYTES)))
     wal = DivergentWalParser(divergence.lsn)
-    arguments = build_waldump_arguments(instance.layout.wal_dir, divergence.timeline, start, end, segment_bytes)
-    status, stderr = await run_waldump(instance.installation, instance.user, arguments, wal.feed)
+    with tempfile.TemporaryDirectory(prefix="holdfast-wal-") as directory:
+        await asyncio.to_thread(_link_segments, Path(directory), segments, divergence.timeline, oldest, segment_bytes)
+        arguments = build_waldump_arguments(Path(directory), divergence.timeline, start, end, segment_bytes)
+        status, stderr = await run_waldump(instance.installation, instance.user, arguments, wal.feed)
     if status != 0 and "invalid record length" not in stderr and "invalid magic number" not in stderr:
         raise PostgresError(f"pg_waldump could not read the divergent WAL: {stderr}")
     if oldest > divergence.lsn:
         stderr = f"WAL from {divergence.lsn} to {oldest} is missing. {stderr}".rstrip()
     return wal, stderr if status != 0 or oldest > divergence.lsn else ""
+
+
+def _link_segments(directory: Path, segments: list[Path], timeline: int, start: Lsn, segment_bytes: int) -> None:
+    """Name consecutive segments after one timeline, because pg_waldump does not follow a timeline switch."""
+    directory.chmod(0o755)
+    for number, path in enumerate(segments):
+        (directory / format_segment_name(timeline, start + number * segment_bytes, segment_bytes)).symlink_to(path)
 
 
 async def _resolve_relation_names(

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.model.cluster_state import Quorum
 from holdfast.model.event import Event
 from holdfast.model.findings import UNLOGGED_TABLES
 from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.model.lsn import Lsn
 
 _QUORUM_CAVEAT = (
     "but only to sessions that did not wait for the quorum (lowered synchronous_commit, or a cancelled wait on a "
@@ -71,34 +72,37 @@ def was_synchronous(report: LostTransactionReport, events: Sequence[Event]) -> b
 
 def has_no_client_transactions(report: LostTransactionReport) -> bool:
     """Return True if the divergent WAL was read completely and contains no client transaction."""
-    return not report.client_transactions and not report.read_error
+    return not (report.client_transactions or report.duplicate_count or report.read_error)
 
 
-def find_duplicate_reports(reports: Sequence[LostTransactionReport]) -> dict[int, LostTransactionReport]:
-    """Map the index of each redundant report to a report that contains all of its transactions and rows.
+def remove_duplicates(reports: Sequence[LostTransactionReport]) -> list[LostTransactionReport]:
+    """Return the reports in the same order, with each client transaction only in the one that has the best rows.
 
-    A standby that missed the election may have received some of the old primary's divergent WAL. Both nodes then report
-    the same transactions, which must be restored only once.
+    Several nodes can have the same divergent WAL: a standby that missed the election, or all nodes of a region that
+    was replaced. Their transactions must be restored only once.
     """
-    return {
-        i: other
-        for i, report in enumerate(reports)
-        for j, other in enumerate(reports)
-        if i != j and _supersedes(other, report) and (j < i or not _supersedes(report, other))
-    }
+    committed = {(a.get_timeline(t), t.xid): t.lsn for a in reports for t in a.transactions if t.prepared_gid is None}
+    seen: set[tuple[int, Lsn, int]] = set()
+    result = list(reports)
+    for index, report in sorted(enumerate(reports), key=lambda item: _rank(item[1]), reverse=True):
+        kept = []
+        for t in report.transactions:
+            timeline = report.get_timeline(t)
+            # A transaction that is still prepared in the shorter WAL has its COMMIT PREPARED in the longer one.
+            was_committed = t.prepared_gid is not None and committed.get((timeline, t.xid), 0) > t.lsn
+            if t.is_internal or not (was_committed or (timeline, t.lsn, t.xid) in seen):
+                kept.append(t)
+        seen.update((report.get_timeline(t), t.lsn, t.xid) for t in report.client_transactions)
+        duplicate_count = report.duplicate_count + len(report.transactions) - len(kept)
+        result[index] = replace(report, transactions=tuple(kept), duplicate_count=duplicate_count)
+    return result
 
 
-def _supersedes(report: LostTransactionReport, other: LostTransactionReport) -> bool:
-    """Return whether ``report`` has every transaction and salvaged row of ``other``, which lists at least one."""
-    has_rows = report.salvage is not None and (report.salvage.is_complete or other.salvage is None)
-    if not has_rows or report.timeline != other.timeline or not other.client_transactions:
-        return False
-    lsns = {t.xid: t.lsn for t in report.client_transactions}
-    # A transaction that is still prepared in the shorter WAL is listed with its COMMIT PREPARED in the longer one.
-    return all(
-        t.xid in lsns and (lsns[t.xid] == t.lsn or (t.prepared_gid is not None and lsns[t.xid] > t.lsn))
-        for t in other.client_transactions
-    )
+def _rank(report: LostTransactionReport) -> tuple[bool, int, int]:
+    salvage, count = report.salvage, len(report.client_transactions)
+    if salvage is None:
+        return False, -1, count
+    return salvage.is_complete, salvage.rows - salvage.incomplete_rows, count
 
 
 def assess_losses(
@@ -117,7 +121,8 @@ def assess_losses(
         return LossAssessment(False, ("the event log is unavailable: the DCS is unreachable or has no cluster state",))
     doubts = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
     epochs = range(2, epoch + 1) if only_epochs is None else only_epochs
-    for report in (a for a in reports if only_epochs is None or not set(a.superseding_epochs).isdisjoint(only_epochs)):
+    selected = [a for a in reports if only_epochs is None or not set(a.superseding_epochs).isdisjoint(only_epochs)]
+    for report in remove_duplicates(selected):
         node = report.member.node
         if report.read_error:
             doubts.append(f"the WAL of {node} was not read to its end: {report.read_error}")
@@ -187,13 +192,13 @@ def find_salvage_gaps(
 ) -> list[str]:
     """Return the reasons why the salvaged rows may not cover everything lost up to ``epoch``."""
     result = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
-    for report in reports:
+    for report in remove_duplicates(reports):
         where = f"the WAL of {report.member.node} that epoch {report.epoch} replaced"
         if report.read_error:
             result.append(f"{where} was not read to its end: {report.read_error}")
         if report.salvage is None and report.client_transactions:
             result.append(f"the rows of {where} were not read")
-        elif report.salvage is not None:
+        elif report.salvage is not None and report.client_transactions:
             result += [f"{where}: {note}" for note in report.salvage.notes]
     return [*result, *find_unexamined_wal(events, reports, range(2, epoch + 1))]
 

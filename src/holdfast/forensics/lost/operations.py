@@ -34,8 +34,8 @@ async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactio
 
 
 def drop_duplicate_reports(reports: list[LostTransactionReport]) -> list[LostTransactionReport]:
-    duplicates = loss_proof.find_duplicate_reports(reports)
-    return [report for i, report in enumerate(reports) if i not in duplicates]
+    """Return the reports with each client transaction only once, omitting those that only repeat others."""
+    return [a for a in loss_proof.remove_duplicates(reports) if a.client_transactions or not a.duplicate_count]
 
 
 async def read_loss_assessment(
@@ -101,9 +101,10 @@ class SalvageCopy:
 
     def read_rows(self, report: LostTransactionReport, table: str | None = None) -> Iterator[SalvagedRow]:
         """Yield the salvaged rows by table, in commit order."""
+        xids = {t.xid for t in report.transactions}
         for name, file in _select_row_files(report, table).items():
-            for line in self._read_lines(report, file):
-                yield SalvagedRow(table=name, **json.loads(line))
+            rows = (SalvagedRow(table=name, **json.loads(line)) for line in self._read_lines(report, file))
+            yield from (row for row in rows if row.xid in xids or not report.duplicate_count)
 
     def read_script_lines(self, report: LostTransactionReport) -> Iterator[str]:
         """Yield the lines of the recovery script, with line endings."""
@@ -137,11 +138,21 @@ async def read_salvaged_rows(
         return list(copy.read_rows(report, table))
 
 
-async def read_script(cluster: ClusterClient, report: LostTransactionReport) -> str:
-    """Return the recovery script of a report. Raises the errors of `SalvageCopy`."""
+async def read_script(cluster: ClusterClient, *reports: LostTransactionReport) -> str:
+    """Return the recovery scripts of the reports, oldest transactions first. Raises the errors of `SalvageCopy`."""
+    from holdfast.forensics.lost.salvage.extract import extract_transactions
+    from holdfast.forensics.lost.salvage.script import build_header  # loads psycopg
+
+    lines: list[str] = []
     with SalvageCopy(cluster) as copy:
-        await copy.download_script(report)
-        return "".join(copy.read_script_lines(report))
+        for report in sorted(reports, key=lambda a: [(a.get_timeline(t), t.lsn) for t in a.client_transactions[:1]]):
+            await copy.download_script(report)
+            script = copy.read_script_lines(report)
+            if report.duplicate_count:
+                lines.append(build_header(report))
+                script = extract_transactions(script, {t.xid: () for t in report.transactions})
+            lines += script
+    return "".join(lines)
 
 
 async def _resolve_relation_names(
@@ -161,15 +172,15 @@ async def _resolve_relation_names(
 
 
 async def _query_relation_names(cluster: ClusterClient, keys: Iterable[str]) -> dict[str, str]:
-    """Look up relation names on the primary. Dropped relations are omitted, as are all if there is no primary."""
+    """Look up relation names on the primary or the relay. Dropped relations are omitted, as are all without one."""
     from holdfast.postgres.catalog import CatalogReader  # loads psycopg, which most commands do not need
 
     cluster_state = await cluster.read_cluster_state()
-    if cluster_state is None or cluster_state.leader is None:
+    if cluster_state is None or (cluster_state.leader is None and cluster_state.relay is None):
         return {}
     names: dict[str, str] = {}
     with suppress(PostgresError, AgentUnavailableError):
-        async with start_worker(cluster, cluster_state.leader.node, read_only=True) as worker:
+        async with start_worker(cluster, cluster_state.committed.leader.node, read_only=True) as worker:
             databases = await (await worker.open(CatalogReader, "postgres")).list_databases()
             for oid, name in databases.items():
                 if database_keys := [key for key in keys if key.split("/")[1] == str(oid)]:

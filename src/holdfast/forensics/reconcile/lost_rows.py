@@ -37,7 +37,7 @@ class LostRowSource:
         for report in self.reports:
             if report.salvage is not None:
                 for lost in report.client_transactions:
-                    first.setdefault((report.timeline, lost.lsn, lost.xid), LostTransactionRef(report, lost))
+                    first.setdefault((report.get_timeline(lost), lost.lsn, lost.xid), LostTransactionRef(report, lost))
         ordered = sorted(first.items())
         self.transactions = [ref for _, ref in ordered]
         self._indexes = {(id(ref.report), ref.transaction.xid): n for n, ref in enumerate(self.transactions)}

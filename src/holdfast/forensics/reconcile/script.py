@@ -67,4 +67,4 @@ def _format_dependency_notes(result: ReconcileResult, number: int) -> list[str]:
 
 def format_transaction_ref(ref: LostTransactionRef) -> str:
     """Name a transaction by XID, node and epoch, because XIDs are reused after a failover."""
-    return f"xid {ref.transaction.xid} of {ref.report.member.node} (epoch {ref.report.timeline})"
+    return f"xid {ref.transaction.xid} of {ref.report.member.node} (epoch {ref.report.get_timeline(ref.transaction)})"

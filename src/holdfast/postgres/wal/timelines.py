@@ -150,6 +150,18 @@ def find_timeline_at(lsn: Lsn, timeline: int, history: TimelineHistory) -> int:
     return timeline
 
 
+def list_segment_names(start: Lsn, end: WalPosition, history: TimelineHistory, segment_bytes: int) -> list[str]:
+    """Return the names of the segments from ``start`` to ``end``, whose timeline has the given ``history``.
+
+    A segment that contains a switch point is named after the later timeline, whose file begins with a copy of the
+    earlier one's.
+    """
+    return [
+        format_segment_name(find_timeline_at(Lsn(first + segment_bytes), end.timeline, history), first, segment_bytes)
+        for first in range(start - start % segment_bytes, end.lsn, segment_bytes)
+    ]
+
+
 def locate_lsn(wal_dir: Path, lsn: Lsn, segment_bytes: int) -> tuple[WalPosition, TimelineHistory]:
     """Return the position and history of WAL that ends at `lsn`. Raises `PostgresError` if no segment has it."""
     names = os.listdir(wal_dir)
@@ -168,7 +180,7 @@ def truncate_history(timeline: int, history: TimelineHistory) -> TimelineHistory
 
 @dataclass(frozen=True, slots=True)
 class DivergencePoint:
-    """The start of divergent WAL: the local ``timeline`` differs from the source from ``lsn`` on."""
+    """The start of divergent WAL: the local ``timeline``, or an ancestor, differs from the source from ``lsn`` on."""
 
     timeline: int
     lsn: Lsn

@@ -62,8 +62,8 @@ class DivergentWalParser:
     """LSN of the record before each commit or prepare."""
     lock_lsns: list[Lsn] = field(default_factory=list)
     """LSNs at which ACCESS EXCLUSIVE locks were taken."""
-    overflowed: bool = False
-    """True if `MAX_TRACKED_WRITES` was exceeded, after which `get_writes` returns nothing."""
+    overflow_lsn: Lsn | None = None
+    """If `MAX_TRACKED_WRITES` was exceeded, the last LSN up to which `get_writes` has every write."""
     next_xid: int | None = None
     """One more than the newest transaction ID in the divergent WAL, regardless of its outcome."""
     first_seen_xid: int | None = None
@@ -158,7 +158,7 @@ class DivergentWalParser:
         self._track_writes(xid, sequence, operation, desc)
 
     def _track_writes(self, xid: int, sequence: int, operation: str, desc: str) -> None:
-        if self.overflowed:
+        if self.overflow_lsn is not None:
             return
         for old, new in parse_tuple_locations(operation, desc):
             if xid not in self._writes:
@@ -166,8 +166,7 @@ class DivergentWalParser:
             self._writes[xid].append(RowWrite(sequence, xid, old, new))
             self._tracked_count += 1
         if self._tracked_count > MAX_TRACKED_WRITES:
-            self.overflowed = True
-            self._writes.clear()
+            self.overflow_lsn = self._last_lsn
 
     def _discard(self, xids: tuple[int, ...]) -> None:
         for xid in xids:

@@ -74,7 +74,9 @@ async def salvage(
         job.notes.append(f"{failure}. Any WAL that was copied is in {report.evidence_dir}/pg_wal")
     duration_ms = round((time.monotonic() - started_at) * 1000)
     notes = tuple(job.collect_notes())
-    summary = SalvageResult(not notes, job.rows, dict(sorted(job.files.items())), notes, duration_ms)
+    summary = SalvageResult(
+        not notes, job.rows, dict(sorted(job.files.items())), notes, duration_ms, job.incomplete_rows
+    )
     transactions = tuple(_with_relation_names(t, job.reader.names) for t in report.transactions)
     return replace(report, transactions=transactions, salvage=summary)
 
@@ -93,9 +95,12 @@ class _SalvageJob:
     copy: IsolatedCopy = field(init=False)
     reader: TupleReader = field(init=False)
     rows: int = 0
+    incomplete_rows: int = 0
     files: dict[str, str] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     missing: Counter[str] = field(default_factory=Counter)
+    _unread_inserts: set[TupleLocation] = field(default_factory=set)
+    """The latest versions of the rows that lost transactions inserted, if no version could be read so far."""
     _database: str | None = None
     _directory: Path = field(init=False)
     _remaining_bytes: int = 0
@@ -106,9 +111,12 @@ class _SalvageJob:
         self._directory = Path(self.report.evidence_dir)
 
     async def run(self) -> None:
-        if self.wal.overflowed:
-            raise PostgresError(f"too many tuples to salvage: more than {MAX_TRACKED_WRITES:,} were written")
         client_transactions = self.report.client_transactions
+        if (last_lsn := self.wal.overflow_lsn) is not None:
+            problem = f"too many tuples to salvage: more than {MAX_TRACKED_WRITES:,} were written"
+            if not (client_transactions := tuple(t for t in client_transactions if t.lsn <= last_lsn)):
+                raise PostgresError(problem)
+            self.notes.append(f"{problem}, so the rows of transactions that ended after {last_lsn} were not read")
         partial_xids = [t.xid for t in client_transactions if t.is_partial]
         if partial_xids:
             self.notes.append(f"transactions {partial_xids} may have earlier writes before the WAL that was read")
@@ -151,6 +159,12 @@ class _SalvageJob:
         if any(c.writes_catalog for c in step.transactions):
             self.reader.clear_cache()
         await self._write_transactions(step.transactions, before_images)
+        if not step.has_before_images:
+            known = self.reader.names  # the catalog is already in a later state
+            relations = (p.relation for t in step.transactions for c in t.changes if (p := c.after or c.before))
+            self.missing.update(
+                f"relation {r}, which no longer existed," for r in relations if r not in known and "/0/" not in r
+            )
 
     async def _retry_before_images(
         self, transactions: Sequence[steps.TransactionChanges], before_images: dict[TupleLocation, VisibleTuple]
@@ -210,9 +224,23 @@ class _SalvageJob:
                 table = await self.reader.find_table(location)
                 if table is None and (name := self.reader.catalogs.get(location.relation)) is not None:
                     catalog.add(name)
-                images = (image.to_row_change(table) for image in tuples.find_images(entry, change))
+                images = (image.to_row_change(table) for image in self._find_images(tuples, entry, change))
                 changes += [image for image in images if image is not None]
             await asyncio.to_thread(self._write_files, entry.transaction, changes, catalog - set(_STATISTICS_CATALOGS))
+
+    def _find_images(
+        self, tuples: _StepTuples, entry: steps.TransactionChanges, change: steps.TupleChange
+    ) -> list[_RowImages]:
+        """Return the images of a change. The first readable version of an inserted row takes the insert's place."""
+        if change.before in self._unread_inserts:
+            self._unread_inserts.discard(change.before)
+            if change.after is None:
+                return []
+            change = replace(change, before=None)
+        images = tuples.find_images(entry, change)
+        if change.before is None and change.after is not None and images and images[0].missing == "after":
+            self._unread_inserts.add(change.after)
+        return images
 
     def _create_files(self) -> None:
         shutil.rmtree(self._directory / _ROWS_DIR, ignore_errors=True)
@@ -243,6 +271,7 @@ class _SalvageJob:
         table = change.table.full_name
         if change.missing_image is not None:
             self.missing[f"{table}: {change.missing_image} image of {change.kind}"] += 1
+            self.incomplete_rows += 1
         self.rows += 1
         line = {
             "xid": lost.xid,
