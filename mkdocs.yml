@@ -108,6 +108,7 @@ nav:
       - internals/proxy.md
       - internals/replication-connections.md
       - internals/archiving.md
+      - internals/regions.md
       - internals/procedures.md
       - internals/simulator.md
       - internals/drills.md

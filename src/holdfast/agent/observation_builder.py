@@ -82,6 +82,8 @@ class Observer:
     _settled_lsn: Lsn | None = None
     _seen_alive: bool = False
     _not_streaming_since_ms: int | None = None
+    _stream_start: tuple[str | None, WalPosition | None] = None, None
+    """The standby's upstream, and its end of WAL when it last did not stream from it."""
     _restarted_for_streaming: bool = False
     _stopped_ms: int | None = None
     _unresponsive_since_ms: int | None = None
@@ -185,6 +187,7 @@ class Observer:
             addressed_nodes=poll.addressed_nodes,
             retiring_since_ms=self._retiring_since_ms,
             upstream=upstream,
+            has_streamed_wal=poll.server.streaming and poll.server.position != self._stream_start[1],
             remote=poll.remote,
         )
         return self._add_onset_times(o)
@@ -304,10 +307,14 @@ class Observer:
 
     def _track_streaming(self, poll: PollResult, upstream: Upstream | None) -> None:
         self._is_rewound |= poll.server.is_rewound
+        previous_upstream, previous_end = self._stream_start
+        if not poll.server.streaming or poll.server.upstream_host != previous_upstream:
+            self._stream_start = poll.server.upstream_host, poll.server.position
         if poll.server.streaming:
             self._reset_rejoin_tracking()
         elif poll.server.status is ServerStatus.STANDBY and upstream is not None and poll.cluster_state is not None:
             is_due = poll.server.upstream_host is not None and self._should_stream_in_region(poll, poll.cluster_state)
+            is_due = is_due and poll.server.position == previous_end  # it may be replaying the archive
             self._not_streaming_since_ms = (self._not_streaming_since_ms or poll.now_ms) if is_due else None
         elif poll.server.status is ServerStatus.STANDBY:
             leader = find_leader_or_candidate(poll.cluster_state)

@@ -42,6 +42,8 @@ class CoordinationTrigger(StrEnum):
     """A participant can be promoted safely."""
     STALLED = "stalled"
     """The phase has timed out."""
+    PAIRED = "paired"
+    """Nothing else applies, and the cluster has another region."""
     REGION_REPLACED = "region_replaced"
     """The other region has been promoted in a later term."""
     REGION_DEMOTED = "region_demoted"
@@ -270,7 +272,8 @@ _FENCE = CoordinationRule(
 )
 
 COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRule] = {
-    (EpochPhase.SERVING, CoordinationTrigger.IDLE): _RECORD,
+    (EpochPhase.SERVING, CoordinationTrigger.IDLE): _IDLE,
+    (EpochPhase.SERVING, CoordinationTrigger.PAIRED): _RECORD,
     (EpochPhase.SERVING, CoordinationTrigger.LEADER_FAILED): _OPEN,
     (EpochPhase.SERVING, CoordinationTrigger.STALLED): CoordinationRule(
         "switchover.expire", "cancel a switchover that the primary has not completed in time", _cancel_switchover
@@ -292,7 +295,7 @@ COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRul
     ),
     (EpochPhase.PROMOTING, CoordinationTrigger.STALLED): _REPLACE,
     **{(phase, CoordinationTrigger.REGION_REPLACED): _FENCE for phase in EpochPhase if phase is not EpochPhase.STANDBY},
-    (EpochPhase.STANDBY, CoordinationTrigger.IDLE): _RECORD,
+    (EpochPhase.STANDBY, CoordinationTrigger.PAIRED): _RECORD,
     (EpochPhase.STANDBY, CoordinationTrigger.RELAY_FAILED): CoordinationRule(
         "region.replace-relay", "the relay is down: the standby with the most WAL replaces it", region.become_relay
     ),
@@ -358,12 +361,9 @@ def detect_trigger(o: Observation, state: ClusterState) -> CoordinationTrigger:
         case EpochPhase.SERVING:
             if is_leader_suspected(o, state):
                 return CoordinationTrigger.LEADER_FAILED
-            expired = o.now_ms - o.progress_ms >= switchover_timeout_ms(o)
-            return (
-                CoordinationTrigger.STALLED
-                if state.switchover_target is not None and expired
-                else CoordinationTrigger.IDLE
-            )
+            if state.switchover_target is not None and o.now_ms - o.progress_ms >= switchover_timeout_ms(o):
+                return CoordinationTrigger.STALLED
+            return CoordinationTrigger.IDLE if state.region is None else CoordinationTrigger.PAIRED
         case EpochPhase.ELECTING:
             if find_best_candidate(o, state) is not None:
                 return CoordinationTrigger.CANDIDATE_READY
@@ -382,7 +382,7 @@ def _detect_region_trigger(o: Observation, state: ClusterState) -> CoordinationT
     if region.should_become_relay(o, state):
         return CoordinationTrigger.RELAY_FAILED
     is_due = region.find_final_position(state.region, o.remote) is not None and region.acts_for_relay(o, state)
-    return CoordinationTrigger.REGION_DEMOTED if is_due else CoordinationTrigger.IDLE
+    return CoordinationTrigger.REGION_DEMOTED if is_due else CoordinationTrigger.PAIRED
 
 
 def _check_phase_timeout(o: Observation, state: ClusterState) -> CoordinationTrigger:

@@ -141,6 +141,8 @@ class Observation:
     """Time since which this node has been outside the cluster, or its removal or reinitialization pending."""
     upstream: Upstream | None = None
     """In a standby region, the server that this node must stream from. ``leader_address`` is then its address."""
+    has_streamed_wal: bool = False
+    """True if the standby streams, and its WAL has grown since it got its present upstream."""
     remote: RemoteView | None = None
     """The other region; None if there is none, or it has not responded since this agent started."""
 

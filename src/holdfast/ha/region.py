@@ -10,6 +10,7 @@ from holdfast.ha.actions import Action, PollPeers, UpdateRegion
 from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import (
     NO_INCARNATION,
+    REGION_COUNT,
     ClusterState,
     EpochPhase,
     LeaderConfiguration,
@@ -212,7 +213,8 @@ def record_progress(o: Observation, state: ClusterState) -> tuple[Action, ...]:
         region = replace(region, term=remote.region.version[0], final_position=None)
     if position is not None and o.server.status is ServerStatus.STANDBY and is_on_remote_history(o):
         timeline = position.timeline
-        if o.server.streaming and state.relay == o.node and remote.leader_position is not None:
+        # A clone or rewind copies WAL beyond the quorum LSN. WAL from the proxy shows that it was not discarded.
+        if o.has_streamed_wal and state.relay == o.node and remote.leader_position is not None:
             region = replace(region, may_rewind=region.may_rewind and timeline != remote.leader_position.timeline)
     if (region, timeline) == (state.region, state.committed.epoch):
         return ()
@@ -284,7 +286,8 @@ def build_promotion(
     """Return the change that promotes ``candidate``. Any one of ``others`` may replace it if its promotion fails."""
     assert state.region is not None
     remote_term, remote_epoch, _ = (0, 0, 0) if o.remote is None else o.remote.region.version
-    term = state.region.round_up(max(state.region.term, remote_term))
+    # The operator's promotion skips the term of a switchover, which the proxies take to have lost nothing.
+    term = state.region.round_up(max(state.region.term, remote_term) + (REGION_COUNT if fencing else 0))
     region = replace(state.region, term=term, final_position=None, is_fenced=False, may_rewind=False)
     epoch = region.round_up(max(state.epoch, remote_epoch, candidate.position.timeline) + 1)
     quorum = Quorum(frozenset(node.member for node in others), len(others))

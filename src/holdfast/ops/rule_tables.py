@@ -59,6 +59,7 @@ def render_state_diagram() -> str:
     for (_, goal_state), node_rule in STATE_TABLE.items():
         if node_rule.next_phase is not None:
             transitions.setdefault((_START_PHASES[goal_state], node_rule.next_phase.value), []).append(node_rule.id)
+    transitions[EpochPhase.SERVING.value, EpochPhase.STANDBY.value] = ["switchover.open-epoch"]  # between regions
     for (phase, _), rule in COORDINATION_TABLE.items():
         if rule.next_phase is not None:
             transitions.setdefault((phase.value, rule.next_phase.value), []).append(rule.id)

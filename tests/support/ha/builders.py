@@ -15,6 +15,7 @@ from holdfast.model.cluster_state import (
     LeaderConfiguration,
     Member,
     Quorum,
+    Region,
 )
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.node_report import HealthState, HealthStatus, NodeReport
@@ -30,7 +31,8 @@ BARRIER = f"ANY 1 ({BARRIER_NAME})"
 def make_state(epoch: int = 1, phase: EpochPhase = EpochPhase.SERVING, candidate: Member | None = None) -> ClusterState:
     """Return a cluster state whose last leader was N1, in epoch 1, with ANY 1 (N2, N3)."""
     committed = LeaderConfiguration(N1, 1, BOTH)
-    return ClusterState("main", "id", "sys", epoch, phase, candidate, ("n1", "n2", "n3"), committed)
+    region = Region(0, 1, "other", "other-id", ()) if phase is EpochPhase.STANDBY else None
+    return ClusterState("main", "id", "sys", epoch, phase, candidate, ("n1", "n2", "n3"), committed, region=region)
 
 
 def make_initial_state() -> ClusterState:

@@ -42,6 +42,13 @@ from tests.support.ha.builders import (
 STOPPED = ServerView(ServerStatus.STOPPED)
 ONLY_N3 = Quorum(frozenset({N3}), 1)
 LEADER_N2 = replace(make_state(), committed=replace(make_state().committed, leader=N2))
+REGION_GOALS = (
+    GoalState.RELAY,
+    GoalState.FOLLOW_RELAY,
+    GoalState.REGION_FENCED,
+    GoalState.REGION_DIVERGED,
+    GoalState.REGION_REJOIN,
+)
 
 CLUSTER_STATES = {
     GoalState.BOOTSTRAP: None,
@@ -61,6 +68,7 @@ CLUSTER_STATES = {
     **dict.fromkeys(
         (GoalState.FOLLOW, GoalState.CHECK_DIVERGENCE, GoalState.AWAIT_REMOVAL, GoalState.REJOIN), make_state()
     ),
+    **dict.fromkeys(REGION_GOALS, make_state(1, EpochPhase.STANDBY)),
 }
 
 
@@ -128,6 +136,7 @@ def test_writable_primary_is_fenced_in_any_other_epoch() -> None:
         GoalState.REJOIN,
     ):
         assert STATE_TABLE[ObservedState.WRITABLE, goal_state].id in ("election.fence", "follow.fence")
+    assert {STATE_TABLE[ObservedState.WRITABLE, goal_state].id for goal_state in REGION_GOALS} == {"region.stop"}
 
 
 def actions_for(o: Observation) -> tuple[a.Action, ...]:
