@@ -61,6 +61,7 @@ ENVIRONMENT = {
     "HOLDFAST_EPOCH": f"{_HOOK} the epoch.",
     "HOLDFAST_DATA_DIR": "Passed to `capture.snapshot_command`: the data directory.",
     "HOLDFAST_LOST_NODE": "Passed to `fencing.command` and `isolation.command`: the former primary.",
+    "HOLDFAST_REGION": "Passed to `--fencing-command` of `holdfast region promote`: the region to fence.",
     "HOLDFAST_ISOLATION": "Passed to `isolation.command`: `begin` (isolate the node) or `lift` (restore access).",
     "HOLDFAST_ROLE": "Passed to `hooks.on_role_change`: `primary`, `standby` or `stopped`.",
     "HOLDFAST_FORMER_ROLE": "Passed to `hooks.on_role_change`: the previous role.",

@@ -22,6 +22,7 @@ from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.role_lookup import RoleLookup
 from holdfast.model.server_activity import ServerActivity
 from holdfast.model.topology import ClusterTopology
+from holdfast.region.types import NodeCheck
 from holdfast.response.types import NodeEvidence
 from holdfast.tuning.statements.types import ClusterStatements
 
@@ -64,6 +65,11 @@ OPERATIONS: Final = {
         response=RoleLookup,
     ),
     "GET /host": Operation("Return the facts about the host that `holdfast doctor` checks.", response=HostFacts),
+    "POST /region/check": Operation(
+        "Return digests of the secrets that two regions share, and try the proxies. Internal to the commands.",
+        {"salt": "Key of the digests.", "proxies": "Addresses of the other region's proxies, separated by spaces."},
+        response=NodeCheck,
+    ),
     "GET /statements": Operation(
         "Return the node's top statements, and those that recently became slower.",
         {

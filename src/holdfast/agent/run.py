@@ -64,6 +64,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
+from holdfast.region import service as region_check
 from holdfast.response import service as response
 from holdfast.security.tokens import Tokens
 from holdfast.slo.service import GameDayService
@@ -279,6 +280,7 @@ def build_service_routes(
         build_quorum_lsn_route(instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),
+        region_check.build_route(settings),
         *activity.build_routes(instance, lambda: None if responder is None else responder.get_write_restriction()),
         response.build_route(responder),
         *ConsoleService(settings, get_topology).routes,

@@ -46,6 +46,7 @@ _COMMANDS = {
     "quarantine": "holdfast.cli.quarantine:quarantine",
     "queries": "holdfast.cli.queries:queries",
     "ramp": "holdfast.cli.ramp:ramp",
+    "region": "holdfast.cli.region:region",
     "release": "holdfast.cli.adoption:release",
     "rescue": "holdfast.cli.rescue:rescue",
     "restart": "holdfast.cli.restart:restart",

@@ -22,7 +22,7 @@ _FILE = click.Path(exists=True, dir_okay=False)
 @click.argument("directory", type=click.Path(path_type=Path))
 @click.option("--node", "nodes", multiple=True, metavar=_HOST, help="A PostgreSQL host; repeat for each.")
 @click.option("--witness", "witnesses", multiple=True, metavar=_HOST, help="A host that only votes; repeat for each.")
-@click.option("--name", help="Name of the cluster.  [default: main]")
+@click.option("--name", help="Name of the cluster.  [default: main, or dr with --standby-of]")
 @click.option(
     "--certificates",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -50,6 +50,12 @@ _FILE = click.Path(exists=True, dir_okay=False)
 @click.option("--s3-region", help="Region of that bucket.  [default: us-east-1]")
 @click.option("--s3-key-file", type=_FILE, help="File with the access key ID and the secret key for that bucket.")
 @click.option("--s3-ca-file", type=_FILE, help="CA certificate of that endpoint.  [default: the system's]")
+@click.option(
+    "--standby-of",
+    "home",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Prepare for `holdfast region add`: share the CA and the passwords of the cluster in this directory.",
+)
 @click.option("--add", is_flag=True, help="Add the hosts to a DIRECTORY that was written earlier.")
 @click.option("--dry-run", is_flag=True, help="List the files without writing them.")
 @json_option
@@ -61,6 +67,7 @@ def init(
     certificates: Path | None,
     data_dir: str | None,
     password_file: Path | None,
+    home: Path | None,
     add: bool,
     dry_run: bool,
     as_json: bool,
@@ -82,6 +89,8 @@ def init(
         raise click.UsageError("--add keeps the cluster's name: omit --name.")
     if add and (data_dir or password_file):
         raise click.UsageError("an added node is cloned: omit --adopt and --superuser-password-file.")
+    if home is not None and (add or data_dir or password_file):
+        raise click.UsageError("--standby-of cannot be used with --add, --adopt or --superuser-password-file.")
     backup = {setting: value for setting, value in backup_options.items() if value is not None}
     if add and backup:
         raise click.UsageError("an added node uses the cluster's repository: omit --backup-repository and --s3-*.")
@@ -92,7 +101,9 @@ def init(
     if add:
         plan = plan_added_hosts(directory, hosts, certificates)
     else:
-        plan = plan_new_cluster(directory, name or "main", hosts, certificates, password_file, backup)
+        plan = plan_new_cluster(
+            directory, name or ("dr" if home else "main"), hosts, certificates, password_file, backup, home
+        )
     if not dry_run:
         write_output(plan)
     for warning in _list_warnings(plan, hosts):
@@ -118,6 +129,8 @@ def _print_next_steps(
         script = "install.sh --bootstrap" if host.name == first else "install.sh"
         echo(f"  Copy {directory / 'hosts' / host.name} to {host.address}, and run {script} there as root.")
     command = f"{'status' if plan.is_new else 'node add NAME'} --config {directory / OPERATOR / 'holdfast.toml'}"
+    if plan.is_new and (home := plan.inventory.standby_of):
+        command = f"region add --standby {directory / OPERATOR / 'holdfast.toml'}, with the configuration of {home}"
     echo(f"Then: holdfast {'adopt --dry-run, on the primary' if is_adoption else command}")
     if len(plan.inventory.list_names("node")) == 2:
         echo("With two nodes, writes wait after either fails, unless you `holdfast policy set durability=degrading`.")
@@ -126,6 +139,11 @@ def _print_next_steps(
 def _list_warnings(plan: OutputPlan, hosts: list[Host]) -> Iterator[str]:
     inventory = plan.inventory
     if plan.is_new:
+        if home := inventory.standby_of:
+            yield (
+                f"the nodes accept passwords over TLS from any address. If the agent.toml files of {home} have their "
+                "own postgres.hba or postgres.parameters, copy those to the new ones before you install them."
+            )
         if inventory.backup:
             key = plan.directory / "secrets" / "backup-key"
             yield f"no backup can be restored without {key}. Keep a copy outside the cluster and the repository."

@@ -91,12 +91,12 @@ def down(directory: Path, as_json: bool) -> None:
 
 
 async def _stop(root: Path, steps: StepPrinter) -> bool:
-    """Stop the cluster, and the targets of its major upgrades."""
+    """Stop the cluster, its second region, and the targets of its major upgrades."""
     from holdfast.sandbox.layout import ClusterLayout
 
     layouts = [ClusterLayout(root)]
-    while layouts[-1].upgrade_target.exists():
-        layouts.append(layouts[-1].upgrade_target)
+    for layout in layouts:
+        layouts += layout.list_companions()
     stopped = [await _stop_one(layout, steps) for layout in layouts]
     return any(stopped)
 

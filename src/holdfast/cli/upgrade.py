@@ -120,8 +120,9 @@ async def _open_destination(
 ) -> AsyncIterator[tuple[Path, ClusterClient]]:
     """Yield the target of ``start``. A local one is created if necessary, and removed unless it is detached."""
     from holdfast.postgres.installation import find_installation
-    from holdfast.sandbox import upgrade as sandbox
     from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.sandbox.companion import ensure_running, remove_companion
+    from holdfast.sandbox.upgrade import create_target
     from holdfast.upgrade.operations import read_plan
 
     if not procedure.is_new or (target is not None and bin_dir is None):
@@ -129,7 +130,7 @@ async def _open_destination(
         client = _open_target(location, procedure.data.get("target"))
         try:
             if isinstance(client, LocalCluster) and not procedure.dry_run:
-                sandbox.ensure_running(client)
+                ensure_running(client)
             yield location, client
         finally:
             await client.close()
@@ -138,7 +139,7 @@ async def _open_destination(
         raise click.UsageError("Name the target: --target on its first host, or --bin-dir for a local cluster.")
     if (leftover := source.layout.upgrade_target.root).exists():
         raise ConfigurationError(f"{leftover} remains from another upgrade: run `holdfast down`, and move it away")
-    local = sandbox.create_target(source, find_installation(bin_dir, None, source.file.os_user))
+    local = create_target(source, find_installation(bin_dir, None, source.file.os_user))
     try:
         if not procedure.dry_run:
             local.start(remove_unless_detached=True)
@@ -146,7 +147,7 @@ async def _open_destination(
     finally:
         await local.close()
         if not local.detached:
-            await sandbox.remove_target(local)
+            await remove_companion(local)
 
 
 def _open_target(location: Path, name: str | None) -> ClusterClient:
@@ -370,7 +371,7 @@ def abort(target: Path | None, dry_run: bool, as_json: bool) -> None:
     from holdfast.api.client import ClusterClient
     from holdfast.config.settings import ClusterSettings
     from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.upgrade import remove_target
+    from holdfast.sandbox.companion import remove_companion
     from holdfast.upgrade import operations
     from holdfast.upgrade.context import Upgrade
 
@@ -390,7 +391,7 @@ def abort(target: Path | None, dry_run: bool, as_json: bool) -> None:
 
             async def remove() -> None:
                 if isinstance(client, LocalCluster):
-                    await remove_target(client)
+                    await remove_companion(client)
 
             try:
                 steps = await operations.abort_upgrade(procedure, Upgrade(plan, source, client, progress), host, remove)

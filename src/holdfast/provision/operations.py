@@ -24,6 +24,7 @@ from holdfast.provision.types import (
     add_hosts,
     plan_backup,
     plan_cluster,
+    plan_standby_region,
 )
 from holdfast.security.pki import CertificateAuthority, IssuedCertificate
 from holdfast.system.files import make_directory, read_secret, sync_directory, write_durably
@@ -56,18 +57,29 @@ def plan_new_cluster(
     certificates: Path | None,
     superuser_password_file: Path | None = None,
     backup: Mapping[str, str] | None = None,
+    home: Path | None = None,
 ) -> OutputPlan:
     """Generate all files of a cluster in memory. Raises `ConfigurationError`, also if ``directory`` is in use.
 
     ``backup`` holds settings of ``[backup]``. The files that it names are copied, and the key is generated.
+    ``home`` is the directory of a cluster whose CA, passwords and tokens the new one shares as its standby region.
     """
     if directory.exists() and not (directory.is_dir() and not any(directory.iterdir())):
         raise ConfigurationError(
             f"{directory} already exists and is not overwritten: choose another directory, or add a host with --add"
         )
     inventory = plan_cluster(name, hosts).model_copy(update={"backup": plan_backup(backup or {})})
-    issuer: Issuer = CertificateAuthority.create(name) if certificates is None else SuppliedCertificates(certificates)
     values = {secret: secrets.token_hex(24) for secret in (*SECRETS, *inventory.backup_files)}
+    if home is None:
+        issuer = CertificateAuthority.create(name) if certificates is None else SuppliedCertificates(certificates)
+    else:
+        home_inventory = _read_inventory(home, "--standby-of")
+        inventory = plan_standby_region(inventory, home_inventory)
+        issuer = _load_issuer(home, certificates)
+        shared = [secret for secret in SECRETS if not secret.startswith("etcd-")]
+        if inventory.backup and home_inventory.backup:  # each region can then read the other's archive
+            shared.append(BACKUP_FILES["key_file"])
+        values |= {secret: read_secret(home / "secrets" / secret) for secret in shared}
     values |= {
         BACKUP_FILES[key]: read_secret(Path(path)) for key, path in (backup or {}).items() if key in BACKUP_FILES
     }
@@ -89,18 +101,8 @@ def plan_new_cluster(
 
 def plan_added_hosts(directory: Path, hosts: Sequence[Host], certificates: Path | None) -> OutputPlan:
     """Generate the files of more hosts, with the secrets and the CA in ``directory``. Raises `ConfigurationError`."""
-    try:
-        existing = Inventory.model_validate_json((directory / INVENTORY_FILE).read_bytes())
-    except (OSError, ValidationError) as error:
-        raise ConfigurationError(
-            f"could not read {directory / INVENTORY_FILE}: --add needs a directory that `holdfast init` has written"
-        ) from error
-    inventory = add_hosts(existing, hosts)
-    if certificates is None and not (directory / CA_DIRECTORY).exists():
-        raise ConfigurationError(f"{directory} has no CA: supply the new hosts' certificates with --certificates")
-    issuer: Issuer = (
-        SuppliedCertificates(certificates) if certificates else CertificateAuthority.load(directory / CA_DIRECTORY)
-    )
+    inventory = add_hosts(_read_inventory(directory, "--add"), hosts)
+    issuer = _load_issuer(directory, certificates)
     values = {secret: read_secret(directory / "secrets" / secret) for secret in (*SECRETS, *inventory.backup_files)}
     for host in hosts:
         if (taken := directory / "hosts" / host.name).exists():
@@ -109,6 +111,21 @@ def plan_added_hosts(directory: Path, hosts: Sequence[Host], certificates: Path 
     return OutputPlan(
         directory, inventory, _render_hosts(inventory, hosts, values, issuer.certificate_pem, issued), False
     )
+
+
+def _read_inventory(directory: Path, option: str) -> Inventory:
+    try:
+        return Inventory.model_validate_json((directory / INVENTORY_FILE).read_bytes())
+    except (OSError, ValidationError) as error:
+        raise ConfigurationError(
+            f"could not read {directory / INVENTORY_FILE}: {option} needs a directory that `holdfast init` has written"
+        ) from error
+
+
+def _load_issuer(directory: Path, certificates: Path | None) -> Issuer:
+    if certificates is None and not (directory / CA_DIRECTORY).exists():
+        raise ConfigurationError(f"{directory} has no CA: supply the new hosts' certificates with --certificates")
+    return SuppliedCertificates(certificates) if certificates else CertificateAuthority.load(directory / CA_DIRECTORY)
 
 
 def write_output(plan: OutputPlan) -> None:
@@ -138,7 +155,9 @@ def write_output(plan: OutputPlan) -> None:
 
 
 def _issue_for_hosts(inventory: Inventory, hosts: Sequence[Host], issuer: Issuer) -> dict[str, IssuedCertificate]:
-    extra = dict.fromkeys(inventory.dcs_members, (MEMBER_NAME,))
+    # The regions share a CA, but neither may join the other's etcd.
+    member_name = f"{inventory.name.rstrip('-')}.{MEMBER_NAME}" if inventory.standby_of else MEMBER_NAME
+    extra = dict.fromkeys(inventory.dcs_members, (member_name,))
     return {host.name: issuer.issue(host.name, (host.address, host.name, *extra.get(host.name, ()))) for host in hosts}
 
 

@@ -84,6 +84,8 @@ class Inventory(Section):
     """The DNS name that only the certificates of those hosts have, which etcd requires on its peer port."""
     backup: dict[str, str] = Field({})
     """The section ``[backup]`` of every node; empty without a repository."""
+    standby_of: ClusterName | None = None
+    """The cluster whose standby region these hosts were to become."""
 
     def list_names(self, kind: HostKind) -> list[str]:
         return [host.name for host in self.hosts if host.kind == kind]
@@ -98,7 +100,7 @@ class Inventory(Section):
 
     @property
     def bootstrap_node(self) -> str | None:
-        return None if self.is_adopted else self.list_names("node")[0]
+        return None if self.is_adopted or self.standby_of else self.list_names("node")[0]
 
     @property
     def dcs_port(self) -> int:
@@ -134,6 +136,15 @@ def plan_cluster(name: str, hosts: Sequence[Host]) -> Inventory:
         return Inventory(name=name, hosts=tuple(hosts), dcs_members=tuple(members))
     except ValidationError as error:
         raise ConfigurationError(f"--name {name}: {_describe(error)}") from error
+
+
+def plan_standby_region(inventory: Inventory, home: Inventory) -> Inventory:
+    """Return ``inventory`` as that of the standby region of ``home``. Raises `ConfigurationError`."""
+    if inventory.name == home.name:
+        raise ConfigurationError(f"both regions would be named {home.name}: choose another --name")
+    # Only the addresses must differ between the regions.
+    _validate_hosts([h.model_copy(update={"name": h.address, "zone": ""}) for h in (*home.hosts, *inventory.hosts)])
+    return inventory.model_copy(update={"standby_of": home.name})
 
 
 def plan_backup(options: Mapping[str, str]) -> dict[str, str]:

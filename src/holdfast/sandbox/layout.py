@@ -10,6 +10,7 @@ proxy/proxy.log
 backups/                  the backup repository
 run/                      the supervisor's lock, plan and state
 next/                     the target of a major upgrade: another sandbox
+region/                   the second region: another sandbox
 retired                   exists once that upgrade is finished; the directory then stands for next/
 """
 
@@ -228,6 +229,14 @@ class ClusterLayout:
     @property
     def upgrade_target(self) -> ClusterLayout:
         return ClusterLayout(self.root / "next")
+
+    @property
+    def second_region(self) -> ClusterLayout:
+        return ClusterLayout(self.root / "region")
+
+    def list_companions(self) -> list[ClusterLayout]:
+        """Return the sandboxes that exist directly within this one."""
+        return [layout for layout in (self.upgrade_target, self.second_region) if layout.exists()]
 
     @property
     def retired_marker(self) -> Path:

@@ -14,11 +14,12 @@ from pydantic import JsonValue
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.cluster import LocalCluster, StartupProgressCallback
+from holdfast.sandbox.companion import ensure_running, wait_for_companions
 from holdfast.sandbox.diagnostics import ClusterStartupError
 from holdfast.sandbox.layout import ClusterLayout, remove_cluster
 from holdfast.sandbox.ports import is_port_free
 from holdfast.sandbox.servers import find_etcd, find_postgresql
-from holdfast.sandbox.upgrade import ensure_running, inherit_ports, wait_for_target
+from holdfast.sandbox.upgrade import inherit_ports
 
 DEFAULT_NODES = 3
 DEFAULT_NODES_WITH_WITNESS = 2
@@ -52,9 +53,9 @@ async def bring_up(
             )
         inherit_ports(layout)
         cluster = _reopen(layout, nodes, port, witness)
-        if layout.upgrade_target.exists():  # it may be serving the clients
-            progress("starting the target of the major upgrade")
-            ensure_running(LocalCluster.open(layout.upgrade_target.root))
+        for companion in layout.list_companions():  # it may be serving the clients
+            progress(f"starting the cluster in {companion.root}")
+            ensure_running(LocalCluster.open(companion.root))
         if cluster.read_supervisor_state().is_alive:
             await cluster.wait_until_serving(progress)
             await _wait_for_nodes(cluster, progress)
@@ -80,7 +81,7 @@ async def bring_up(
 async def _wait_for_nodes(cluster: LocalCluster, progress: StartupProgressCallback) -> None:
     try:
         await cluster.wait_until_joined(progress)
-        await wait_for_target(cluster, progress)
+        await wait_for_companions(cluster, progress)
     except BaseException:
         await cluster.close()
         raise

@@ -62,6 +62,8 @@ ROUTINE = (
     ("upgrade major status", "no major upgrade is in progress"),
     ("! upgrade major start", "Name the target"),
     *((f"! upgrade major {name}", "no major upgrade") for name in ("cutover", "rollback", "finish", "abort")),
+    ("! region add", "--standby"),
+    *((f"! region {name}", "no other region") for name in ("status", "switchover", "promote", "rejoin", "remove")),
     ("backup cancel", "no job is running"),
     ("! dcs rebuild --dry-run", "is valid: nothing to do"),
 )

@@ -1,0 +1,1 @@
+"""The operator's commands for a pair of regions (docs/admin/regions.md). The agents carry out the changes."""
