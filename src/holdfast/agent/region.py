@@ -19,7 +19,8 @@ from holdfast.ha.region import acts_for_relay, find_promotion_blocker
 from holdfast.model.cluster_state import ClusterState, EpochPhase, Region
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
-from holdfast.model.region import REGION_PATH, RegionReport, RemoteRegion, RemoteView
+from holdfast.model.region import NOT_PAIRED, REGION_PATH, RegionReport, RemoteRegion, RemoteView
+from holdfast.model.region_health import RegionHealth
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.tasks import cancel_and_wait
@@ -60,6 +61,8 @@ class RegionMonitor:
         self.view: RemoteView | None = None
         self.errors: dict[str, str] = {}
         """The reason why the last poll of an agent failed, by URL."""
+        self.health: RegionHealth | None = None
+        """This node's last measurement, which the other region receives."""
 
     async def poll_once(self) -> None:
         """Ask every agent of the other region once, so that a replaced region starts no server."""
@@ -121,7 +124,7 @@ class RegionMonitor:
             if remote.cluster_id != self._peer_id:
                 raise StoredStateError(f"it belongs to an unrelated cluster named {remote.cluster}")
             if remote.region is None or (state is not None and remote.region.peer_id != state.cluster_id):
-                raise StoredStateError(f"cluster {remote.cluster} is no longer paired with this one")
+                raise StoredStateError(f"cluster {remote.cluster} {NOT_PAIRED}")
         except (OSError, TimeoutError, StoredStateError) as error:
             self.errors[url] = str(error) or "no response"
             self._log_limit.write(log.warning, "region.poll_failed", url=url, reason=self.errors[url])
@@ -151,7 +154,9 @@ class RegionMonitor:
             blocker = f"{o.node} of region {state.cluster} cannot reach etcd: check `holdfast status` there"
         server = o.server
         region = RemoteRegion(state, nodes, proxies)
-        return RegionReport(region, o.node, server.status, server.position, server.history, server.streaming, blocker)
+        return RegionReport(
+            region, o.node, server.status, server.position, server.history, server.streaming, blocker, self.health
+        )
 
     async def wait_for_report(self, tag: str) -> RegionReport | None:
         """Return `build_report` once its tag differs from ``tag``, or after two heartbeat intervals."""

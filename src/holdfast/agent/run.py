@@ -22,6 +22,7 @@ from holdfast.agent.durability_monitor import DurabilityMonitor
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.health_checker import HealthChecker
 from holdfast.agent.http_api import AgentApi
+from holdfast.agent.lag_monitor import RegionLagMonitor
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
@@ -130,6 +131,7 @@ async def run_node(
         configuration,
         HealthChecker(settings, agent, dcs, server.sample_health),
         CrashReporter(agent, server.crashes),
+        RegionLagMonitor(agent, instance),
         _create_game_day_service(agent, server),
         ProbationMemoryLimiter(agent, instance, server.crashes, agent.dcs_cache.quarantined_queries),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),

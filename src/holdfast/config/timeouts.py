@@ -123,6 +123,8 @@ class Timeouts(Section):
     max_catch_up_ms: int = Field(30_000, ge=1000, le=86_400_000)
     """A standby that would need longer to receive or replay its WAL backlog raises an alarm. With the default of
     `hold_timeout_ms`, held statements would fail before its promotion completes."""
+    max_region_lag_ms: int = Field(10_000, ge=100, le=86_400_000)
+    """Lag of a standby region above which both regions raise the warning `region_lag`."""
     archive_stall_timeout_ms: int = Field(10_000, ge=1000, le=86_400_000)
     """Time that the archiver may spend on one WAL segment before a health check raises an alarm."""
     archive_switch_interval_ms: int = Field(8000, ge=1000, le=86_400_000)

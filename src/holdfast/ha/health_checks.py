@@ -222,8 +222,10 @@ class HealthChecks:
             return
         catch_up_ms = self._receipt.estimate_catch_up_ms(now_ms, recovery.received_lsn, primary_lsn)
         lag_bytes = primary_lsn - recovery.received_lsn
-        ineligible = is_async(o.cluster_state.committed.quorum) and lag_bytes > o.policy.max_failover_lag_bytes
-        detail = f"It is {lag_bytes:,} bytes behind the primary."
+        has_primary = o.cluster_state.leader is not None
+        is_limited = has_primary and is_async(o.cluster_state.committed.quorum)
+        ineligible = is_limited and lag_bytes > o.policy.max_failover_lag_bytes
+        detail = f"It is {lag_bytes:,} bytes behind the {'primary' if has_primary else 'relay'}."
         if catch_up_ms == math.inf:
             yield _C.WAL_RECEIVE_STALLED.describe(detail)
         elif catch_up_ms > (0 if ineligible else self._timeouts.max_catch_up_ms):
@@ -261,9 +263,11 @@ class HealthChecks:
 
 
 def _get_primary_lsn(o: Observation) -> int | None:
-    leader = o.cluster_state.leader if o.cluster_state is not None else None
-    peer = o.peers.get(leader.node) if leader is not None else None
-    report = peer.report if peer is not None else None
-    if report is None or report.status is not ServerStatus.PRIMARY or report.position is None:
+    """Return the end of WAL of the primary or, in a standby region, the WAL that the relay can send."""
+    state = o.cluster_state
+    peer = o.peers.get(state.upstream_node or "") if state is not None else None
+    if state is None or peer is None or (report := peer.report) is None or report.position is None:
         return None
-    return report.position.lsn
+    if state.relay is not None:
+        return report.replay_lsn if report.streaming else None
+    return report.position.lsn if report.status is ServerStatus.PRIMARY else None

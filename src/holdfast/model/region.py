@@ -22,9 +22,12 @@ from holdfast.model.cluster_state import (
 )
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import TimelineHistory, WalPosition
+from holdfast.model.region_health import RegionHealth
 from holdfast.model.server_view import ServerStatus
 
 REGION_PATH: Final = "/region"
+NOT_PAIRED: Final = "is no longer paired with this one"
+"""End of the error of a poll that found the other cluster without this one as its peer."""
 REGION_SLOT_NODE: Final = "-region"
 """Stands for the other region among the nodes that have a replication slot. Its slot is ``holdfast__region``."""
 REGION_APPLICATION_NAME: Final = "holdfast_region"
@@ -61,6 +64,7 @@ class RegionReport(JsonRecord):
     streaming: bool = False
     promotion_blocker: str | None = None
     """In the relay's report, the reason why its region could not take over now."""
+    health: RegionHealth | None = None
 
     @property
     def tag(self) -> str:

@@ -38,6 +38,14 @@ class RegionHealth:
     last_commit_at: datetime | None = None
     """Time of the last commit that the standby region has replayed, on the primary's clock."""
 
+    def __str__(self) -> str:
+        other = "standby" if self.role is RegionRole.PRIMARY else "primary"
+        text = f"{self.role}; the {other} region is {self.peer}{'' if self.peer_reachable else ' (unreachable)'}"
+        if self.role is RegionRole.FENCED:
+            return text
+        state = "not streaming, " if self.streaming is False else ""
+        return f"{text}; {state}{self.describe_lag()}; {self.describe_rpo()}"
+
     def describe_lag(self) -> str:
         """Return text such as ``lag 1.5 KiB, 82 ms``."""
         parts = [] if self.lag_bytes is None else [format_bytes(self.lag_bytes)]
