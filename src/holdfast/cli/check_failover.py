@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,7 +32,7 @@ def failover(ctx: click.Context, report_dir: Path, as_json: bool) -> None:
     """Predict what would happen if the primary or a standby failed now.
 
     The failover rules are applied to the agents' current reports; nothing is changed. Exit with status 1 if no standby
-    could be promoted.
+    could be promoted. In a standby region, predict the loss of the primary region.
     """
     from holdfast.cdc.operations import list_slots_at_risk
     from holdfast.ops.failover_check import read_forecast
@@ -45,7 +44,7 @@ def failover(ctx: click.Context, report_dir: Path, as_json: bool) -> None:
 
     forecast, slots = run_with_cluster(read)
     if as_json:
-        print_json(asdict(forecast) | {"slots_not_ready": slots})
+        print_json(forecast.to_dict() | {"slots_not_ready": slots})
     else:
         slot_lines = (
             ["", "Logical slots that a promotion would lose:", *(f"  {text}" for text in slots)] if slots else []
@@ -70,6 +69,9 @@ def _estimate_from_drills(cluster: ClusterClient, report_dir: Path) -> DurationE
 
 
 def _format_forecast(prediction: ClusterForecast) -> list[str]:
+    if (region := prediction.region) is not None:
+        rpo = f"{region.describe_rpo().removeprefix('RPO ')} ({region.describe_lag()})"
+        return [f"If region {region.peer} were lost now:", *_format_takeover(prediction.on_primary_loss, "  ", rpo)]
     if prediction.primary is None:
         return [prediction.on_primary_loss.reason, *(f"  {o}" for o in prediction.on_primary_loss.blockers)]
     if prediction.primary_failure is not None:
@@ -85,14 +87,14 @@ def _format_forecast(prediction: ClusterForecast) -> list[str]:
     return lines
 
 
-def _format_takeover(takeover: FailoverForecast, indent: str) -> list[str]:
+def _format_takeover(takeover: FailoverForecast, indent: str, region_rpo: str = "") -> list[str]:
     if takeover.candidate is None:
         lines = [f"no standby could be promoted: {takeover.reason}"]
     else:
         lines = [
             f"candidate  {takeover.candidate}: {takeover.reason}",
-            f"RPO        {_format_rpo(takeover)}",
-            f"RTO        {_format_rto(takeover)}",
+            f"RPO        {region_rpo or _format_rpo(takeover)}",
+            f"RTO        {'depends on the operator' if region_rpo else _format_rto(takeover)}",
         ]
     lines += [f"blocker    {blocker}" for blocker in takeover.blockers]
     return [indent + line for line in lines]

@@ -18,6 +18,7 @@ from holdfast.cli.output import cluster_options, expand_commands, json_option, p
 from holdfast.ha.zone_forecast import ZoneLossForecast
 from holdfast.model.findings import Severity
 from holdfast.model.quoting import escape_for_terminal
+from holdfast.model.region_health import RegionRole
 from holdfast.procedure.rules import describe_status
 from holdfast.procedure.types import ProcedureState
 
@@ -90,7 +91,7 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
             node.position or "-",
             "-" if node.lag_bytes is None else f"{node.lag_bytes:,} B",
             "" if is_primary else "yes" if node.streaming else "no",
-            "leader" if is_primary else "yes" if node.in_quorum else "no",
+            "leader" if is_primary else "relay" if node.name == snapshot.relay else "yes" if node.in_quorum else "no",
             "alive" if node.agent_alive else Text("no response", style="red"),
             str(node.postgres_port or "-"),
         )
@@ -99,6 +100,7 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
         table,
         *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in _collect_notices(snapshot)),
         Text("health      ok") if snapshot.healthy else Text("health      NOT OK", style="bold red"),
+        *([] if snapshot.region is None else [Text(f"region      {snapshot.region}")]),
         f"durability  {snapshot.durability or '-'}",
         f"tolerates   {snapshot.tolerates}",
         *(Text(escape_for_terminal(expand_commands(f"            but {blocker}"))) for blocker in snapshot.blockers),
@@ -123,6 +125,8 @@ def _format_zone(forecast: ZoneLossForecast) -> str:
 def _format_state(snapshot: ClusterStatus) -> str:
     if not snapshot.running:
         return "stopped"
+    if (region := snapshot.region) is not None and region.role is not RegionRole.PRIMARY:
+        return "FENCED region" if region.role is RegionRole.FENCED else f"standby region of {region.peer}"
     if snapshot.primary_lost is not None:
         return f"epoch {snapshot.epoch}, {snapshot.primary} has failed ({snapshot.primary_lost})"
     return f"epoch {snapshot.epoch}, {_PHASE_DESCRIPTIONS.get(snapshot.phase or '', snapshot.phase)}"

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from urllib.parse import urlsplit
 
@@ -20,6 +21,7 @@ from holdfast.doctor.listeners import TlsFiles, probe_listener
 from holdfast.doctor.types import HOST_FACTS_PATH, AgentFacts, ClusterFacts, HostFacts, ListenerFacts, ProxyFacts
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
+from holdfast.model.region_health import RegionRole
 from holdfast.model.topology import ProxyRecord
 
 VoterSettings = NodeSettings | WitnessSettings
@@ -77,7 +79,10 @@ async def _query_agent(cluster: ClusterClient, name: str) -> AgentFacts:
         host = await cluster.agent_client(name).get(HOST_FACTS_PATH, HostFacts.from_json, 2 * DOCTOR_TIMEOUT_S * 1000)
     except HoldfastError as error:
         return AgentFacts(problem=str(error))
-    return AgentFacts(host, clock_offset_s=(host.finished_at_s - time.time(), host.started_at_s - sent_at_s))
+    facts = AgentFacts(host, clock_offset_s=(host.finished_at_s - time.time(), host.started_at_s - sent_at_s))
+    with suppress(HoldfastError):  # an agent has no report until it has reached etcd
+        return replace(facts, region=(await cluster.agent_client(name).fetch_report()).region)
+    return facts
 
 
 async def _query_proxy(cluster: ClusterClient, proxy: ProxyRecord) -> ProxyFacts:
@@ -100,6 +105,8 @@ def _list_listeners(
     for name, agent in agents.items():
         address = cluster.topology.addresses.get(name)
         yield f"{name} API", None if address is None else address.api_url, files
+        if agent.region is not None and agent.region.role is RegionRole.FENCED:
+            continue  # its server must not be started
         if agent.host is not None and (postgres := agent.host.postgres) is not None:
             yield f"{name} PostgreSQL", _build_postgres_url(postgres.host, postgres.port), files
         elif address is None and agent.host is None and name not in cluster.settings.cluster.witnesses:

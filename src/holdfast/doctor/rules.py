@@ -22,6 +22,7 @@ from holdfast.doctor.types import (
     TlsState,
 )
 from holdfast.model.etcd_facts import EtcdFacts
+from holdfast.model.region_health import RegionHealth, RegionRole
 
 MAX_CLOCK_SKEW_S: Final = 1.0
 EXPIRY_WARNING_DAYS: Final = 30
@@ -88,6 +89,8 @@ def _check_cluster(facts: ClusterFacts) -> Results:
         check = _Check(CheckArea.REACHABILITY, "agent", name)
         hint = "Start the agent and see its log. If it runs, check api.token_file, [tls] and the firewall."
         yield check.error(f"no usable response: {agent.problem}", hint) if agent.problem else check.passed("responds")
+        if agent.region is not None:
+            yield _check_region(name, agent.region)
     if not facts.proxies:
         hint = "Start `holdfast proxy`, unless clients connect to PostgreSQL directly."
         yield _Check(CheckArea.REACHABILITY, "proxy", "cluster").unknown("no proxy has published its address", hint)
@@ -103,6 +106,16 @@ def _check_cluster(facts: ClusterFacts) -> Results:
     for endpoint in facts.etcd:
         yield from _check_etcd_endpoint(endpoint)
     yield from _check_etcd_members(facts.etcd)
+
+
+def _check_region(name: str, region: RegionHealth) -> CheckResult:
+    check = _Check(CheckArea.REACHABILITY, "region", name)
+    if region.role is RegionRole.FENCED:
+        return check.error("the region is fenced, so PostgreSQL is stopped", "Run `holdfast region rejoin`.")
+    if not region.peer_reachable:
+        hint = "Start its agents. If they run, check the tokens, [tls] and the firewall."
+        return check.warning(f"reaches no agent of region {region.peer}", hint)
+    return check.passed(f"reaches region {region.peer}")
 
 
 def _check_proxy(name: str, proxy: ProxyFacts) -> Results:

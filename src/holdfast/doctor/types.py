@@ -9,6 +9,7 @@ from typing import Final
 
 from holdfast.model.etcd_facts import EtcdFacts
 from holdfast.model.json_record import JsonRecord
+from holdfast.model.region_health import RegionHealth
 
 HOST_FACTS_PATH: Final = "/host"
 
@@ -134,6 +135,7 @@ class AgentFacts:
     problem: str | None = None
     clock_offset_s: tuple[float, float] | None = None
     """Lower and upper bound of the host's clock minus the command's."""
+    region: RegionHealth | None = None
 
 
 @dataclass(frozen=True, slots=True)

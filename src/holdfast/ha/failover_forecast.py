@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 from holdfast.config.policy import Policy
 from holdfast.config.timeouts import Timeouts
@@ -15,8 +16,10 @@ from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Member, Quorum
 from holdfast.model.findings import Severity
+from holdfast.model.json_record import build_json_dict
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import NodeReport
+from holdfast.model.region_health import RegionHealth, RegionRole, select_region_health
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 
 NodeReports = Mapping[str, NodeReport | None]
@@ -74,6 +77,11 @@ class ClusterForecast:
     """Empty if the primary has already failed."""
     primary_failure: str | None = None
     """Health state that a majority of the voters reports for a failed primary."""
+    region: RegionHealth | None = None
+    """Set in a standby or fenced region, where ``on_primary_loss`` describes the promotion of the region."""
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self, dict_factory=build_json_dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +100,8 @@ class ClusterSnapshot:
 
 def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
     state = snapshot.cluster_state
+    if (region := summarize_region(state, snapshot.reports)) is not None and region.role is not RegionRole.PRIMARY:
+        return ClusterForecast(None, _forecast_region_promotion(snapshot, region), (), region=region)
     if state.phase is not EpochPhase.SERVING:
         no_failover = FailoverForecast(
             None, "there is no primary", None, None, (f"epoch {state.epoch} is {state.phase}",)
@@ -103,6 +113,29 @@ def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
         return ClusterForecast(leader.node, forecast_primary_loss(snapshot, frozenset({leader.node})), (), lost)
     lost_standbys = [_forecast_standby_loss(snapshot, name) for name in state.data_nodes if name != leader.node]
     return ClusterForecast(leader.node, forecast_primary_loss(snapshot, frozenset({leader.node})), tuple(lost_standbys))
+
+
+def summarize_region(state: ClusterState | None, reports: NodeReports) -> RegionHealth | None:
+    """Return the best measurement among the agents. The cluster state, if available, determines the role."""
+    measured = [r.region for r in reports.values() if r is not None and r.region is not None]
+    if state is None or (region := state.region) is None:
+        return select_region_health(measured) if state is None else None
+    role = RegionRole.FENCED if region.is_fenced else RegionRole.PRIMARY if region.is_primary else RegionRole.STANDBY
+    unmeasured = RegionHealth(role, region.peer, region.term, any(m.peer_reachable for m in measured))
+    return select_region_health(m for m in measured if (m.role, m.term) == (role, region.term)) or unmeasured
+
+
+def _forecast_region_promotion(snapshot: ClusterSnapshot, region: RegionHealth) -> FailoverForecast:
+    if region.role is RegionRole.FENCED:
+        return FailoverForecast(None, "this region is fenced: run `holdfast region rejoin`", None, None, ())
+    reports = [r for r in snapshot.reports.values() if r is not None]
+    problems = [f"{name}: its agent does not answer" for name, r in snapshot.reports.items() if r is None]
+    problems += [f"{r.node}: {f.message}" for r in reports for f in r.findings if f.severity is Severity.ALARM]
+    standbys = [(r.position, r.node) for r in reports if r.position and r.status is ServerStatus.STANDBY]
+    if not standbys:
+        return FailoverForecast(None, "no standby of this region is running", None, None, tuple(problems))
+    reason = f"it has the most WAL; region {region.peer} is replaced only by `holdfast region promote`"
+    return FailoverForecast(max(standbys)[1], reason, region.lag_bytes, None, tuple(problems), is_async=True)
 
 
 def _find_majority_failure(snapshot: ClusterSnapshot) -> str | None:
@@ -249,7 +282,7 @@ def _to_participant(report: NodeReport | None, state: ClusterState) -> ElectionP
     if report.status not in (ServerStatus.STANDBY, ServerStatus.STOPPED) and not promoted:
         return None
     replayed = report.replay_lsn or report.position.lsn
-    return ElectionParticipant(report.member, state.epoch + 1, report.position, report.history, replayed)
+    return ElectionParticipant(report.member, state.next_epoch, report.position, report.history, replayed)
 
 
 def _explain_no_candidate(snapshot: ClusterSnapshot, available: frozenset[Member]) -> str:

@@ -22,6 +22,8 @@ from holdfast.model.server_view import ServerStatus
 def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
     """Return the reason for an outage that will not end without intervention, if one is known."""
     state = snapshot.cluster_state
+    if state.phase is EpochPhase.STANDBY:
+        return None  # no election is expected; the findings of the region tell what needs intervention
     leader = state.leader
     if leader is not None:
         leader_report = snapshot.reports.get(leader.node)

@@ -15,7 +15,13 @@ from holdfast.backup.summary import BackupStatus
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.ha.durability import is_async
 from holdfast.ha.failover_blockers import has_alarm
-from holdfast.ha.failover_forecast import ClusterForecast, ClusterSnapshot, NodeReports, build_forecast
+from holdfast.ha.failover_forecast import (
+    ClusterForecast,
+    ClusterSnapshot,
+    NodeReports,
+    build_forecast,
+    summarize_region,
+)
 from holdfast.ha.health_checks import HealthCondition, find_finding, is_receiving
 from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
 from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
@@ -28,8 +34,10 @@ from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Me
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.json_record import build_json_dict
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
+from holdfast.model.region_health import RegionHealth, RegionRole
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.model.server_view import ServerStatus
@@ -140,9 +148,13 @@ class ClusterStatus:
     """Unfinished migrations, upgrades, canaries and rolling restarts."""
     last_canary: str | None = None
     """The result of a recent canary, with its reason."""
+    region: RegionHealth | None = None
+    """None in a cluster without another region."""
+    relay: str | None = None
+    """In a standby region, the node that streams from the other region."""
 
     def to_dict(self) -> dict[str, Any]:
-        return asdict(self)
+        return asdict(self, dict_factory=build_json_dict)
 
 
 class _DcsContents(NamedTuple):
@@ -183,17 +195,17 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     supervised, running = cluster.is_supervised(), cluster.is_running()
     reports = await cluster.fetch_voter_reports()  # first, so that a slow agent cannot make the DCS data stale
     cluster_state, records, policy, plan, lease, reachable = await _read_dcs(cluster) if running else _DcsContents()
-    topology = cluster.topology
+    topology, addresses = cluster.topology, cluster.topology.addresses
     nodes = tuple(
-        _build_node_status(n, records.get(n), cluster_state, reports, topology.addresses.get(n)) for n in cluster.nodes
+        _build_node_status(n, records.get(n), cluster_state, reports, addresses.get(n)) for n in cluster.nodes
     )
-    leader = cluster_state.leader if cluster_state else None
+    leader, region = cluster_state.leader if cluster_state else None, summarize_region(cluster_state, reports)
+    is_following = region is not None and region.role is not RegionRole.PRIMARY
     voters = cluster_state.voters if cluster_state else cluster.nodes
     snapshot = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
     prediction = build_forecast(snapshot) if snapshot else None
     tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
-    quorum = cluster_state.committed.quorum if cluster_state else None
-    max_loss_bytes = policy.max_failover_lag_bytes if quorum and is_async(quorum) else None
+    quorum = cluster_state.committed.quorum if cluster_state and not is_following else None
     responses = await query_proxies(cluster) if running else []
     proxy_findings = check_proxies(responses, serving=leader is not None)
     proxy_alarm = any(finding.severity is Severity.ALARM for found in proxy_findings.values() for finding in found)
@@ -213,13 +225,12 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         wait_reason=_describe_wait(snapshot, reports, dcs_reachable=reachable) if running else None,
         tolerates_primary=tolerated.survives_primary_loss,
         tolerates_standbys=tolerated.tolerated_standby_losses,
-        tolerates=_summarize_tolerance(
-            cluster_state, prediction, tolerated, max_loss_bytes, policy, reports, running, reachable
-        ),
+        tolerates=_describe_region_tolerance(region, tolerated, dcs_reachable=reachable)
+        or _summarize_tolerance(cluster_state, prediction, tolerated, policy, reports, running, reachable),
         proxies=topology.proxies,
         healthy=supervised and reachable and not proxy_alarm and snapshot is not None and is_healthy(snapshot),
         nodes=nodes,
-        voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters) if running else (),
+        voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters if running and not is_following),
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
@@ -236,14 +247,19 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         last_canary=await _read_last_canary(cluster) if running and reachable else None,
         metrics=_build_metrics_urls(topology) if running else {},
         consoles=topology.list_console_urls() if running else (),
+        region=region,
+        relay=cluster_state.upstream_node if cluster_state and is_following else None,
     )
 
 
 def is_healthy(forecast_input: ClusterSnapshot) -> bool:
-    """Return whether the primary serves, all voters take part without an alarm, and any one node may be lost."""
+    """Return whether the primary serves, all voters take part without an alarm, and any one node may be lost.
+
+    In a standby region, all nodes must stream instead.
+    """
     cluster_state, reports, policy = forecast_input.cluster_state, forecast_input.reports, forecast_input.policy
     if (
-        cluster_state.leader is None
+        cluster_state.upstream_node is None
         or policy.paused
         or _describe_primary_alarms(reports)
         or find_cluster_blocker(forecast_input) is not None
@@ -251,6 +267,8 @@ def is_healthy(forecast_input: ClusterSnapshot) -> bool:
         return False
     if not all(report is not None and _is_participating(report, cluster_state) for report in reports.values()):
         return False
+    if cluster_state.relay is not None:
+        return True
     # Under load, positions sampled at different moments differ by more than the limit. Lasting lag is a finding.
     prediction = build_forecast(
         replace(forecast_input, policy=policy.model_copy(update={"max_failover_lag_bytes": sys.maxsize}))
@@ -266,7 +284,7 @@ def is_healthy(forecast_input: ClusterSnapshot) -> bool:
 def _is_participating(report: NodeReport, cluster_state: ClusterState) -> bool:
     if has_alarm(report) or not report.dcs_connected:
         return False
-    if report.node == cluster_state.committed.leader.node:
+    if cluster_state.leader is not None and report.node == cluster_state.leader.node:
         return report.status is ServerStatus.PRIMARY
     return report.node in cluster_state.witnesses or (report.streaming and report.isolation_reason is None)
 
@@ -394,7 +412,8 @@ def _compute_tolerance(
         quorum = parse_effective_quorum(names[0]) if names else None
         return replace(compute_fault_tolerance(quorum or NO_QUORUM, streaming), survives_primary_loss=False)
     if cluster_state.phase is not EpochPhase.SERVING:
-        return FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0)
+        spare = max(0, len(streaming) - 1) if cluster_state.relay is not None else 0
+        return FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=spare)
     quorum = cluster_state.committed.quorum
     result = compute_fault_tolerance(quorum, streaming, may_degrade=policy.allows_async_commit)
     if prediction is None:
@@ -415,11 +434,22 @@ def describe_durability(policy: Policy, quorum: Quorum) -> str:
     return f"{policy.durability.value}, but commits are on the primary only until a standby is back"
 
 
+def _describe_region_tolerance(region: RegionHealth | None, tolerated: FaultTolerance, *, dcs_reachable: bool) -> str:
+    """Describe the failures that a standby or fenced region tolerates; return "" for any other cluster."""
+    if region is None or region.role is RegionRole.PRIMARY:
+        return ""
+    if region.role is RegionRole.FENCED:
+        return "nothing: the region is fenced, and runs no server until `holdfast region rejoin`"
+    if not dcs_reachable:
+        return "the DCS is unavailable, so the relay cannot be replaced and the region cannot be promoted"
+    nodes = "the relay or another node may fail" if tolerated.tolerated_standby_losses else "the relay must not fail"
+    return f"{nodes}; the loss of region {region.peer} requires `holdfast region promote`"
+
+
 def _summarize_tolerance(
     cluster_state: ClusterState | None,
     prediction: ClusterForecast | None,
     tolerated: FaultTolerance,
-    max_loss_bytes: int | None,
     policy: Policy,
     reports: dict[str, NodeReport | None],
     running: bool,
@@ -429,7 +459,7 @@ def _summarize_tolerance(
         return _summarize_without_cluster_state(tolerated, reports, dcs_reachable=dcs_reachable)
     return describe_lost_primary(prediction) or describe_tolerance(
         tolerated,
-        max_loss_bytes,
+        policy.max_failover_lag_bytes if cluster_state and is_async(cluster_state.committed.quorum) else None,
         serving=cluster_state is not None and cluster_state.leader is not None,
         running=running,
         dcs_reachable=dcs_reachable,
@@ -517,10 +547,16 @@ def _build_node_status(
         epoch = record.epoch if record else None
         is_listed = any(member.node == name for member in members)
         return NodeStatus(name, role, epoch, None, None, False, is_listed, False, postgres_port, None)
-    primary = reports.get(cluster_state.leader.node) if cluster_state and cluster_state.leader else None
+    upstream = reports.get(cluster_state.upstream_node or "") if cluster_state else None
     lag: int | None = None
-    if report.status is ServerStatus.STANDBY and primary is not None and primary.position and report.position:
-        lag = max(0, int(primary.position.lsn) - int(report.position.lsn))
+    if report.status is ServerStatus.STANDBY and upstream is not None and upstream.position and report.position:
+        lag = max(0, int(upstream.position.lsn) - int(report.position.lsn))
+        if cluster_state is not None and cluster_state.relay is not None:
+            lag = (
+                None
+                if upstream.region is None or upstream.region.lag_bytes is None
+                else lag + upstream.region.lag_bytes
+            )
     return NodeStatus(
         name,
         role=report.status.value,

@@ -201,6 +201,8 @@ def _find_cause(volume: VolumeState, space: SpaceUsage | None) -> tuple[str, str
             hint = "Repair the archive; `holdfast status` shows the error. Do not remove files from pg_wal."
             return "archiver", f"archiving is behind and {retained}", hint
         text = f'the {"active" if slot.is_active else "inactive"} replication slot "{slot.name}" {retained}'
+        if slot.name == "holdfast__region":
+            return "region_slot", text, "Repair the standby region, or run `holdfast region remove`."
         if slot.name.startswith("holdfast_"):
             return "standby_slot", text, "Repair the standby of that name, or run `holdfast node remove` for it."
         drop = f"SELECT pg_drop_replication_slot('{slot.name}')"

@@ -41,7 +41,10 @@ async def diagnose(cluster: ClusterClient) -> Diagnosis:
         unchecked.append("etcd does not respond, so no failover is possible")
         primary = next((node.name for node in status.nodes if node.role == "primary"), None)
     wait_reason = status.wait_reason if status.running else "the cluster is stopped: start it with `holdfast up`"
-    cluster_facts = ClusterFacts(primary, nodes, lag_ms, _find_failure(status), wait_reason, status.proxy_restrictions)
+    cluster_facts = ClusterFacts(
+        primary, nodes, lag_ms, _find_failure(status), wait_reason, status.proxy_restrictions,
+        status.region, [(node.name, finding) for node in status.nodes for finding in node.findings],
+    )  # fmt: skip
     return Diagnosis(find_problems(cluster_facts), tuple(unchecked))
 
 

@@ -9,15 +9,18 @@ from typing import Final
 
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.ha.health_checks import STALE_DATA, HealthCondition
+from holdfast.ha.region_health import RegionCondition
+from holdfast.model.findings import HealthFinding
 from holdfast.model.first_response import IncidentKind
 from holdfast.model.formatting import format_bytes, format_duration, pluralize
 from holdfast.model.lock_graph import find_root_blockers
 from holdfast.model.node_health import NodeHealth
+from holdfast.model.region_health import RegionHealth, RegionRole
 from holdfast.response.disk_rules import LOW, WARNING_S, diagnose_volume
 from holdfast.response.types import NodeEvidence, Problem, ServerEvidence, SessionSample, StandbyProgress
 
 _OUTAGE, _DISK, _MEMORY, _LAG, _LATENCY = IncidentKind
-_C = HealthCondition
+_C, _R = HealthCondition, RegionCondition
 
 _BLOCKED_MS: Final = 1000
 _SLOW_CONFIRMATION_MS: Final = 100
@@ -72,6 +75,13 @@ class ClusterFacts:
     """The reason why writes or a failover are blocked."""
     restrictions: Sequence[str] = ()
     """The restrictions of the proxies, as `holdfast status` prints them."""
+    region: RegionHealth | None = None
+    findings: Sequence[tuple[str, HealthFinding]] = ()
+    """The findings of all nodes, each with the node's name."""
+
+    @property
+    def expects_primary(self) -> bool:
+        return self.region is None or self.region.role is RegionRole.PRIMARY
 
     @property
     def primary_evidence(self) -> NodeEvidence:
@@ -80,7 +90,7 @@ class ClusterFacts:
 
 def find_problems(facts: ClusterFacts) -> tuple[Problem, ...]:
     """Return the problems in the order of `IncidentKind`, which puts causes before their effects."""
-    problems = [*_diagnose_outage(facts)]
+    problems = [*(_diagnose_outage(facts) if facts.expects_primary else ()), *_diagnose_region(facts)]
     for name, node in facts.nodes.items():
         found = [*_diagnose_disks(name, node), *_diagnose_memory(name, node.evidence)]
         if (server := node.evidence.server) is not None:
@@ -120,6 +130,23 @@ def _diagnose_outage(facts: ClusterFacts) -> Iterator[Problem]:
     else:
         hint = "Wait a few seconds, then run `holdfast incident show`."
         yield Problem(_OUTAGE, facts.primary, cause, message, hint, "failover; the proxies hold statements meanwhile")
+
+
+def _diagnose_region(facts: ClusterFacts) -> Iterator[Problem]:
+    """Repeat the findings about the regions. Without a primary, findings are also the only evidence of lag."""
+    codes = {*_R} - {_R.ASYNCHRONOUS} | (set() if facts.expects_primary else STALE_DATA)
+    for name, finding in facts.findings:
+        if finding.code in codes:
+            incident = _OUTAGE if finding.code in (_R.FENCED, _R.PROMOTION_PENDING) else _LAG
+            message = f"{finding.message}. {finding.detail}".rstrip(". ")
+            yield Problem(incident, name, finding.code, message, finding.hint)
+    if facts.region is not None and facts.region.role is RegionRole.STANDBY:
+        yield from (_describe_disconnected(name) for name, node in facts.nodes.items() if not node.is_streaming)
+
+
+def _describe_disconnected(name: str) -> Problem:
+    message = "the standby does not stream from the primary"
+    return Problem(_LAG, name, "not_streaming", message, "See `holdfast status` and the standby's server log.")
 
 
 def _diagnose_disks(name: str, node: NodeFacts) -> Iterator[Problem]:
@@ -225,8 +252,7 @@ def _diagnose_lag(name: str, node: NodeFacts, facts: ClusterFacts) -> Iterator[P
         behind = format_bytes(progress.unreceived_bytes + progress.unreplayed_bytes) if progress else None
         yield Problem(_LAG, name, cause, f"the standby is {behind} behind: {text}" if behind else text, hint)
     elif not node.is_streaming and facts.failure is None:
-        message = "the standby does not stream from the primary"
-        yield Problem(_LAG, name, "not_streaming", message, "See `holdfast status` and the standby's server log.")
+        yield _describe_disconnected(name)
 
 
 def _find_lag_cause(

@@ -57,7 +57,7 @@ def _summarize_proxy(response: ProxyResponse) -> dict[str, Any]:
 
 async def _read_readiness(cluster: ClusterClient) -> object:
     forecast, slots = await asyncio.gather(forecast_failover(cluster), list_slots_at_risk(cluster))
-    return asdict(forecast) | {"slots_not_ready": slots}
+    return forecast.to_dict() | {"slots_not_ready": slots}
 
 
 async def _read_queries(cluster: ClusterClient) -> object:

@@ -8,6 +8,17 @@ const soft = (...children) => el("p.soft", ...children);
 const facts = (rows) => el("dl.facts", rows.filter(Boolean).map(([name, ...value]) => [el("dt", name), el("dd", value)]));
 const sentence = (text) => text && prose(/[.!?]$/.test(text) ? `${text} ` : `${text}. `);
 
+const isFollowing = (s) => Boolean(s.region) && s.region.role !== "primary";
+const known = (value, format) => (value === null ? "unknown" : format(value));
+
+function describeRegion(r) {
+  const peer = `${r.role === "primary" ? "Standby" : "Primary"} region ${r.peer}${r.peer_reachable ? "" : " (unreachable)"}`;
+  if (r.role === "fenced") return peer;
+  const lag = `${r.streaming === false ? "not streaming, " : ""}lag ${known(r.lag_bytes, bytes)}`;
+  const commit = r.lag_ms === null && r.last_commit_at ? `, last replicated commit at ${timestamp(Date.parse(r.last_commit_at))}` : "";
+  return `${peer}: ${lag}, RPO ${known(r.rpo_ms, duration)}${commit}`;
+}
+
 /** Return the current diagnosis or null. It is older than the status, which may already show the end of an outage. */
 function getDiagnosis(client, s) {
   if (!client.isCurrent("diagnosis")) return null;
@@ -23,17 +34,19 @@ export function assess(client) {
     const reason = client.isConnected ? error ?? "The agent has no current status" : "No agent responds";
     return ["warn", "State unknown", s ? `${reason}. The data below is from ${timestamp(at)}` : reason];
   }
+  if (s.region?.role === "fenced") return ["bad", "This region is fenced", `It runs no server. Use region ${s.region.peer}, and run \`holdfast region rejoin\` here`];
   if (!s.dcs_reachable) return ["bad", "etcd is unreachable", s.tolerates];
   if (s.primary_lost) return ["bad", `Primary ${s.primary} has failed`, s.wait_reason ?? s.tolerates];
-  if (s.wait_reason) return ["bad", s.primary ? "The cluster is blocked" : "There is no primary", s.wait_reason];
+  if (s.wait_reason) return ["bad", s.primary || isFollowing(s) ? "The cluster is blocked" : "There is no primary", s.wait_reason];
   if (!s.phase) return ["bad", "There is no cluster state", s.tolerates];
-  if (!s.primary) return ["warn", "Changing the primary", `Epoch ${s.epoch} is ${s.phase}. The proxies hold new statements`];
+  if (!s.primary && !isFollowing(s)) return ["warn", "Changing the primary", `Epoch ${s.epoch} is ${s.phase}. The proxies hold new statements`];
   if (s.paused) return ["warn", "Paused", "There is no automatic failover until the cluster is resumed"];
-  const summary = `Primary ${s.primary}. Fault tolerance: ${s.tolerates}`;
+  const subject = isFollowing(s) ? `This is a standby region. ${describeRegion(s.region)}` : `Primary ${s.primary}`;
+  const summary = `${subject}. Fault tolerance: ${s.tolerates}`;
   if (!s.healthy) return ["warn", "Degraded", summary];
   const [problem] = getDiagnosis(client, s)?.problems ?? [];
   if (!problem) return ["good", "Healthy", summary];
-  return ["warn", "Needs attention", `Primary ${s.primary}. Diagnosis${problem.node ? ` of ${problem.node}` : ""}: ${problem.message}`];
+  return ["warn", "Needs attention", `${subject}. Diagnosis${problem.node ? ` of ${problem.node}` : ""}: ${problem.message}`];
 }
 
 export const renderHeadline = ([tone, title, text]) => [icon(tone), el("div", el("h1", title), el("p", sentence(text)))];
@@ -76,54 +89,56 @@ function renderNode(node, s, isCurrent) {
     : node.role === "standby" ? ["warn", "not streaming"]
     : [isPrimary && node.role === "primary" ? "good" : "warn", node.role];
   const lag = node.lag_bytes === null ? "unknown" : bytes(node.lag_bytes);
-  const replication = isPrimary ? `epoch ${s.epoch}` : `lag ${lag} · ${node.in_quorum ? "in" : "not in"} quorum`;
+  const replication = isPrimary ? `epoch ${s.epoch}` : `lag ${lag}${isFollowing(s) ? "" : ` · ${node.in_quorum ? "in" : "not in"} quorum`}`;
   return el(`li.box${isPrimary ? ".primary" : ""}`, { "data-node": node.name }, el("div", el("b", node.name), badge(tone, state)),
     soft(replication), node.position && soft(el("code", node.position)), node.progress && soft(node.progress),
     node.pending_restart.length > 0 && soft("restart pending"));
 }
 
-function renderProxy(record, client) {
+function renderProxy(record, s, client) {
   const proxy = client.isCurrent("traffic") && client.sections.traffic.data.find(({ name }) => name === record.name);
   const state = !proxy ? ["idle", "unknown"]
     : proxy.problem ? ["warn", "no status"]
     : proxy.held ? ["warn", "holding"]
-    : proxy.serving ? ["good", "serving"] : ["warn", "no primary"];
+    : proxy.serving ? ["good", "serving"] : s.region?.role === "standby" ? ["idle", "reads only"] : ["warn", "no primary"];
   return el("li.box", el("div", el("b", record.write_address), badge(...state)),
     proxy && soft(proxy.problem || `${count(proxy.clients, "client")} · ${number(proxy.held)} held`));
 }
 
 export function renderTopology(s, client) {
   const column = (title, boxes) => el("div", el("h3", title), el("ul", boxes.length ? boxes : el("li.box.empty", "none")));
-  const nodes = (isPrimary) => s.nodes.filter((node) => (node.name === s.primary) === isPrimary).map((node) => renderNode(node, s, client.isCurrent("status")));
+  const nodes = (isPrimary) => s.nodes.filter((node) => (node.name === (s.primary ?? s.relay)) === isPrimary).map((node) => renderNode(node, s, client.isCurrent("status")));
   const votes = s.voters.filter((voter) => voter.would_fail_over).length;
   const witness = (name) => badge(...(s.voters.find((v) => v.name === name)?.health_status ? ["good", `${name} votes`] : ["warn", `${name} has no assessment`]));
   return [
-    el("div.topology", column("Proxies", s.proxies.map((proxy) => renderProxy(proxy, client))), column("Primary", nodes(true)),
-      column(s.primary ? "Standbys" : "Nodes", nodes(false))),
+    el("div.topology", column("Proxies", s.proxies.map((proxy) => renderProxy(proxy, s, client))), column(s.relay ? "Relay" : "Primary", nodes(true)),
+      column(s.primary || s.relay ? "Standbys" : "Nodes", nodes(false))),
     facts([
-      ["Quorum", prose(s.durability ?? "unknown")],
-      ["Voters", `${votes} of ${s.voters.length} consider the primary failed; a failover needs ${s.votes_needed}`],
-      client.witnesses.length > 0 && ["Witnesses", client.witnesses.map(witness)],
+      s.region && ["Regions", client.isCurrent("status") ? describeRegion(s.region) : UNKNOWN],
+      !isFollowing(s) && ["Quorum", prose(s.durability ?? "unknown")],
+      !isFollowing(s) && ["Voters", `${votes} of ${s.voters.length} consider the primary failed; a failover needs ${s.votes_needed}`],
+      !isFollowing(s) && client.witnesses.length > 0 && ["Witnesses", client.witnesses.map(witness)],
     ]),
   ];
 }
 
-export function renderReadiness({ primary, on_primary_loss: loss, on_standby_loss, slots_not_ready }, client) {
+export function renderReadiness({ primary, on_primary_loss: loss, on_standby_loss, slots_not_ready, region }, client) {
   if (!client.isCurrent("readiness")) return soft(UNKNOWN);
   const status = client.sections.status?.data;
   if (status?.dcs_reachable && status.primary !== primary) return soft("The primary has changed. Waiting for a new forecast.");
   const risks = [...loss.blockers, ...slots_not_ready];
   risks.push(...on_standby_loss.filter((s) => !s.writes_continue).map((s) => `Writes would block if ${s.node} failed`));
   const rto = client.sections.incidents?.data?.rto;
-  const rpo = loss.rpo_bytes === null ? "Unknown" : loss.is_async ? `At least ${bytes(loss.rpo_bytes)} of WAL` : "No acknowledged commit";
+  const rpo = region ? `RPO ${known(region.rpo_ms, duration)}`
+    : loss.rpo_bytes === null ? "Unknown" : loss.is_async ? `At least ${bytes(loss.rpo_bytes)} of WAL` : "No acknowledged commit";
   const state = !loss.candidate ? ["bad", "Not ready"] : risks.length ? ["warn", "Ready, with limits"] : ["good", "Ready"];
   return [
     el("p.figure", badge(...state)),
     loss.candidate
       ? facts([
-        ["Candidate", el("b", loss.candidate), soft(loss.reason)],
+        ["Candidate", el("b", loss.candidate), soft(prose(loss.reason))],
         ["Data loss", rpo],
-        ["Duration", rto ? [`About ${duration(rto.ms)}`, soft(rto.source)] : "Not measured yet"],
+        ["Duration", region ? "Depends on the operator" : rto ? [`About ${duration(rto.ms)}`, soft(rto.source)] : "Not measured yet"],
       ])
       : el("p", sentence(loss.reason)),
     risks.length > 0 && el("ul.notes", risks.map((text) => el("li", prose(text)))),
