@@ -10,12 +10,17 @@ from dataclasses import dataclass, field, replace
 
 from holdfast.config.policy import Policy
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
-from holdfast.forensics.lost.loss_proof import assess_losses, remove_duplicates, was_synchronous
+from holdfast.forensics.lost.loss_proof import (
+    assess_losses,
+    find_durability_exceptions,
+    remove_duplicates,
+    was_synchronous,
+)
 from holdfast.incident import slo_impact
 from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
 from holdfast.incident.changes import RecentChange, list_recent_changes
 from holdfast.incident.failover_history import FailoverHistory, split_by_failover
-from holdfast.incident.outage import Outage, measure_outage
+from holdfast.incident.outage import Outage, OutageBasis, measure_outage
 from holdfast.incident.phases import (
     APPROVAL_DESCRIPTION,
     PHASE_DESCRIPTIONS,
@@ -82,7 +87,9 @@ class Incident:
     @property
     def outage_ms(self) -> int | None:
         """The recovery time that is shown and compared with the objectives."""
-        return None if self.outage is None else self.outage.ms
+        if self.outage is None or (self.outage.basis is OutageBasis.OTHER_REGION and self.outage.max_ms is None):
+            return None
+        return self.outage.ms
 
     @property
     def summary(self) -> tuple[str, ...]:
@@ -91,7 +98,7 @@ class Incident:
             ("Game day: " if self.history.game_day else "") + _summarize_change(self.history),
             _summarize_duration(self),
             _summarize_clients(self.impact),
-            _summarize_loss(self.losses),
+            _summarize_loss(self.losses, self.history),
             _summarize_rejoin(self.history),
         )
 
@@ -136,8 +143,11 @@ def _build_incident(
 ) -> Incident:
     phases = _build_phases(history, incident_events, previous_epoch)
     impact = _sum_client_impact(incident_events, previous_epoch)
-    losses = _assess_data_loss(
-        history, events, lost_reports, unreachable, {e.epoch for e in incident_events if e.kind == "epoch.opened"}
+    opened = {e.epoch for e in incident_events if e.kind in ("epoch.opened", "region.promoted")}
+    losses = (
+        _assess_data_loss(history, events, lost_reports, unreachable, opened)
+        if history.former_region is None
+        else _assess_region_loss(history, incident_events, opened)
     )
     earlier = [e for e in events if e.time_ms < history.began_at_ms]
     return Incident(
@@ -227,7 +237,26 @@ def _assess_data_loss(
     return slo_impact.DataLoss(assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms)
 
 
+def _assess_region_loss(
+    history: FailoverHistory, incident_events: Sequence[Event], opened: set[int]
+) -> slo_impact.DataLoss:
+    """Assess the promotion of a region. Only a switchover proves anything, because the old primary's WAL is remote."""
+    if history.switchover and history.serving_ms is not None and len(opened) == 1:
+        doubts = tuple(find_durability_exceptions(incident_events, range(history.epoch)))  # unlogged tables
+        return slo_impact.DataLoss(not doubts, 0, doubts, None if doubts else 0)
+    cause = "the switchover was interrupted" if history.switchover else "replication between regions is asynchronous"
+    hint = f"once region {history.former_region} has rejoined, `holdfast lost show` there lists the lost transactions"
+    return slo_impact.DataLoss(False, 0, (f"{cause}; {hint}",))
+
+
 def _summarize_change(history: FailoverHistory) -> str:
+    if history.former_region is not None:
+        change = "Switchover" if history.switchover else "Unplanned promotion"
+        return (
+            f"{change} from region {history.former_region} to {history.new_primary or 'a standby (not completed yet)'}."
+        )
+    if history.new_primary is None and history.entries[-1].kind == "region.fenced":
+        return f"{history.old_primary or 'The primary'} failed, and the other region took over."
     old = history.old_primary or "the primary"
     if history.switchover:
         return f"Switchover from {old} to {history.new_primary or 'a standby (not completed yet)'}."
@@ -239,6 +268,8 @@ def _summarize_change(history: FailoverHistory) -> str:
 
 
 def _summarize_duration(incident: Incident) -> str:
+    if incident.outage is None and incident.history.entries[-1].kind == "region.fenced":
+        return "The region was fenced before it had a new primary; see the incidents of the other region."
     if incident.outage is None:
         return "The incident is ongoing: no primary accepts writes yet."
     return incident.outage.description
@@ -262,13 +293,17 @@ def _summarize_clients(impact: ClientImpact | None) -> str:
     return f"{text}; {', '.join(failed)}." if failed else f"{text}; none failed."
 
 
-def _summarize_loss(losses: slo_impact.DataLoss) -> str:
+def _summarize_loss(losses: slo_impact.DataLoss, history: FailoverHistory) -> str:
+    if history.former_region is not None and not history.switchover:
+        return f"Acknowledged commits may have been lost: {losses.doubts[0]}."
     if losses.nothing_lost:
         return "No acknowledged commit was lost: proved from the WAL of the former primary."
     return f"It is unknown whether acknowledged commits were lost: {losses.doubts[0]}."
 
 
 def _summarize_rejoin(history: FailoverHistory) -> str:
+    if history.former_region is not None:
+        return f"`holdfast region status` shows whether region {history.former_region} follows this one."
     if history.old_primary is None or history.new_primary in (None, history.old_primary):
         return "No former primary needs to rejoin."
     if history.rejoined_ms is None:

@@ -98,6 +98,10 @@ def find_causes(
     """Return the possible causes, most likely first. The cause of a game day is known, so it is the only one."""
     if history.game_day:
         return (_GAME_DAY_CAUSE,)
+    if history.former_region is not None:
+        evidence = tuple(f"{e.source} {e.message}" for e in history.entries if e.kind == "region.promoted")
+        cause = "a region switchover was requested" if history.switchover else "an operator promoted this region"
+        return (PossibleCause(cause, evidence, f"`holdfast events` in region {history.former_region}"),)
     opened = [e for e in incident_events if e.kind == "epoch.opened"]
     health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
     return (
@@ -365,5 +369,6 @@ def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event])
     if history.switchover or history.game_day:
         return
     rules = [e.rule for e in incident_events if e.kind == "health_status.changed" and e.rule in _CAUSES_BY_RULE]
-    drill = _CAUSES_BY_RULE[rules[0]].drill if rules and rules[0] is not None else "primary-crash"
+    default = "primary-crash" if history.former_region is None else "region-loss"
+    drill = _CAUSES_BY_RULE[rules[0]].drill if rules and rules[0] is not None else default
     yield Recommendation("Rehearse this failure on a separate test cluster", f"holdfast drill run {drill}")

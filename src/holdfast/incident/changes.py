@@ -18,6 +18,8 @@ _CATEGORIES: Final = {
     "config.restored": "PostgreSQL",
     "membership.requested": "membership",
     "membership.changed": "membership",
+    "region.added": "membership",
+    "region.removed": "membership",
     "restart.requested": "restart",
     "cluster.started": "restart",
     "cluster.stopped": "restart",

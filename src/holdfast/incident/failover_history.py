@@ -19,6 +19,8 @@ MAX_ONSET_LOOKBACK_MS = 600_000
 """Maximum time by which a health status change or switchover request may precede the election that it caused."""
 
 _COUNTED_NOUN = re.compile(r"\{(\w+)\} (?:statement|transaction|file|row|byte)s\b")
+_OPENING_KINDS = ("epoch.opened", "region.promoted")
+_DEMOTION_KINDS = ("region.demoted", "region.fenced")
 _HEALTHY = {HealthState.HEALTHY.value, HealthState.UNKNOWN.value}
 
 
@@ -53,6 +55,8 @@ class FailoverHistory:
     entries: tuple[HistoryEntry, ...] = field(default=())
     game_day: bool = False
     """True if a game day caused it."""
+    former_region: str | None = None
+    """The region that had the old primary, if this region was promoted. Its events are in its own event log."""
 
 
 def find_last_failover(events: Sequence[Event]) -> FailoverHistory | None:
@@ -66,12 +70,13 @@ def find_failovers(events: Sequence[Event]) -> tuple[FailoverHistory, ...]:
 
 
 def split_by_failover(events: Sequence[Event]) -> tuple[tuple[FailoverHistory, tuple[Event, ...]], ...]:
-    """Return each failover with all events from its start until the start of the next one."""
+    """Return each failover with all events from its start until the start of the next one, or the region's demotion."""
     ordered = sort_causally(events)
     starts = list(_find_failover_starts(ordered))
     ends = [*(onset for _, _, onset in starts[1:]), len(ordered)][: len(starts)]
     result = []
-    for (previous_serving, opened, onset), end in zip(starts, ends, strict=True):
+    for (previous_serving, opened, onset), next_onset in zip(starts, ends, strict=True):
+        end = next((i + 1 for i in range(opened, next_onset) if ordered[i].kind in _DEMOTION_KINDS), next_onset)
         relevant = [e for i, e in enumerate(ordered[onset:end], onset) if _is_relevant(e, before_election=i < opened)]
         history = replace(_build_history(relevant, previous_serving), game_day=_is_game_day_running(ordered, opened))
         result.append((history, tuple(ordered[onset:end])))
@@ -95,7 +100,9 @@ def _find_failover_starts(ordered: Sequence[Event]) -> Iterator[tuple[Event | No
     for i, event in enumerate(ordered):
         if event.kind in ("epoch.serving", "cluster.created"):
             previous_serving, start, is_open = event, i + 1, False
-        elif event.kind == "epoch.opened" and not is_open:
+        elif event.kind in _DEMOTION_KINDS:
+            previous_serving, start, is_open = None, i + 1, False
+        elif event.kind in _OPENING_KINDS and not is_open:
             is_open = True
             yield previous_serving, i, _find_onset(ordered, start, i)
 
@@ -135,7 +142,8 @@ def _is_relevant(event: Event, *, before_election: bool) -> bool:
 
 def _build_history(events: Sequence[Event], previous_serving: Event | None) -> FailoverHistory:
     began_at_ms = events[0].time_ms
-    opened = next(e for e in events if e.kind == "epoch.opened")
+    opened = next(e for e in events if e.kind in _OPENING_KINDS)
+    promotion = next((e for e in events if e.kind == "region.promoted"), None)
     served = next((e for e in events if e.kind == "epoch.serving" and e.time_ms >= opened.time_ms), None)
     old_primary = (
         str(previous_serving.detail.get("leader") or previous_serving.detail.get("node") or previous_serving.source)
@@ -148,17 +156,20 @@ def _build_history(events: Sequence[Event], previous_serving: Event | None) -> F
         return None if not matching else round(matching[0].time_ms - began_at_ms)
 
     return FailoverHistory(
-        switchover=any(e.kind == "switchover.started" for e in events if e.time_ms <= opened.time_ms),
+        switchover=promotion.detail.get("fencing") == ""
+        if promotion is not None
+        else any(e.kind == "switchover.started" for e in events if e.time_ms <= opened.time_ms),
         epoch=served.epoch if served is not None else max(e.epoch for e in events),
         old_primary=old_primary,
         new_primary=str(served.detail.get("leader") or served.source) if served is not None else None,
         began_at_ms=began_at_ms,
-        opened_ms=offset("epoch.opened"),
+        opened_ms=offset(opened.kind),
         chosen_ms=offset("candidate.chosen"),
         promoted_ms=offset("primary.promoted"),
         serving_ms=None if served is None else round(served.time_ms - began_at_ms),
         rejoined_ms=offset("node.rejoined", old_primary) if old_primary is not None else None,
         entries=tuple(_build_entry(e, began_at_ms) for e in events),
+        former_region=None if promotion is None else str(promotion.detail.get("peer")),
     )
 
 
@@ -238,6 +249,9 @@ class _TemplateFields(dict[str, str]):
         self["blocked_sessions"] = blocked if "longest_blocked" in self else ""
         changes = event.detail.get("changes")
         self["changed"] = format_policy_changes(changes) if isinstance(changes, dict) else "?"
+        self["promotion"] = (
+            f"without a switchover (fencing: {self['fencing']})" if self["fencing"] else "by a switchover"
+        )
         self["shutdown_mode"] = "immediate shutdown, fenced" if event.detail.get("immediate") else "clean shutdown"
 
     def __missing__(self, key: str) -> str:
@@ -264,6 +278,11 @@ _FAILOVER_TEMPLATES = {
     "procedure.finished": "completed {title}{requested_by}",
     "switchover.cancelled": "cancelled the switchover",
     "epoch.opened": "opened epoch {epoch}: {reason}",
+    "region.promoted": "chose {candidate} to take over from region {peer} in epoch {epoch}, {promotion}{requested_by}",
+    "region.last_commit": "was promoted with the commits that the other region made until {committed_at}",
+    "region.switchover_started": "was asked to switch over to region {peer}{requested_by}",
+    "region.demoted": "made this region the standby of region {peer}",
+    "region.fenced": "fenced this region in favor of region {peer}{requested_by}",
     "election.joined": "joined the election for epoch {epoch}; its WAL ends at {position} on timeline {timeline}",
     "candidate.chosen": "chose {candidate}: {reason}",
     "primary.promoted": "was promoted on timeline {epoch}; commits are not acknowledged yet",
@@ -375,6 +394,10 @@ _FAILOVER_TEMPLATES = {
 _OTHER_TEMPLATES = {
     "waiting": "is waiting: {reason}",
     "cluster.created": "created the cluster with {node} as the primary",
+    "region.added": "added the standby region {peer}{requested_by}",
+    "region.removed": "removed the standby region {peer}{requested_by}",
+    "region.rejoin_requested": "was asked to rejoin as the standby of region {peer}{requested_by}",
+    "region.relay_changed": "recorded {relay} as the relay, which streams from the other region",
     "switchover.scheduled": "was asked to schedule a switchover to {target}{requested_by}",
     "switchover.unscheduled": "cancelled the scheduled switchover{requested_by}",
     "switchover.missed": "missed the scheduled switchover: {reason}",

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from enum import StrEnum
 from typing import Final
 
@@ -33,6 +34,8 @@ class OutageBasis(StrEnum):
     """The agents' observations, because the commits were too infrequent."""
     NO_COMMITS = "no-commits"
     """The agents' observations, because no proxy has reported a commit."""
+    OTHER_REGION = "other-region"
+    """The last commit that was replicated from the former primary region, on that region's clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +58,10 @@ class Outage:
         duration = format_duration(self.ms)
         if self.basis is OutageBasis.COMMITS:
             return f"The outage lasted {duration}, from the last commit acknowledged to a client until the next."
+        if self.basis is OutageBasis.OTHER_REGION:
+            if self.max_ms is None:
+                return f"The promotion took {duration}. The outage began earlier, in the other region."
+            return f"The outage lasted up to {duration}, from the last commit replicated from the other region."
         at_most = "" if self.max_ms is None else f", at most {format_duration(self.max_ms)}"
         reason = (
             "too few commits passed through the proxies to measure it"
@@ -69,6 +76,12 @@ def measure_outage(history: FailoverHistory, events: Sequence[Event], longest_ho
     serving_ms = history.serving_ms
     if serving_ms is None:
         return None
+    if history.former_region is not None:
+        commits = (e for e in events if e.kind == "region.last_commit" and e.epoch == history.epoch)
+        at = next((e.detail.get("committed_at") for e in commits), None)
+        began_ms = min(0, round(1000 * datetime.fromisoformat(str(at)).timestamp() - history.began_at_ms)) if at else 0
+        ms = serving_ms - began_ms
+        return Outage(ms, OutageBasis.OTHER_REGION, began_ms, serving_ms, ms if at else None)
     reports = [e for e in events if e.kind == "writes.resumed" and e.epoch == history.epoch]
     before_ms, after_ms = (min(_list_values(reports, name), default=None) for name in ("before_ms", "after_ms"))
     observed_ms = serving_ms - _find_failure_ms(history, events)

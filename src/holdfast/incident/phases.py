@@ -87,6 +87,7 @@ def _find_end_times_by_epoch(events: Sequence[Event], epoch_before: int) -> list
     for epoch in sorted({e.epoch for e in events if e.epoch > epoch_before}):
         epoch_events = sort_causally(e for e in events if e.epoch == epoch)
         by_kind = {name: [e.time_ms for e in epoch_events if e.kind == kind] for name, kind in PHASE_END_EVENTS.items()}
+        by_kind["detect"] += [e.time_ms for e in epoch_events if e.kind == "region.promoted"]
         if by_kind["barrier"]:
             by_kind = {n: [ms for ms in times_ms if ms <= by_kind["barrier"][0]] for n, times_ms in by_kind.items()}
         if by_kind["choose"]:

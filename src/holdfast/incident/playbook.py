@@ -71,6 +71,7 @@ class SkipReason(StrEnum):
 
     PLANNED = "planned switchover: no node failed"
     SAME_LEADER = "the same node is the primary again"
+    OTHER_REGION = "the old primary is in the other region: see `holdfast events` and `holdfast lost show` there"
     NO_PROXY_REPORT = "no proxy reported held statements"
     NO_RAMP = "no proxy limited the load"
     REJOINED_WITHOUT_CAPTURE = "the node rejoined without a capture (capture_timeout_s is 0, or it was needed urgently)"
@@ -292,6 +293,9 @@ def evaluate_playbook(context: PlaybookContext) -> tuple[StepStatus, ...]:
     statuses: dict[str, StepStatus] = {}
     for step in STEPS:
         waits_for = tuple(letter for letter in step.depends_on if not statuses[letter].is_finished)
+        if context.history.former_region is not None and step.letter in "IOV":
+            statuses[step.letter] = StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.OTHER_REGION)
+            continue
         statuses[step.letter] = _EVALUATORS[step.letter](context, step, waits_for, statuses)
     return tuple(statuses.values())
 

@@ -280,7 +280,7 @@ def _build_tiles(incident: Incident) -> list[_Tile]:
     return [
         _Tile(
             "Outage",
-            "ongoing" if outage is None else format_duration(outage.ms),
+            "ongoing" if outage is None else unknown_text if incident.outage_ms is None else format_duration(outage.ms),
             "estimated" if outage and outage.basis is not OutageBasis.COMMITS else "between two commits",
         ),
         _Tile(
