@@ -10,6 +10,7 @@ from typing import Final
 from holdfast.ha.health_checks import is_receiving
 from holdfast.model.node_health import UNKNOWN_LOAD, NodeHealth, ServerLoad
 from holdfast.model.node_report import HealthState, NodeReport
+from holdfast.model.region_health import RegionHealth, RegionRole
 from holdfast.monitoring.exposition import Metric, Samples, ms_to_seconds
 
 _ALWAYS_COUNTED: Final = ("session.cancelled", "session.ended", "session.deadlock", "index.suggested")
@@ -39,6 +40,15 @@ def _scalar_metric(
     name: str, get_value: Callable[[NodeMetricsSource], float | None], description: str
 ) -> Metric[NodeMetricsSource]:
     return Metric(f"holdfast_node_{name}", description, (), lambda node: [(get_value(node),)])
+
+
+def _region_metric(
+    name: str, get_value: Callable[[RegionHealth], float | None], description: str
+) -> Metric[NodeMetricsSource]:
+    def read(node: NodeMetricsSource) -> Samples:
+        return [] if (region := node.report.region) is None else [(region.peer, get_value(region))]
+
+    return Metric(f"holdfast_node_region_{name}", description, ("peer",), read)
 
 
 def _percent_to_ratio(percent: float | None) -> float | None:
@@ -105,6 +115,16 @@ NODE_METRICS: Final[tuple[Metric[NodeMetricsSource], ...]] = (
         "archived_until_timestamp_seconds",
         lambda n: ms_to_seconds(n.report.archive.archived_until_ms if n.report.archive else None),
         "Unix time up to which the backup repository has all commits.",
+    ),
+    _region_metric(
+        "primary", lambda r: r.role is RegionRole.PRIMARY, "1 in the primary region, 0 in a standby or fenced one."
+    ),
+    _region_metric("peer_reachable", lambda r: r.peer_reachable, "1 if an agent of the other region responds."),
+    _region_metric("streaming", lambda r: r.streaming, "1 if the standby region streams from the primary region."),
+    _region_metric("lag_bytes", lambda r: r.lag_bytes, "WAL that the standby region has not flushed."),
+    _region_metric("lag_seconds", lambda r: ms_to_seconds(r.lag_ms), "Flush lag of a streaming standby region."),
+    _region_metric(
+        "rpo_seconds", lambda r: ms_to_seconds(r.rpo_ms), "Period whose commits would be lost with the primary region."
     ),
     _scalar_metric("sessions", lambda n: n.health.sessions, "Client sessions on the server."),
     _scalar_metric("sessions_active", lambda n: n.health.active_sessions, "Client sessions running a statement."),

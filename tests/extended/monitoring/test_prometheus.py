@@ -95,7 +95,8 @@ async def test_every_dashboard_query_returns_data(
     cluster: LocalCluster, monitoring: Monitoring, tmp_path: Path
 ) -> None:
     await run_json(cluster, "backup", "create")
-    empty = read_dashboard_queries(tmp_path, cluster.name)
+    # The cluster has no standby region.
+    empty = [query for query in read_dashboard_queries(tmp_path, cluster.name) if "_region_" not in query]
 
     async def list_empty() -> list[str]:
         empty[:] = [query for query in empty if not await monitoring.query(query)]

@@ -72,8 +72,49 @@ AGENT_LOST: dict[str, Series | float] = {AGENT_UP: fault(1, 0), "node_primary": 
 LAG, SLOT = 'node_standby_lag_seconds{node="n2"}', 'node_slot_retained_bytes{slot="s", active="false"}'
 EXPIRY = 'certificate_expiry_timestamp_seconds{certificate="host"}'
 INODES, FREE_INODES = 'node_disk_inodes{volume="data"}', 'node_disk_free_inodes{volume="data"}'
+ROLE, RPO = 'node_region_primary{peer="other"}', 'node_region_rpo_seconds{peer="other"}'
+STANDBY_REGION: dict[str, Series | float] = {
+    AGENT_UP: 1,
+    ROLE: 0,
+    RPO: 0.1,
+    "node_epoch": 2,
+    "proxy_serving": 0,
+    'node_primary{process="agent"}': 0,
+    'node_streaming{process="agent"}': 1,
+}
+PRIMARY_REGION: dict[str, Series | float] = {**PRIMARY, AGENT_UP: 1, ROLE: 1, RPO: 0.1, "node_epoch": 2}
 
 CASES: dict[str, Case] = {
+    "standby-region": Case("", STANDBY_REGION),
+    "standby-region-stopped": Case(
+        "ProcessDown:critical", {AGENT_UP: fault(1, 0), ROLE: fault(0, None), RPO: fault(0.1, None)}
+    ),
+    "standby-region-cut-off": Case(
+        "HealthAlarm:critical RegionRpoHigh:warning",
+        {**STANDBY_REGION, RPO: fault(0.1, 600), **finding("region_not_streaming", "alarm")},
+    ),
+    "primary-region-without-standby": Case(
+        "RegionDegraded:warning RegionRpoHigh:warning",
+        {**PRIMARY_REGION, RPO: fault(0.1, None), **finding("region_not_streaming", "warning")},
+    ),
+    "primary-region-outage": Case(OUTAGE, {**PRIMARY_REGION, "node_primary": fault(1, 0)}),
+    "region-promoted": Case(
+        "PrimaryChanged:warning", {**PRIMARY_REGION, ROLE: fault(0, 1), "node_primary": fault(0, 1)}
+    ),
+    "region-fenced": Case(
+        "RegionFenced:critical",
+        {
+            **STANDBY_REGION,
+            RPO: fault(0.1, None),
+            'node_streaming{process="agent"}': fault(1, 0),
+            **finding("region_fenced", "alarm"),
+        },
+    ),
+    "east": Case("TwoPrimaryRegions:critical", {**PRIMARY, RPO: 0.1, 'node_region_primary{peer="west"}': 1}),
+    "west": Case(
+        "TwoPrimaryRegions:critical PrimaryChanged:warning",
+        {"node_primary": fault(0, 1), STREAMING: 1, RPO: 0.1, 'node_region_primary{peer="east"}': fault(0, 1)},
+    ),
     "primary-host-lost": Case(f"{OUTAGE} ProcessDown:critical", {**AGENT_LOST, HEALTHY: fault(1, 0)}),
     "only-agent-of-primary-lost": Case("ProcessDown:critical", {**AGENT_LOST, HEALTHY: 1}),
     "primary-not-writable": Case(OUTAGE, {AGENT_UP: 1, "node_primary": fault(1, 0), STREAMING: 1, HEALTHY: 1}),

@@ -51,6 +51,15 @@ _ROWS: Final[Mapping[str, tuple[Panel, ...]]] = {
         ("Replay lag in bytes", "bytes", {"{{node}}": "holdfast_node_standby_replay_lag_bytes"}),
         _node_panel("WAL retained by slots", "bytes", "holdfast_node_slot_retained_bytes", "{{slot}}"),
     ),
+    "Regions (with a standby region)": (
+        ("Primary region", "bool_yes_no", {"this region": "max(holdfast_node_region_primary)"}),
+        (
+            "Region lag and RPO",
+            "s",
+            {name: f"min(holdfast_node_region_{name.lower()}_seconds)" for name in ("lag", "RPO")},
+        ),
+        ("Region lag in bytes", "bytes", {"lag": "min(holdfast_node_region_lag_bytes)"}),
+    ),
     "Connections": (
         _node_panel("Clients", "none", "holdfast_proxy_clients"),
         _node_panel(
