@@ -725,7 +725,7 @@ def promote_command(s: Pair, broken: str | None) -> PairSteps:
         after = s._replace(promoting=None)
         yield "the promote command is interrupted", after
         if s.regions[i].term < term and (s.regions[1 - i].server in (STOPPED, OFF) or broken == "fence-stopped"):
-            yield f"{SITES[i]} is promoted in term {term}", promote_unplanned(after, i, term, broken)
+            yield f"{SITES[i]} is promoted in term {term + 2}", promote_unplanned(after, i, term, broken)
         return
     for i, r in enumerate(s.regions):
         if not s.promotions or r.term % 2 == i or r.server != STOPPED:
@@ -733,7 +733,7 @@ def promote_command(s: Pair, broken: str | None) -> PairSteps:
         o, other, term = s.regions[1 - i], SITES[1 - i], r.term + 1
         after = s._replace(promotions=s.promotions - 1)
         if s.forced or broken == "fence-first":
-            yield f"{SITES[i]} is promoted in term {term} without fencing", promote_unplanned(after, i, term, broken)
+            yield f"{SITES[i]} is promoted in term {term + 2} without fencing", promote_unplanned(after, i, term, broken)
         yield f"the fencing command stops {other}", change(after._replace(promoting=(i, term)), 1 - i, server=OFF)
         if o.server != OFF:
             term = round_up(i, max(term, o.term))
@@ -746,12 +746,15 @@ def promote_command(s: Pair, broken: str | None) -> PairSteps:
 
 
 def promote_unplanned(s: Pair, i: int, term: int, broken: str | None) -> Pair:
-    """Promote a region without the final WAL. Only commits that both of its nodes have are certain to survive."""
+    """Promote a region without the final WAL. Only commits that both of its nodes have are certain to survive.
+
+    It skips `term`, which a planned move or the fence would use, so that the two kinds of promotion can be told apart.
+    """
     r = s.regions[i]
     wal, copy = (r.wal, r.copy) if broken == "most-wal" else sorted((r.wal, r.copy), key=len, reverse=True)
     if s.acked & set(copy) - set(wal):
         s = s._replace(violation="a promotion discards a commit that the region had received")
-    return promote(change(s, i, required=s.acked & set(copy)), i, term, wal, copy, broken)
+    return promote(change(s, i, required=s.acked & set(copy)), i, term + 2, wal, copy, broken)
 
 
 def pair_violation(s: Pair, broken: str | None) -> str:
