@@ -42,6 +42,7 @@ nav:
       - admin/membership.md
       - admin/migrations.md
       - admin/major-upgrade.md
+      - admin/regions.md
       - admin/cdc.md
       - admin/backup.md
       - admin/restore.md
@@ -73,6 +74,7 @@ nav:
       - runbooks/memory-and-connections.md
       - runbooks/lost-transactions.md
       - runbooks/dcs-loss.md
+      - runbooks/disaster-recovery.md
   - Applications:
       - client/connecting.md
       - client/errors.md

@@ -111,7 +111,7 @@ def switchover(**options: Any) -> None:
     "--fencing-timeout", "fencing_timeout_s", type=click.IntRange(min=1), metavar="SECONDS", show_default=True,
     default=RegionCommandTimeouts.fencing_timeout_s, help="Time after which that command counts as failed.",
 )  # fmt: skip
-@click.option("--force", is_flag=True, help="Promote even if the other region is healthy or cannot be fenced.")
+@click.option("--force", is_flag=True, help="Promote even if the other region has a primary or cannot be fenced.")
 @_change_options
 def promote(**options: Any) -> None:
     """Promote the selected standby region after the loss of the other one. Commits that it lacks are lost.

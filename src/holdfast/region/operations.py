@@ -31,6 +31,8 @@ from holdfast.region.types import RegionResult, RegionView
 from holdfast.system.commands import run_command
 
 _TIMEOUTS = RegionCommandTimeouts()
+_MAX_ATTEMPTS = 10
+"""Attempts of a request that conflicts with another change of the cluster state."""
 _STATUS_HINT = "see `holdfast region status`"
 
 
@@ -75,14 +77,14 @@ async def add_region(
     return RegionResult(f"{standby.name} is the standby region of {home.name}.", warnings)
 
 
-async def _describe_missing_agents(cluster: ClusterClient) -> str | None:
+async def _describe_missing_agents(cluster: ClusterClient) -> list[str]:
     try:
         await cluster.read_cluster_state()
         await cluster.discover()
     except (DcsUnavailableError, ConfigurationError):
-        return f"waiting for the etcd and the agents of {cluster.name}"
-    missing = [name for name, report in (await cluster.fetch_voter_reports()).items() if report is None]
-    return f"waiting for the agents of {cluster.name}: {', '.join(missing)}" if missing else None
+        return [f"waiting for the etcd and the agents of {cluster.name}"]
+    reports = await cluster.fetch_required_reports(*cluster.nodes, *cluster.witnesses)
+    return [f"waiting for the agent of {name}" for name, report in reports.items() if report is None]
 
 
 async def _initialize(home: ClusterClient, standby: ClusterClient) -> None:
@@ -116,18 +118,20 @@ async def switch_regions(
     stall_ms = None
     if is_new := old.role is RegionRole.PRIMARY and not old.state.is_region_switchover:
         warnings = await _check_switchover(cluster, old, force=force)
-        started_s = time.monotonic()
         steps = await _send(cluster, old, RegionRequest(RegionOperation.SWITCHOVER, dry_run))
+    started_s = time.monotonic()  # the agent answers after its checkpoint, when the proxies begin to hold
     if dry_run:
         return RegionResult(f"The primary can move to {new.name}.", tuple(warnings), steps if is_new else ())
 
-    async def describe() -> str | None:
+    async def describe() -> list[str]:
         source, view = await asyncio.gather(*(_observe(cluster, v.urls.values()) for v in (old, new)))
         if source is not None and source.role is RegionRole.FENCED:
             raise HoldfastError(f"{old.name} is fenced, so commits may have been lost; {_STATUS_HINT}")
-        if source and source.primary and source.state.version > old.state.version and _is_settled(source):
+        # An abort is the second change after ``old``. An agent may report the first one late.
+        has_ended = source and source.state.generation > old.state.generation + is_new
+        if source and has_ended and source.primary and source.state.switchover_target is None:
             raise HoldfastError(f"the switchover was aborted, and {old.name} remains primary: see `holdfast events`")
-        return None if view is not None and view.primary else f"waiting for the promotion of {new.name}"
+        return [] if view is not None and view.primary else [f"waiting for the promotion of {new.name}"]
 
     await _wait(describe, progress)
     message = f"{new.name} is the primary region. No commit was lost."
@@ -135,10 +139,6 @@ async def switch_regions(
         stall_ms = round((time.monotonic() - started_s) * 1000)
         message += f" Writes were unavailable for about {stall_ms} ms."
     return RegionResult(message, tuple(warnings), fields={"primary_region": new.name, "stall_ms": stall_ms})
-
-
-def _is_settled(view: RegionView) -> bool:
-    return view.state.switchover_target is None
 
 
 def _is_source(own: RegionView, other: RegionView) -> bool:
@@ -171,10 +171,10 @@ async def promote_region(
     health = own.health
     fields = {"rpo_ms": health and health.rpo_ms, "lag_bytes": health and health.lag_bytes, "fencing": None}
     if is_new := own.role is not RegionRole.PRIMARY:
-        if other is not None and other.primary and own.is_streaming and not force:
+        if other is not None and other.primary and not force:
             raise HoldfastError(
-                f"{region.peer} is healthy, and a promotion could lose commits: run `holdfast region switchover`, "
-                "or give --force"
+                f"cannot promote: {region.peer} has a running primary, whose newest commits would be lost. "
+                "Run `holdfast region switchover` instead, or give --force"
             )
         steps = await _send(cluster, own, RegionRequest(RegionOperation.PROMOTE, dry_run=True, fencing="planned"))
         progress(f"expected loss: {f'{health.describe_rpo()}; {health.describe_lag()}' if health else 'unknown'}")
@@ -242,10 +242,11 @@ def _has_stopped(view: RegionView) -> bool:
 async def rejoin_region(cluster: ClusterClient, progress: Progress, *, dry_run: bool = False) -> RegionResult:
     """Let the selected region discard its divergent WAL, and wait until its nodes follow the other region."""
     own, region, other = await read_regions(cluster)
-    if own.role is RegionRole.PRIMARY:
+    if own.role is RegionRole.PRIMARY and (other is None or other.term <= own.term):
         raise HoldfastError(f"{own.name} is the primary region: select {region.peer} with --config or --dir")
     if other is None or other.primary is None:
         raise HoldfastError(f"cannot rejoin: {region.peer} has no primary that responds; {_STATUS_HINT}")
+    await _wait_for(cluster, own.urls.values(), lambda view: view.role is not RegionRole.PRIMARY, progress)
     is_needed = not (region.may_rewind or own.is_streaming)
     steps = await _send(cluster, own, RegionRequest(RegionOperation.REJOIN, dry_run)) if is_needed else ()
     if dry_run:
@@ -299,8 +300,14 @@ async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest
     """Send a request to the primary's or the relay's agent, or else to another one. Return the lines of its answer."""
     name = max(view.urls, key=lambda name: name == view.state.committed.leader.node)
     agent = cluster.client_for(view.urls[name], cluster.auth_headers | build_requester_headers())
+    needs_checkpoint = request.operation is RegionOperation.SWITCHOVER
+    timeout_ms = _TIMEOUTS.progress_timeout_ms if needs_checkpoint else _TIMEOUTS.request_timeout_ms
     try:
-        reply = await agent.submit(REGION_PATH, asdict(request), _TIMEOUTS.request_timeout_ms)
+        for _ in range(_MAX_ATTEMPTS):
+            reply = await agent.submit(REGION_PATH, asdict(request), timeout_ms)
+            if "changed during the request" not in reply.message:
+                break
+            await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
     except AgentUnavailableError as error:
         raise HoldfastError(f"{name} of {view.name} did not answer the request ({error}); {_STATUS_HINT}") from error
     if not reply.ok:
@@ -309,34 +316,41 @@ async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest
 
 
 async def _wait_until_streaming(cluster: ClusterClient, progress: Progress) -> None:
-    def is_done(view: RegionView) -> bool:
-        return view.is_streaming and all(report.streaming for report in view.reports.values())
+    responded = set[str]()  # an agent that misses one poll is still waited for
 
-    await _wait_for(cluster, _list_urls(cluster), is_done, progress)
+    def is_done(view: RegionView) -> bool:
+        responded.update(view.reports)
+        is_confirmed = view.state.region is not None and not view.state.region.may_rewind
+        return is_confirmed and responded == {name for name, report in view.reports.items() if report.streaming}
+
+    await _wait_for(cluster, _list_urls(cluster), lambda view: is_done(view) and view.is_streaming, progress)
 
 
 async def _wait_for(
     cluster: ClusterClient, urls: Iterable[str], is_done: Callable[[RegionView], bool], progress: Progress,
     timeout_ms: int = _TIMEOUTS.progress_timeout_ms,
 ) -> None:  # fmt: skip
-    async def describe() -> str | None:
+    async def describe() -> list[str]:
         if (view := await _observe(cluster, urls)) is None:
-            return "waiting for the agents"
-        return None if is_done(view) else f"{view.name}: {view.describe_nodes()}"
+            return ["waiting for the agents"]
+        nodes = () if is_done(view) else view.state.data_nodes
+        return [f"{name} of {view.name}: {view.describe_node(name)}" for name in nodes]
 
     await _wait(describe, progress, timeout_ms)
 
 
 async def _wait(
-    describe: Callable[[], Awaitable[str | None]], progress: Progress, timeout_ms: int = _TIMEOUTS.progress_timeout_ms
+    describe: Callable[[], Awaitable[list[str]]], progress: Progress, timeout_ms: int = _TIMEOUTS.progress_timeout_ms
 ) -> None:
-    """Report each new description until there is none. Fail if no new one appears for ``timeout_ms``."""
-    seen, deadline_s = set[str](), 0.0
-    while (text := await describe()) is not None:
-        if text not in seen:
-            seen.add(text)
-            deadline_s = time.monotonic() + timeout_ms / 1000
-            progress(text)
-        elif time.monotonic() > deadline_s:
-            raise HoldfastError(f"no progress for {timeout_ms // 1000} s ({text}); {_STATUS_HINT}")
+    """Report each new line until there are none. Fail after ``timeout_ms`` without a new line or a running copy."""
+    seen, changed_s = set[str](), time.monotonic()
+    while lines := await describe():
+        for line in lines:
+            if line not in seen:
+                progress(line)
+            if line not in seen or line.endswith("%"):
+                changed_s = time.monotonic()
+        seen.update(lines)
+        if time.monotonic() > changed_s + timeout_ms / 1000:
+            raise HoldfastError(f"no progress for {timeout_ms // 1000} s ({'; '.join(lines)}); {_STATUS_HINT}")
         await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)

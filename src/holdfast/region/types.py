@@ -64,11 +64,9 @@ class RegionView:
     def describe_node(self, name: str) -> str:
         if (report := self.reports.get(name)) is None:
             return "the agent does not respond"
-        role = "relay" if name == self.state.relay and report.streaming else report.status.value
-        return ", ".join(filter(None, (role, "streaming" * report.streaming, report.progress, report.alarm)))
-
-    def describe_nodes(self) -> str:
-        return "; ".join(f"{name}: {self.describe_node(name)}" for name in self.state.data_nodes)
+        role = "no data" if report.status is ServerStatus.ABSENT else report.status.value
+        role = "relay" if name == self.state.relay and report.streaming else role
+        return ", ".join(filter(None, (report.progress or role, "streaming" * report.streaming, report.alarm)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -184,3 +184,21 @@ def test_address_that_the_other_hosts_cannot_reach_is_refused(address: str) -> N
 
 def test_all_hosts_may_use_loopback_addresses() -> None:
     assert len(plan_cluster("main", [parse_host(f"n{i}=127.0.0.{i}", "node") for i in (1, 2, 3)]).hosts) == 3
+
+
+def test_standby_region_shares_the_ca_and_passwords_but_not_etcd(tmp_path: Path) -> None:
+    home, backup = tmp_path / "home", ("--backup-repository", "/backups")
+    assert holdfast("init", home, *HOSTS, *backup).returncode == 0
+    hosts = [text.replace("=10.0.", "=10.2.") for text in HOSTS]
+    assert_refused(holdfast("init", tmp_path / "dr", *HOSTS, "--standby-of", home), "two hosts use 10.0.1.10")
+    assert_refused(holdfast("init", tmp_path / "dr", *hosts, "--standby-of", home, "--name", "main"), "both regions")
+    assert_refused(holdfast("init", tmp_path / "dr", *hosts, "--standby-of", tmp_path), "--standby-of needs")
+    done = holdfast("init", tmp_path / "dr", *hosts, *backup, "--standby-of", home)
+    assert "holdfast region add --standby" in done.stdout
+    assert "--bootstrap" not in done.stdout
+    first, second = read_tree(home), read_tree(tmp_path / "dr")
+    different = [name for name in first if name.startswith(("secrets/", "ca/")) and first[name] != second[name]]
+    assert sorted(different) == ["secrets/etcd-reader", "secrets/etcd-root"]
+    assert "ALLOWED_HOSTNAME=dr.etcd-member." in second["hosts/w/config/etcd.env"]
+    script = ["sh", str(tmp_path / "dr/hosts/pg-1/install.sh"), "--bootstrap"]
+    assert_refused(subprocess.run(script, capture_output=True, text=True), "a standby region is cloned from main")

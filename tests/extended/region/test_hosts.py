@@ -1,0 +1,62 @@
+"""The documented addition of a region and the disaster recovery runbook, on real hosts with TLS."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+
+import pytest
+
+from tests.support.provision.machines import DEADLINE_S
+from tests.support.provision.workstation import STEPS, TUTORIAL, WORKSTATION, Workstation, install_holdfast
+from tests.support.regions import read_commands
+
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.timeout(1200),
+    pytest.mark.skipif(os.geteuid() != 0, reason="the installation switches between the users root and postgres"),
+]
+PSQL = "PGPASSWORD=change-me psql -U app -Atqc"
+HOME_HOSTS = "for host in pg-prod-01 pg-prod-02 pg-prod-03; do ssh $host '{}'; done"
+DISCONNECT = HOME_HOSTS.format("ip route add blackhole 10.2.0.0/16; ip route add blackhole 10.0.9.0/24")
+RECONNECT = HOME_HOSTS.format("ip route flush type blackhole")
+
+
+def test_documented_steps_add_a_region_and_recover_from_its_loss() -> None:
+    (add,) = read_commands("admin/regions.md", "Adding a region on real hosts")
+    (remove,) = read_commands("admin/regions.md", "Removing a region")
+    select, status, decide, promote, rejoin, show, move_back = read_commands("runbooks/disaster-recovery.md")
+    addresses = dict(re.findall(r"--node ([\w-]+)=([\d.]+)", TUTORIAL + add))
+    with install_holdfast({**addresses, WORKSTATION: "10.0.9.10"}) as machines:
+        workstation = Workstation(machines)
+
+        def wait_for_status(text: str) -> None:
+            deadline = time.monotonic() + DEADLINE_S / 2
+            while text not in (done := workstation.attempt(select + status)).stdout:
+                assert time.monotonic() < deadline, done.stdout + done.stderr
+
+        machines.run(WORKSTATION, "".join(STEPS[:4]))
+        print(workstation.run(add))
+        wait_for_status("Both regions are healthy")
+
+        workstation.run(DISCONNECT)
+        variables = "PGHOST=10.0.1.10 PGPORT=6432 PGSSLMODE=require"
+        machines.run("pg-prod-01", f"{variables} {PSQL} \"insert into greetings values ('lost')\"")
+        wait_for_status("main: unreachable")
+        refused = workstation.attempt(f"{select}holdfast region promote")
+        assert (refused.returncode, "--fencing-command" in refused.stderr) == (1, True)
+        assert "last replicated commit at" in workstation.run(select + decide)
+        workstation.run("printf '#!/bin/sh\\n' > fence-region; chmod +x fence-region")  # its clients are cut off
+        print(workstation.run(select + promote))
+        workstation.run(f"PGHOST=10.2.1.10 {PSQL} \"insert into greetings values ('promoted')\"")
+
+        workstation.run(RECONNECT)
+        wait_for_status("main: fenced")
+        assert "Lost transactions found in its WAL: 1," in workstation.run(select + rejoin)
+        assert "app.public.greetings: 1 inserted" in workstation.run(select + show)
+        wait_for_status("Both regions are healthy")
+        assert "No commit was lost" in workstation.run(select + move_back)
+        texts = workstation.run(f"{PSQL} \"select text from greetings where text in ('lost', 'promoted')\"")
+        assert texts == "promoted\n"
+        assert "no longer has a standby region" in workstation.run(remove)
