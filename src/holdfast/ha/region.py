@@ -298,13 +298,14 @@ def build_promotion(
 
 
 def complete_switchover(o: Observation, state: ClusterState) -> tuple[Action, ...]:
-    """Promote the region once a node has the final WAL, and another one too unless none is about to receive it."""
+    """Promote the region once a node has the final WAL, and another one too unless the policy lets it serve alone."""
     final_position = find_final_position(state.region, o.remote)
     candidate, others = select_candidate(o, state)
     if final_position is None or candidate is None:
         return ()
     complete = [node for node in others if has_reached(node.position, final_position)]
-    if has_reached(candidate.position, final_position) and (complete or not any(node.streaming for node in others)):
+    is_alone = o.policy.allows_async_commit and not any(node.streaming for node in others)
+    if has_reached(candidate.position, final_position) and (complete or is_alone):
         return (build_promotion(o, state, candidate, complete, ""),)
     polled_ms = max((peer.polled_ms or 0 for peer in o.peers.values()), default=0)
     is_due = has_reached(o.server.position, final_position) and o.now_ms - polled_ms >= o.timeouts.busy_loop_interval_ms
