@@ -130,7 +130,11 @@ OPERATIONS: Final = {
     "POST /region": Operation(
         "Change the pairing or the role of the region.", request=RegionRequest, response=RequestResult
     ),
-    "GET /config": Operation("Return the node's configuration and pending restart.", response=NodeConfigStatus),
+    "GET /config": Operation(
+        "Return the node's configuration and pending restart.",
+        {"brief": "If present, return only the cluster-wide configuration, without querying the server."},
+        response=NodeConfigStatus,
+    ),
     "POST /config/check": _describe_request("Check cluster-wide `parameters` and `hba` without storing them."),
     "POST /canary": Operation(
         "Begin, renew, keep or roll back a change on this standby.", request=TrialRequest, response=TrialStatus

@@ -65,11 +65,11 @@ class ConfigService:
         except (OSError, StoredStateError, ConfigurationError) as error:
             log.error("config.copy_unusable", path=str(self._path), error=str(error))  # the DCS replaces it
         # Only a running agent can receive the change that corrects the copy.
-        agent.retries_first_start = bool(self._config.parameters)
-        self._needs_reload = self._config.version > 0 or instance.configuration.are_parameters_outdated()
+        agent.retries_first_start = bool(self.config.parameters)
+        self._needs_reload = self.config.version > 0 or instance.configuration.are_parameters_outdated()
 
     @property
-    def _config(self) -> ClusterConfig:
+    def config(self) -> ClusterConfig:
         return self._instance.configuration.cluster_config
 
     def _get_pending_restart(self) -> tuple[str, ...]:
@@ -96,7 +96,7 @@ class ConfigService:
         instance, pid = self._instance, self._instance.postmaster_pid
         entry = self._agent.dcs_cache.config_entry  # the rejection of a previous value is obsolete
         error = self._error if entry is None or self._rejected[0] in (entry.value, b"") else None
-        status = NodeConfigStatus(self._config, not self._needs_reload, error)
+        status = NodeConfigStatus(self.config, not self._needs_reload, error)
         status = replace(status, own_parameters=tuple(await asyncio.to_thread(read_own_parameters, instance)))
         if status.config.parameters:
             overrides = await asyncio.to_thread(find_overrides, instance)
@@ -111,7 +111,7 @@ class ConfigService:
     async def check(self, config: ClusterConfig | None = None) -> None:
         """Verify that the server would start with ``config``, or with the current one. Raises `HoldfastError`."""
         async with self._lock:
-            await self._check(self._instance.settings, config or self._config, self._instance.installation)
+            await self._check(self._instance.settings, config or self.config, self._instance.installation)
 
     async def reconfigure(self, settings: PostgresSettings, *, dry_run: bool = False) -> None:
         """Check and, unless ``dry_run``, use the node's parameters, HBA rules and binaries. Raises `HoldfastError`."""
@@ -128,11 +128,11 @@ class ConfigService:
                     f"postgres.bin_dir is {installation}, but the node runs version {instance.installation.major}: "
                     "a major upgrade requires pg_upgrade"
                 )
-            await self._check(settings, self._config, installation)
+            await self._check(settings, self.config, installation)
             if dry_run:
                 return
             instance.settings, instance.installation = settings, installation
-            instance.configuration.configure(settings, self._config)
+            instance.configuration.configure(settings, self.config)
             self._needs_reload, self._rejected = True, (b"", 0)
         self._agent.dcs_cache.config_changed.set()
 
@@ -148,7 +148,7 @@ class ConfigService:
             return
         try:
             stored = ClusterConfig() if entry is None else ClusterConfig.from_json(entry.value)
-            if stored.changed_at_ms >= self._config.changed_at_ms and stored != self._config:
+            if stored.changed_at_ms >= self.config.changed_at_ms and stored != self.config:
                 await self._accept(stored)
         except (HoldfastError, OSError) as error:
             retry_ms = monotonic_ms() + self._instance.timeouts.max_retry_delay_ms
@@ -156,11 +156,11 @@ class ConfigService:
             self._report_error(str(error))
             return
         self._report_error(None)
-        if stored != self._config and self._agent.dcs_cache.connected and self._is_serving():
+        if stored != self.config and self._agent.dcs_cache.connected and self._is_serving():
             key = DcsKeys(self._agent.settings.cluster.name).config
             revision = ABSENT_REVISION if entry is None else entry.revision
-            if await self._agent.dcs.compare_and_swap(key, self._config.to_json(), revision) is not None:
-                self._agent.event_log.record("config.restored", self._agent.epoch, version=self._config.version)
+            if await self._agent.dcs.compare_and_swap(key, self.config.to_json(), revision) is not None:
+                self._agent.event_log.record("config.restored", self._agent.epoch, version=self.config.version)
 
     async def _accept(self, config: ClusterConfig) -> None:
         instance = self._instance
@@ -174,13 +174,13 @@ class ConfigService:
         if self._needs_reload and self._is_serving():
             await self._instance.apply_config()
             self._needs_reload, self._status_expires_ms = False, 0
-            log.info("config.applied", version=self._config.version)
+            log.info("config.applied", version=self.config.version)
 
     def _report_error(self, error: str | None) -> None:
         self._error, findings = error, []
         if error is not None:
             message = "the node cannot use the cluster-wide configuration"
-            detail = f"It keeps version {self._config.version}: {error}."
+            detail = f"It keeps version {self.config.version}: {error}."
             hint = "Correct the node, or change the configuration with `holdfast config set`."
             findings.append(HealthFinding("config_rejected", Severity.WARNING, message, detail, hint))
         self._agent.findings.replace("configuration", findings)
@@ -193,6 +193,8 @@ def build_routes(service: ConfigService | None) -> list[ServiceRoute]:
         try:
             if service is None:
                 raise ConfigurationError("a witness has no PostgreSQL server: ask the agent of a node")
+            if request.method == "GET" and "brief" in request.query:
+                return web.json_response(body=NodeConfigStatus(service.config).to_json())
             if request.method == "GET":
                 return web.json_response(body=(await service.read_status()).to_json())
             await service.check(ClusterConfig.from_json(await request.read()))

@@ -37,7 +37,7 @@ from holdfast.ha.election import CoordinationDecision, coordinate, switchover_ti
 from holdfast.ha.membership import COMPLETION_RULE, find_missing_membership, plan_completion
 from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms
-from holdfast.ha.region import is_on_remote_history
+from holdfast.ha.region import find_remote_primary, is_on_remote_history
 from holdfast.ha.repair_backoff import ActionBackoff, find_blocked_rebuild, find_external_changes
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
@@ -286,7 +286,7 @@ class Agent:
             if change is not None:
                 acted |= await self._execute_actions(change.actions, change.rule.value, o)
         self._manage_lease(decision, o)  # before a node is admitted, so that it is asked for lease grants
-        if is_leader and o.cluster_state is not None and not acted:
+        if (is_leader or decision.goal_state is GoalState.RELAY) and o.cluster_state is not None and not acted:
             acted = await self._execute_actions(plan_completion(o, o.cluster_state), COMPLETION_RULE, o)
         if acted:
             self._wake.set()
@@ -559,6 +559,11 @@ class Agent:
 
     def find_leader_record(self) -> NodeRecord | None:
         return self.control.find_leader_record()
+
+    def find_remote_primary(self) -> NodeRecord | None:
+        """Return the addresses of the other region's primary, if this is a standby region and they are known."""
+        o = self._last_observation
+        return None if o is None or o.region is None or o.region.is_primary else find_remote_primary(o.region, o.remote)
 
     def recent_events(self) -> tuple[Event, ...]:
         return tuple(self.event_log.recent)

@@ -31,6 +31,7 @@ from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.region import build_region_route
+from holdfast.agent.region_config import RegionConfigCopier
 from holdfast.agent.role_lookup import build_role_route
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness
@@ -108,8 +109,7 @@ async def run_node(
     lost_reports = partial(read_lost_transaction_reports, settings.node.state_dir)
     outcomes = outcome.OutcomeService(agent, instance, lost_reports, token)
     advisor = IndexAdvisor(agent, instance)
-    warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token, tls=settings.tls))
-    agent.report_extensions.append(warmer.extend_report)
+    warmer = _create_prewarm_service(agent, instance, token)
     backups = _create_backup_services(agent, instance, token)
     server.seed = Seeder(agent, instance, backups.archiver).seed
     slots = _create_slot_service(agent, instance, token, configuration)
@@ -129,6 +129,7 @@ async def run_node(
         warmer,
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
         configuration,
+        RegionConfigCopier(agent, instance, token),
         HealthChecker(settings, agent, dcs, server.sample_health),
         CrashReporter(agent, server.crashes),
         RegionLagMonitor(agent, instance),
@@ -181,6 +182,14 @@ def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> 
     rescuer = rescue.RescueService(agent, instance, archiver, job_runner, token, report_findings)
     agent.report_extensions.append(rescuer.extend_report)
     return _BackupServices(job_runner, archiver, service, rescuer)
+
+
+def _create_prewarm_service(agent: Agent, instance: Instance, token: Tokens) -> prewarm.PrewarmService:
+    client = HttpPeerClient(agent.settings.timeouts, token, tls=agent.settings.tls)
+    service = prewarm.PrewarmService(agent, instance, client)
+    service.find_remote_primary = agent.find_remote_primary
+    agent.report_extensions.append(service.extend_report)
+    return service
 
 
 def _create_responder(

@@ -15,6 +15,7 @@ import structlog
 from aiohttp import web
 
 from holdfast.api.service import AgentContext, ServiceRoute
+from holdfast.model.cluster_state import NodeRecord
 from holdfast.model.errors import PostgresError
 from holdfast.model.node_report import CacheReport, NodeReport
 from holdfast.postgres.instance import Instance
@@ -54,6 +55,7 @@ class PrewarmService:
         self._reported_reasons: set[str] = set()
         """Missing-extension messages already recorded in the event log."""
         self.is_paused: Callable[[], bool] = lambda: False
+        self.find_remote_primary: Callable[[], NodeRecord | None] = lambda: None
         self.hot_blocks = ""
         self.report: CacheReport | None = None
 
@@ -92,7 +94,7 @@ class PrewarmService:
                 self.hot_blocks = await self._caches.list_hot_blocks(1024 * self._agent.policy.prewarm_max_list_kib)
                 self._publish_report(CacheReport(), [])
         elif self._is_promotable_standby() and self._is_refresh_due():
-            record = self._agent.find_leader_record()
+            record = self._agent.find_leader_record() or self.find_remote_primary()
             if record is not None and (hot_blocks := await self._client.fetch_hot_blocks(record.api_url)):
                 self.hot_blocks = hot_blocks
                 await self._load_missing_blocks(self._is_promotable_standby, self._timeouts.prewarm_interval_ms)
