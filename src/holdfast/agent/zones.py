@@ -32,9 +32,10 @@ class ZoneService:
 
     async def check(self) -> None:
         state = self.control.cluster_state
-        if state is None or state.leader is None or self.name not in state.voters:
+        if state is None or state.upstream_node is None or self.name not in state.voters:
             return
-        alarm = check_zone_redundancy(self.control.policy(), state) if state.leader.node == self.name else None
+        is_primary = state.leader is not None and state.leader.node == self.name
+        alarm = check_zone_redundancy(self.control.policy(), state) if is_primary else None
         self.findings.replace("zones", [finding for finding in (alarm, await self._publish_zone()) if finding])
 
     async def _publish_zone(self) -> HealthFinding | None:

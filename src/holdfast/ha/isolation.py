@@ -40,6 +40,8 @@ def update_leadership_history(history: LeadershipHistory, o: Observation) -> Lea
     state = o.cluster_state
     if state is None or o.state_problem is not None:
         return history
+    if state.relay is not None:  # no client can write here, and a fenced region runs no server
+        return LeadershipHistory()
     if state.switchover_target is not None:
         has_failed = state.phase is EpochPhase.ELECTING and state.committed.leader.node == o.node
         return replace(history, was_leader=has_failed)
@@ -76,7 +78,11 @@ def decide_access_level(history: LeadershipHistory, o: Observation) -> AccessLev
 def explain_isolation_end(o: Observation) -> str:
     state = o.cluster_state
     if state is None or state.leader is None:
-        return "a failover is in progress and may need every node"
+        return (
+            "the other region has the primary"
+            if state and state.relay
+            else "a failover is in progress and may need every node"
+        )
     if state.leader.node == o.node:
         return "it is the primary again"
     return f"it streams from {state.leader.node}" if has_rejoined(o) else "isolation.enabled is false"
@@ -94,11 +100,13 @@ def next_fence_request(records: Mapping[str, NetworkFenceRecord], o: Observation
     """Return the primary's next request, given the records in the DCS. Lifting an isolation comes first.
 
     A deposed primary is isolated once it is outside the quorum. If it rejoins before that, the request is to lift.
+    The relay of a standby region lifts the isolations that remain from its time as the primary region.
     """
-    state = o.cluster_state
+    state, isolated = o.cluster_state, {node for node, record in records.items() if not record.lifted}
+    if state is not None and state.relay == state.upstream_node == o.node:
+        return NetworkFenceRequest(min(isolated), lift=True) if isolated else None
     if state is None or state.phase is not EpochPhase.SERVING or o.member is None or state.leader != o.member:
         return None
-    isolated = {node for node, record in records.items() if not record.lifted}
     due = {d.node for d in state.deposed_leaders if d.node not in records or records[d.node].epoch < d.epoch}
     due |= {node for node in isolated if not records[node].command_ran}
     rejoined = {r.member.node for r in o.server.replicas if r.state == "streaming" and o.has_wal_of_epoch(r.member)}

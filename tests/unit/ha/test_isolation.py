@@ -17,7 +17,15 @@ from holdfast.ha.isolation import (
     update_leadership_history,
 )
 from holdfast.ha.observation import ClusterStateProblem, Observation
-from holdfast.model.cluster_state import ClusterState, DeposedLeader, EpochPhase, LeaderConfiguration, Member, Quorum
+from holdfast.model.cluster_state import (
+    ClusterState,
+    DeposedLeader,
+    EpochPhase,
+    LeaderConfiguration,
+    Member,
+    Quorum,
+    Region,
+)
 from holdfast.model.isolation import IsolationRecord, NetworkFenceRecord
 from holdfast.model.lsn import TimelineSwitch
 from holdfast.model.server_view import ServerStatus, ServerView
@@ -205,3 +213,12 @@ def test_fence_and_isolation_records_round_trip() -> None:
     assert IsolationRecord.from_json(IsolationRecord(7, ("pg_hba", "nftables")).to_json()) == IsolationRecord(
         7, ("pg_hba", "nftables")
     )
+
+
+def test_standby_region_ends_the_isolations_from_its_time_as_primary_region() -> None:
+    state = served_by_n2().demote_region(Region(0, 3, "dr", "dr-id", ()))
+    fences = {"n1": NetworkFenceRecord("n1", 2, command_ran=True)}
+    assert next_fence_request(fences, observation(N2, cluster_state=state)) == NetworkFenceRequest("n1", lift=True)
+    o = observation(N1, cluster_state=state)
+    assert next_fence_request(fences, o) is None
+    assert update_leadership_history(LeadershipHistory(was_leader=True, lost_epoch=2), o) == LeadershipHistory()

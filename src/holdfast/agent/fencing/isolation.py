@@ -173,7 +173,7 @@ class NodeIsolation:
         if self._task is not None and not self._task.done():
             return
         # During a failover, pg_hba.conf is rewritten with the next configuration change; avoid a separate reload.
-        serving = o.cluster_state.phase is EpochPhase.SERVING
+        serving = o.cluster_state.phase in (EpochPhase.SERVING, EpochPhase.STANDBY)
         due = [
             entry for entry in self._methods if self._needs_update(entry) and (serving or entry is not self._methods[0])
         ]

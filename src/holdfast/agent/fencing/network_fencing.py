@@ -44,7 +44,7 @@ class NetworkFencing:
         cluster_state = o.cluster_state
         if not self._settings.command or cluster_state is None or o.state_problem is not None:
             return
-        if cluster_state.leader is None or cluster_state.leader != o.member:
+        if cluster_state.upstream_node != o.node:
             return
         if o.policy.paused or (self._task is not None and not self._task.done()) or o.now_ms < self._retry_at_ms:
             return
