@@ -1,4 +1,4 @@
-"""The primary's handling of requests to add, remove or reinitialize a node."""
+"""The primary's or the relay's handling of requests to add, remove or reinitialize a node."""
 
 from __future__ import annotations
 
@@ -56,8 +56,10 @@ async def request_node_change(
     """
     operation, node, dry_run, if_exists = _parse_request(body)
     state = o.cluster_state if o is not None and o.state_problem is None else None
-    if o is None or state is None or o.member is None or state.leader != o.member:
+    if o is None or state is None or o.member is None or not (state.leader == o.member or state.relay == o.node):
         return False, RETRY_MESSAGE
+    if state.upstream_node is None:
+        return False, str(state.no_primary_reason)
     is_pending = state.node_change is not None and state.node_change.node == node
     if operation is NodeOperation.REMOVE and not (node in state.voters or is_pending or if_exists):
         return False, f'{node} is not a member: name one of {", ".join(state.voters)}, or add "if_exists": true'
@@ -69,6 +71,8 @@ async def request_node_change(
             check_replication_capacity(o.node, await count_free_replication())
         if is_new and not dry_run:
             new_state = state.with_node_change(change)
+            if plan.relay is not None and state.region is not None:
+                new_state = new_state.with_relay(plan.relay, state.committed.epoch, state.region)
             revision = await dcs.compare_and_swap(keys.cluster_state, new_state.to_json(), o.cluster_state_revision)
             if revision is None:
                 return False, RETRY_MESSAGE

@@ -252,7 +252,7 @@ class ClusterControl:
         return await self.start_game_day(body, CURRENT_REQUESTER.get())
 
     async def change_node(self, body: dict[str, Any]) -> tuple[bool, str]:
-        """Start to add, remove or reinitialize a node. Only the primary's agent accepts the request."""
+        """Start to add, remove or reinitialize a node. Only the primary's or the relay's agent accepts this."""
         record = partial(self._record, "membership.requested", self.epoch, self._event_log.take_timestamp())
         o, count_free = self._last_observation(), self._server.count_free_replication
         return await request_node_change(body, o, self._dcs, self._dcs_cache, self._keys, record, count_free)

@@ -19,7 +19,7 @@ _HELP = {
     for the primary, and for a node that the quorum or a failover needs. A name that is not a member is an error,
     unless the event log records its removal.
     """,
-    "reinit": """Replace the data of the standby NAME with a new clone of the primary, after taking a capture.
+    "reinit": """Replace the data of the standby NAME with a new clone of the primary or relay, after taking a capture.
 
     The request is refused for the primary and, under strict durability, for a standby that the quorum needs.
     """,

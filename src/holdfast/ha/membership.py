@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from holdfast.config.policy import Durability, Policy
 from holdfast.ha.actions import Action, CompleteNodeChange, DeleteNodeRecords
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.observation import Observation
 from holdfast.ha.policy_validation import validate_policy
+from holdfast.ha.region import list_nodes
 from holdfast.ha.sync_standbys import find_caught_up_members, parse_effective_quorum
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
+from holdfast.model.cluster_state import ClusterState, Member, NodeChange, NodeOperation
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.node_report import NodeReport
 
@@ -38,12 +39,14 @@ class NodeChangePlan:
     change: NodeChange | None
     summary: str
     steps: tuple[str, ...] = ()
+    relay: Member | None = None
+    """The node that replaces the relay of a standby region, in the same compare-and-swap."""
 
 
 def plan_node_change(
     o: Observation, state: ClusterState, operation: NodeOperation, node: str, *, is_witness: bool
 ) -> NodeChangePlan:
-    """Check a request on the primary. Raises `ChangeRefusedError`.
+    """Check a request on the primary or the relay. Raises `ChangeRefusedError`.
 
     A repeated request changes nothing, and one for the node of the pending change replaces that change.
     """
@@ -64,11 +67,34 @@ def plan_node_change(
         raise ChangeRefusedError("the cluster is paused: run `holdfast resume` first")
     if state.switchover_target is not None:
         raise ChangeRefusedError("a switchover is in progress: try again when it has completed")
-    if node == state.committed.leader.node:
+    if state.leader is not None and node == state.leader.node:
         raise ChangeRefusedError(f"{node} is the primary: run `holdfast switchover` first")
     if operation is NodeOperation.ADD:
-        return _plan_addition(o, node, is_witness=is_witness)
-    return _plan_removal(o, state, node) if operation is NodeOperation.REMOVE else _plan_reinit(o, state, node)
+        plan = _plan_addition(o, node, is_witness=is_witness)
+    elif node == state.relay:
+        relay = _select_next_relay(o, state)
+        plan = (
+            _plan_removal(o, state, node)
+            if operation is NodeOperation.REMOVE
+            else _plan_reinit(o, state, node, relay.node)
+        )
+        plan = replace(plan, steps=(f"make {relay.node} the relay", *plan.steps), relay=relay)
+    else:
+        plan = (
+            _plan_removal(o, state, node) if operation is NodeOperation.REMOVE else _plan_reinit(o, state, node, o.node)
+        )
+    # A standby region has no quorum.
+    return plan if state.relay is None else replace(plan, steps=tuple(s for s in plan.steps if "quorum" not in s))
+
+
+def _select_next_relay(o: Observation, state: ClusterState) -> Member:
+    nodes = [node for node in list_nodes(o, state) if node.is_following and node.member.node != state.relay]
+    if not nodes:
+        raise ChangeRefusedError(
+            f"{state.relay} is the relay, and no other node can replace it: repair or add one first. If the region "
+            "cannot follow the primary region, run `holdfast region rejoin`"
+        )
+    return max(nodes, key=lambda node: (o.policy.is_promotable(node.member.node), node.position, node.member)).member
 
 
 def _format_command(change: NodeChange) -> str:
@@ -129,7 +155,11 @@ def _plan_removal(o: Observation, state: ClusterState, node: str) -> NodeChangeP
             "voters: first add a node or a witness with `holdfast node add`"
         )
     silent = [name for name in voters if name != o.node and _get_recent_report(o, name) is None]
-    if _get_recent_report(o, node) is not None and silent and len(voters) - len(silent) - 1 <= len(voters) // 2:
+    if (
+        (node == o.node or _get_recent_report(o, node) is not None)
+        and silent
+        and len(voters) - len(silent) - 1 <= len(voters) // 2
+    ):
         raise ChangeRefusedError(
             f"without {node}, too few voters would be running to replace a failed primary: first start or remove "
             f"{', '.join(silent)}"
@@ -203,31 +233,31 @@ def _check_quorum(o: Observation, state: ClusterState, node: str, *, may_degrade
     )
 
 
-def _plan_reinit(o: Observation, state: ClusterState, node: str) -> NodeChangePlan:
+def _plan_reinit(o: Observation, state: ClusterState, node: str, source: str) -> NodeChangePlan:
     if node not in state.data_nodes:
         raise ChangeRefusedError(f"there is no data node {node}; the nodes are {', '.join(state.data_nodes)}")
-    member = _require_report(o, node).member
+    member = o.member if node == o.node else _require_report(o, node).member
     if member is None:
         return NodeChangePlan(state.node_change, f"{node} has no complete data directory and is already being rebuilt")
     _check_quorum(o, state, node, may_degrade=o.policy.allows_async_commit)
     steps = (
         f"stop sending reads to {node}, and remove it from the quorum (without another standby, commit asynchronously)",
         f"stop PostgreSQL on {node} and take a capture",
-        f"replace its data directory with a clone of {o.node}",
+        f"replace its data directory with a clone of {source}",
         f"add {node} to the quorum once it has caught up, if the policy allows",
     )
     return NodeChangePlan(NodeChange(NodeOperation.REINIT, node, member.incarnation), f"reinitialize {node}", steps)
 
 
 def plan_completion(o: Observation, state: ClusterState) -> tuple[Action, ...]:
-    """Return the primary's actions that complete the pending change or, without one, delete records of former members.
+    """Return the primary's or relay's actions that complete the pending change, or delete records of former members.
 
     Such records outlive a failover just after the removal, and return with a backup of the DCS or a partitioned node.
     """
     change = state.node_change
     if change is None:
         return tuple(map(DeleteNodeRecords, sorted(o.addressed_nodes.union(o.policy.nodes).difference(state.voters))))
-    if change.operation is NodeOperation.REMOVE and is_in_quorum(o, state, change.node):
+    if change.operation is NodeOperation.REMOVE and state.relay is None and is_in_quorum(o, state, change.node):
         return ()
     if change.operation is NodeOperation.REINIT:
         report = _get_recent_report(o, change.node)

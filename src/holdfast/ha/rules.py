@@ -297,14 +297,19 @@ def _rejoin_region(o: Observation) -> tuple[Action, ...]:
 
 
 def _wait_in_region(o: Observation) -> tuple[Action, ...]:
-    return _persist_state_version(o) if o.cluster_state is not None and o.state_problem is None else ()
+    return _persist_state_version(o) if o.cluster_state is not None and o.state_problem is None else _raise_alarm(o)
+
+
+def _observe_paused(o: Observation) -> tuple[Action, ...]:
+    """Store a pairing even now, so that a rebuilt cluster state has it."""
+    return () if o.region is None else _persist_state_version(o)
 
 
 def _reinit(o: Observation) -> tuple[Action, ...]:
-    """Clone the primary. The capture needs the end of WAL, which a damaged data directory may never yield."""
+    """Clone the upstream. The capture needs the end of WAL, which a damaged data directory may never yield."""
     if o.stopped_end_of_wal is None and o.now_ms - (o.stopped_ms or o.now_ms) < o.timeouts.rejoin_timeout_ms:
         return (ReadEndOfWal(),)
-    return (*_promise_epoch(o), Clone(_require_leader(o)))
+    return _clone_in_region(o) if _require_cluster_state(o).relay else (*_promise_epoch(o), Clone(_require_leader(o)))
 
 
 def _no_action(o: Observation) -> tuple[Action, ...]:
@@ -395,7 +400,7 @@ _ALL = (
     NodeRule("lease.await", "wait for the lease before enabling asynchronous commits", _no_action),
     NodeRule("lease.lost", "kill an asynchronous primary whose lease is expiring", lambda o: (KillPostgres(),)),
     NodeRule("lease.grant-wait", "join no election until the lease granted to the primary expires", _no_action),
-    NodeRule("pause.observe", "the cluster is paused: change nothing", _no_action),
+    NodeRule("pause.observe", "the cluster is paused: change nothing", _observe_paused),
     NodeRule("switchover.stop", "drain transactions, then shut down the primary", lambda o: (StopForSwitchover(),)),
     NodeRule(
         "switchover.open-epoch",

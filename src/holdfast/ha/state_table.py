@@ -17,6 +17,7 @@ from holdfast.ha.region import (
     DIVERGED_GOAL,
     FOLLOW_RELAY_GOAL,
     RELAY_GOAL,
+    get_following_relay,
     is_on_remote_history,
     is_replaced,
     may_discard_wal,
@@ -318,6 +319,8 @@ def _get_region_goal(o: Observation, state: ClusterState, observed_state: Observ
     follow = GoalState.RELAY if state.relay == o.node else GoalState.FOLLOW_RELAY
     if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
         return follow
+    if _is_reinit_due(o, state):
+        return GoalState.REINIT
     on_history = is_on_remote_history(o)
     if on_history is False:
         return GoalState.REGION_REJOIN if may_discard_wal(o, state) else GoalState.REGION_DIVERGED
@@ -366,6 +369,8 @@ def _is_reinit_due(o: Observation, state: ClusterState) -> bool:
     change = state.node_change
     if change is None or change.operation is not NodeOperation.REINIT or not change.retires(o.member):
         return False
+    if state.relay is not None:
+        return get_following_relay(o, state) is not None
     return (
         state.leader is not None and get_promoted_report(o, state, state.leader) is not None and may_rebuild(o, state)
     )

@@ -29,7 +29,7 @@ async def plan_node_change(cluster: ClusterClient, operation: NodeOperation, nod
         return [
             f"add the node {node}",
             f"create {node} in {cluster.location}, and start its agent",
-            "clone the primary",
+            "clone the primary or the relay",
         ]
     return await _submit(cluster, operation, node, dry_run=True)
 
@@ -99,7 +99,7 @@ async def _needs_local_node(cluster: ClusterClient, operation: NodeOperation, no
 async def _submit(
     cluster: ClusterClient, operation: NodeOperation, node: str, *, dry_run: bool = False, is_starting: bool = False
 ) -> list[str]:
-    """Send the request to the primary's agent, and repeat it during a failover or while the node ``is_starting``."""
+    """Send the request to the primary or the relay; repeat it during a failover or while the node ``is_starting``."""
     body = {"operation": operation.value, "node": node, "dry_run": dry_run}
     if operation is NodeOperation.REMOVE:
         body["if_exists"] = True  # `_check_name` has accepted the name, and the removal may be complete
@@ -108,12 +108,16 @@ async def _submit(
     while True:
         state = await cluster.read_cluster_state()
         reason = "no primary is serving: see `holdfast status`"
-        if state is not None and state.leader is not None:
+        if state is not None and state.upstream_node is None and state.no_primary_reason is not None:
+            raise HoldfastError(f"cannot {operation.value} {node}: {state.no_primary_reason}")
+        if state is not None and (upstream := state.upstream_node) is not None:
             try:
-                agent = cluster.agent_client(state.leader.node, build_requester_headers())
+                agent = cluster.agent_client(upstream, build_requester_headers())
                 reply = await agent.submit("/membership", body)
             except AgentUnavailableError as error:
-                reason = f"the agent of the primary {state.leader.node} does not respond ({error}): run it again later"
+                reason = (
+                    f"the agent of the {_name_role(state)} {upstream} does not respond ({error}): run it again later"
+                )
             else:
                 if reply.ok:
                     return reply.message.splitlines()
@@ -124,6 +128,10 @@ async def _submit(
             break
         await asyncio.sleep(_POLL_INTERVAL_S)
     raise HoldfastError(f"cannot {operation.value} {node}: {reason}")
+
+
+def _name_role(state: ClusterState) -> str:
+    return "primary" if state.relay is None else "relay"
 
 
 def _build_cancelled_error(operation: NodeOperation, node: str) -> HoldfastError:
@@ -148,7 +156,7 @@ class _NodeWatcher:
             self._progress(message)
 
     async def read_state(self) -> ClusterState:
-        """Return the cluster state once a primary is serving."""
+        """Return the cluster state once there is a primary or a relay."""
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
             try:
@@ -156,9 +164,9 @@ class _NodeWatcher:
             except DcsUnavailableError:
                 self.show("waiting for the DCS")
                 continue
-            if state is not None and state.leader is not None:
+            if state is not None and state.upstream_node is not None:
                 return state
-            self.show("waiting for a primary")
+            self.show((state and state.no_primary_reason) or "waiting for a primary")
 
     async def is_paused(self) -> bool:
         try:
@@ -200,7 +208,7 @@ async def _wait_for_completion(
         elif operation is NodeOperation.REINIT:
             await watcher.follow_node()
         else:
-            watcher.show("waiting for the primary to change the voters")
+            watcher.show(f"waiting for the {_name_role(state)} to change the voters")
 
 
 async def _wait_for_streaming(
@@ -212,10 +220,12 @@ async def _wait_for_streaming(
         if node not in state.voters or (change is not None and report is not None and change.retires(report.member)):
             raise _build_cancelled_error(NodeOperation.ADD if change is None else change.operation, node)
         if state.committed.leader.node == node:
-            return f"{node} is the primary"
+            return f"{node} is the {_name_role(state)}"
         if report is None or not report.streaming:
             streaming_since = None
             continue
+        if state.relay is not None:
+            return f"{node} streams from the relay {state.relay}"
         if report.member in state.committed.quorum.members:
             return f"{node} streams from {state.committed.leader.node} and is in the quorum"
         streaming_since = streaming_since or time.monotonic()

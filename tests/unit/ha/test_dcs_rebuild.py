@@ -6,13 +6,17 @@ from dataclasses import replace
 
 import pytest
 
+from holdfast.config.policy import Policy
+from holdfast.ha.actions import PersistStateVersion, RaiseAlarm
 from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
 from holdfast.ha.dcs_rebuild import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
+from holdfast.ha.observation import ClusterStateProblem
 from holdfast.ha.quorum import has_enough_participants
+from holdfast.ha.state_table import decide
 from holdfast.model.cluster_state import ClusterState, EpochPhase, Membership, Region
 from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
-from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, participant, report
+from holdfast.model.server_view import ServerStatus, ServerView
+from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, participant, report
 
 ALARM = "there is no cluster state although this node has promised an epoch"
 
@@ -149,3 +153,16 @@ def test_report_of_later_epoch_does_not_lower_the_region_term() -> None:
 
 def test_removed_region_is_not_paired_again() -> None:
     assert expect_plan(remembering(((4, 1), PRIMARY_REGION), ((4, 2), None))).cluster_state.region is None
+
+
+def test_fenced_node_raises_an_alarm_on_a_restored_cluster_state() -> None:
+    fenced = Membership((1, 5), ("n1", "n2", "n3"), (), replace(PRIMARY_REGION, term=3, is_fenced=True))
+    o = observation(server=ServerView(ServerStatus.STOPPED), stopped_end_of_wal=at(1, 100), membership=fenced)
+    decision = decide(replace(o, state_problem=ClusterStateProblem.OLDER_THAN_SEEN))
+    assert (decision.goal_state, [type(action) for action in decision.actions]) == ("region_fenced", [RaiseAlarm])
+
+
+def test_paused_standby_region_stores_its_role() -> None:
+    state = make_state().demote_region(replace(PRIMARY_REGION, term=3))
+    o = observation(cluster_state=state, policy=Policy(paused=True), persisted_version=(1, 0))
+    assert decide(o).actions == (PersistStateVersion(state.version),)

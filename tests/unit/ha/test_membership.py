@@ -23,13 +23,23 @@ from holdfast.ha.restart_order import has_regained_quorum_place
 from holdfast.ha.state_table import decide
 from holdfast.ha.switchover import select_switchover_target
 from holdfast.ha.sync_standbys import plan_membership_change
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, Membership, NodeChange, NodeOperation, Quorum
-from holdfast.model.server_view import ServerStatus
+from holdfast.model.cluster_state import (
+    ClusterState,
+    EpochPhase,
+    Member,
+    Membership,
+    NodeChange,
+    NodeOperation,
+    Quorum,
+    Region,
+)
+from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 from tests.support.ha.builders import (
     BOTH,
     N1,
     N2,
     N3,
+    at,
     make_state,
     observation,
     participant,
@@ -177,3 +187,29 @@ def test_rebuild_uses_the_newest_voters_that_an_agent_remembers() -> None:
     plan = plan_rebuild(RebuildInput("main", old.data_nodes, (), {**reports, "n4": report(N4, membership=new)}))
     assert isinstance(plan, RebuildPlan)
     assert plan.cluster_state.voters == ("n1", "n2", "n4", "w1")
+
+
+STANDBY_REGION = FOUR.demote_region(Region(0, 1, "home", "home-id", ()))
+
+
+@pytest.mark.parametrize("operation", [REMOVE, REINIT])
+def test_relay_is_replaced_before_it_is_removed_or_reinitialized(operation: NodeOperation) -> None:
+    peers = {m.node: peer(m, goal_state="follow_relay", position=at(1, 100 + (m == N3))) for m in (N2, N3, N4)}
+    o = observation(N1, cluster_state=STANDBY_REGION, peers=peers)
+    assert plan_node_change(o, STANDBY_REGION, operation, "n1", is_witness=False).relay == N3
+    assert plan_node_change(o, STANDBY_REGION, operation, "n2", is_witness=False).relay is None
+    with pytest.raises(ChangeRefusedError, match="no other node can replace it"):
+        plan_node_change(replace(o, peers={}), STANDBY_REGION, operation, "n1", is_witness=False)
+
+
+def test_node_of_standby_region_is_cloned_again_only_from_a_running_relay() -> None:
+    state = STANDBY_REGION.with_node_change(NodeChange(REINIT, "n2", N2.incarnation))
+    o = observation(N2, cluster_state=state, peers={"n1": peer(N1, goal_state="relay")})
+    assert decide(o).goal_state == "reinit"
+    assert decide(replace(o, peers={})).goal_state == "follow_relay"
+
+
+def test_witness_of_standby_region_changes_nothing() -> None:
+    state = replace(STANDBY_REGION, voters=("a-witness", *FOUR.voters), witnesses=("a-witness",))
+    o = observation(None, node="a-witness", server=ABSENT_SERVER, cluster_state=state, suspected_since_ms=0)
+    assert (decision := coordinate(o)) is None or not decision.actions
