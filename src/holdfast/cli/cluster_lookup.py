@@ -20,8 +20,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PRIMARY_REGION_COMMANDS = frozenset({
-    "advise", "check consistency", "config edit", "config set", "config unset", "game-day run", "index build",
-    "index drop-invalid", "migrate abort", "migrate check", "migrate contract", "migrate run", "outcome",
+    "advise", "backup create", "backup expire", "backup mark", "check consistency", "config edit", "config set",
+    "config unset", "game-day run", "index build", "index drop-invalid", "migrate abort", "migrate check",
+    "migrate contract", "migrate run", "outcome", "rescue", "slots",
 })  # fmt: skip
 """The commands that a standby or fenced region refuses before they begin. Agents refuse requests themselves."""
 

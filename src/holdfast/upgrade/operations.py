@@ -57,9 +57,14 @@ class TargetHost:
 
 @asynccontextmanager
 async def open_upgrade(source: ClusterClient, progress: Progress, *, dry_run: bool) -> AsyncIterator[Procedure]:
-    """Claim the upgrade of ``source``. Raises `ProcedureConflictError`."""
+    """Claim the upgrade of ``source``. Raises `ProcedureConflictError`, or `HoldfastError` in a pair of regions."""
     await require_operator_right(source)
     async with open_procedure(source, _RECORD, progress, dry_run=dry_run) as procedure:
+        if procedure.is_new and (state := await source.read_cluster_state()) and state.region is not None:
+            raise HoldfastError(
+                f"cannot upgrade: the cluster is paired with region {state.region.peer}, which could not follow the "
+                "target. Run `holdfast region remove` in the primary region, and add a region after the upgrade"
+            )
         try:
             yield procedure
         except OSError as error:

@@ -90,11 +90,6 @@ async def check_source(
 ) -> tuple[PreflightResult, ServerFacts]:
     """Inspect the source, and upgrade a copy of its schema on this host."""
     progress("checking the source")
-    if (state := await source.read_cluster_state()) is not None and state.region is not None:
-        problem = f"the cluster is paired with region {state.region.peer}, which could not follow the target"
-        raise UpgradeRefusedError(
-            [Refusal(problem, "run `holdfast region remove`, and add a region to the target later")]
-        )
     async with open_primary(source) as (_, worker):
         primary = await worker.open(CopySource, "postgres")
         server, schema = await primary.read_server(), await primary.dump_schema()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import click
 
 from holdfast.cli import main
+from holdfast.cli.cluster_lookup import PRIMARY_REGION_COMMANDS
 from tests.support.provision.commands import LOCAL, REMOTE
 
 
@@ -30,3 +31,7 @@ def test_every_command_is_run_remotely_or_listed_as_local() -> None:
     assert commands.keys() - remote == local, "update tests/support/provision/commands.py"
     selects_cluster = {name for name, options in commands.items() if {"--config", "--dir"} <= options}
     assert remote == selects_cluster - {"restore"}  # its options name the destination
+
+
+def test_commands_that_need_the_primary_region_exist() -> None:
+    assert dict(walk(main)).keys() >= PRIMARY_REGION_COMMANDS

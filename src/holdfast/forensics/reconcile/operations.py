@@ -100,14 +100,20 @@ async def reconcile(
 ) -> ReconcileResult:
     """Reconcile one table. Raises `ConfigurationError` for an invalid request, or another `HoldfastError`."""
     cluster_state = await cluster.read_cluster_state()
-    if cluster_state is None or cluster_state.leader is None:
+    if cluster_state is None or not (cluster_state.leader or cluster_state.relay):
         raise HoldfastError("cannot reconcile: no primary is available. See `holdfast status`")
+    # The lost rows of a replaced region stay there, so its relay stands in for the primary.
+    if cluster_state.relay is not None and not await cluster.wait_until_healthy(0):
+        raise HoldfastError(
+            "cannot reconcile: not every node of this region streams from the primary region. "
+            "See `holdfast region status`"
+        )
     reports, unreachable = await read_lost_reports(cluster)
     missing = find_salvage_gaps(await cluster.events(), reports, unreachable, cluster_state.epoch)
     with SalvageCopy(cluster) as copy:
         lost = LostRowSource(drop_duplicate_reports(reports), copy)
         table = request.table or _get_only_table(lost.tables)
-        async with start_worker(cluster, cluster_state.leader.node) as worker:
+        async with start_worker(cluster, cluster_state.committed.leader.node) as worker:
             keyed_table = await _open_table(worker, table)
             types = await keyed_table.get_column_types()
             spec = _build_spec(request, table, types)
