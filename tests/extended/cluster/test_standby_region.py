@@ -1,0 +1,115 @@
+"""Routine commands in a pair of regions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.ops.cluster_config import read_config
+from holdfast.sandbox.cluster import LocalCluster
+from tests.support.cli.runner import holdfast
+from tests.support.e2e.fixtures import TIMEOUT_S, connect, read_cluster_state, wait_until_healthy
+from tests.support.regions import regions
+
+__all__ = ["regions"]
+pytestmark = pytest.mark.live
+
+Regions = tuple[LocalCluster, LocalCluster]
+
+
+async def run(cluster: LocalCluster, line: str, status: int = 0) -> str:
+    done = await asyncio.to_thread(holdfast, *line.split(), "--dir", cluster.layout.root)
+    assert done.returncode == status, done.stdout + done.stderr
+    await cluster.discover()
+    return done.stdout + done.stderr
+
+
+async def wait_for(condition: Callable[[], Awaitable[bool]]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while not await condition():  # noqa: ASYNC110 - other processes signal nothing
+            await asyncio.sleep(0.1)
+
+
+async def assert_replicates(home: LocalCluster, standby: LocalCluster) -> None:
+    """Wait until every node of the standby region has replayed a new commit."""
+    async with await connect(home.write_dsn) as connection:
+        row = await (await connection.execute("SELECT pg_logical_emit_message(true, 't', 't') - '0/0'")).fetchone()
+    assert row is not None
+
+    async def is_replayed() -> bool:
+        return all(r is not None and (r.replay_lsn or 0) >= row[0] for r in (await standby.fetch_reports()).values())
+
+    await wait_for(is_replayed)
+    await wait_until_healthy(standby)
+
+
+async def test_commands_for_the_primary_are_refused_and_configuration_follows(regions: Regions) -> None:
+    home, standby = regions
+    lines = "config set work_mem=9MB", "check consistency", "outcome 5", "switchover", "switchover --at 23:59"
+    for line in (
+        *lines,
+        "slots",
+        "backup create",
+        "approve",
+        "ramp end",
+        "game-day run crash",
+        "restart --rolling --canary",
+    ):
+        assert "use region main" in await run(standby, line, status=1), line
+    for cluster in regions:
+        assert "paired with region" in await run(cluster, "upgrade major start --dry-run", status=1)
+
+    await run(home, "config set work_mem=8MB max_connections=310")
+
+    async def is_copied() -> bool:
+        statuses = (await read_config(standby)).nodes.values()
+        return all(status is not None and "max_connections" in status.pending_restart for status in statuses)
+
+    await wait_for(is_copied)
+    assert "in region main" in await run(standby, "config history")
+    relay = (await read_cluster_state(standby)).relay
+    assert (await run(standby, "restart --rolling --pending")).rstrip().endswith(f", {relay}")
+    await run(standby, "restart --rolling --agents")
+
+    await run(home, "config set max_locks_per_transaction=70")
+    await run(home, "restart --rolling --pending")  # the wrong order, which pauses replay in the standby region
+    await assert_replicates(home, standby)
+
+
+async def test_relay_is_replaced_and_lost_cluster_state_is_rebuilt_as_standby(regions: Regions) -> None:
+    home, standby = regions
+    key = DcsKeys(standby.name).cluster_state
+    backup = await standby.dcs().get(key)
+    assert backup is not None
+    assert "streams from the relay" in await run(standby, "node add n4")
+    relay = (await read_cluster_state(standby)).committed.leader
+    assert "streams from the relay" in await run(standby, f"node reinit {relay.node}")
+    assert (await standby.agent_client(relay.node).fetch_report(10_000)).member not in (relay, None)
+    await assert_replicates(home, standby)
+    assert "is removed" in await run(standby, f"node remove {(await read_cluster_state(standby)).relay}")
+    await assert_replicates(home, standby)
+
+    async def is_alarmed() -> bool:
+        return all(r is not None and r.alarm is not None for r in (await standby.fetch_reports()).values())
+
+    before = await read_cluster_state(standby)
+    await run(standby, "down")  # the agents must remember the region on disk
+    await run(standby, "up")
+    for damage in (lambda: standby.dcs().put(key, backup.value), lambda: standby.dcs().delete(key)):
+        await damage()
+        await wait_for(is_alarmed)
+        assert "remains the standby region" in await run(standby, "dcs rebuild --yes")
+        after = await read_cluster_state(standby)
+        assert (after.region, after.voters, after.leader) == (before.region, before.voters, None)
+        await assert_replicates(home, standby)
+
+    paired = (await read_cluster_state(home)).region
+    await home.dcs().delete(DcsKeys(home.name).cluster_state)
+    assert "the primary accepts writes" in await run(home, "dcs rebuild --yes")
+    assert (await read_cluster_state(home)).region == paired
+    await assert_replicates(home, standby)
+    assert "dr" in await run(home, "region switchover")
+    await assert_replicates(standby, home)
