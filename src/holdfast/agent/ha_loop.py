@@ -259,6 +259,8 @@ class Agent:
             await self._fence(o, violation)
             return
         self._decision = decision
+        if o.cluster_state is not None and o.cluster_state.region is not None:
+            self._health_monitor.start_first_heartbeats()
         self._backoff.observe(o, decision)
         self._record_decision(decision, o)
         self._health_recorder.record(o.health_status)

@@ -171,6 +171,7 @@ class HealthMonitor:
         self._epoch = epoch
         self._local_commit = TimedOperation()
         self._quorum_commit = TimedOperation()
+        self._has_heartbeats = False
         self._storage_probe = TimedOperation()
         self._activity: ActivityStats | None = None
         self._resources = HostResources()
@@ -228,16 +229,23 @@ class HealthMonitor:
             load=self._load.compute_load(local, quorum) if self._serves_writes() else None,
         )
 
+    def start_first_heartbeats(self) -> None:
+        """Write a new primary's heartbeats at once. The other region's proxies get no read lease before that."""
+        if not self._has_heartbeats and self._serves_writes():
+            self._start_heartbeats()
+
+    def _start_heartbeats(self) -> None:
+        self._has_heartbeats = True
+        self._local_commit.start(lambda: self._server.write_heartbeat(self._epoch()))
+        self._quorum_commit.start(lambda: self._server.write_quorum_heartbeat(self._epoch()))
+
     async def _write_heartbeats(self) -> None:
         """Write the primary's heartbeat rows, which also keep WAL flowing while clients are idle."""
-        serving = False
         while True:
             if self._serves_writes():
-                serving = True
-                self._local_commit.start(lambda: self._server.write_heartbeat(self._epoch()))
-                self._quorum_commit.start(lambda: self._server.write_quorum_heartbeat(self._epoch()))
-            elif serving and not self._is_unresponsive():
-                serving = False
+                self._start_heartbeats()
+            elif self._has_heartbeats and not self._is_unresponsive():
+                self._has_heartbeats = False
                 self._local_commit.reset()
                 self._quorum_commit.reset()
             await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
