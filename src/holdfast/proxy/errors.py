@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.cluster_state import ClusterState
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN, CANNOT_CONNECT_NOW, OUTCOME_UNKNOWN, ConnectionLoss
@@ -103,8 +104,16 @@ def build_idle_timeout_error(limit: str) -> m.ErrorReport:
     return m.fatal("25P03", text, detail=_NOT_COMMITTED, hint=_RECONNECT_HINT)
 
 
-def build_no_server_error(server_role: str, hold_timeout_ms: int) -> m.ErrorReport:
-    return _build_retryable_error(CANNOT_CONNECT_NOW, f"no {server_role} could be reached within {hold_timeout_ms} ms")
+def build_no_server_error(server_role: str, hold_timeout_ms: int, state: ClusterState | None = None) -> m.ErrorReport:
+    """Build the error for a hold that has timed out. In a standby region, it names the operator's next step."""
+    text, advice = f"no {server_role} could be reached within {hold_timeout_ms} ms", ""
+    if state is not None and (region := state.region) is not None and region.is_fenced:
+        text += f': region "{state.cluster}" is fenced'
+        advice = f'Connect to region "{region.peer}". `holdfast region rejoin` makes this region its standby.'
+    elif state is not None and (region := state.region) is not None and not region.is_primary:
+        text += f': region "{state.cluster}" is a standby of region "{region.peer}"'
+        advice = f'See `holdfast region status`. If "{region.peer}" is lost, run `holdfast region promote`.'
+    return _build_retryable_error(CANNOT_CONNECT_NOW, text, advice)
 
 
 def build_pool_exhausted_error(size: int, hold_timeout_ms: int) -> m.ErrorReport:
@@ -137,6 +146,15 @@ def build_replay_timeout_error(token: str, wait_ms: int, *, can_move: bool) -> m
     advice = "" if can_move else "A pinned session or an open transaction cannot move to another server."
     return _build_retryable_error(
         CANNOT_CONNECT_NOW, f'could not reach holdfast.wait_for position "{token}" within {wait_ms} ms', advice
+    )
+
+
+def build_foreign_token_error(token: str) -> m.ErrorReport:
+    return m.error(
+        "55000",
+        f'holdfast.wait_for position "{token}" is not in the history of the primary region',
+        detail="The token is from the other region. Its writes were lost in a promotion, or that region is not fenced.",
+        hint="Discard the token. `holdfast lost` lists the lost transactions.",
     )
 
 

@@ -418,13 +418,16 @@ class Proxy:
 
     def _apply_dcs_change(self, change: WatchEvent) -> None:
         was_switchover_pending, epoch = self.routing.is_switchover_pending(), self.routing.epoch
+        was_standby_region = self.routing.is_standby_region
         self._quarantine_records.apply_dcs_change(change, self.quarantine)
         self._holds.apply(change)
         self._canary.apply_dcs_change(change)
         if self.routing.apply(change):
+            if self.routing.is_standby_region and not was_standby_region:
+                self._read_lease.deadline.expires_s = -math.inf  # it ruled out only a new primary in this region
             self._apply_policy()
             self._reroute()
-            if self.routing.epoch > epoch:
+            if self.routing.epoch != epoch:
                 self._collect_opt_outs()
             if self.routing.is_switchover_pending() and not was_switchover_pending:
                 self._close_idle_servers()
@@ -457,9 +460,9 @@ class Proxy:
         cluster_state = self.routing.cluster_state
         self.breakers.apply_policy(self.routing.policy)
         self.breakers.on_dcs_change(cluster_state.committed.epoch if cluster_state is not None else 0)
-        if cluster_state is not None and cluster_state.phase is EpochPhase.SERVING:
-            self.endpoints[EndpointKind.WRITE].admission.on_primary_serving(cluster_state.epoch)
-            self._impact.commit_gap.on_primary_serving(cluster_state.epoch)
+        if (state := self.routing.primary_state) is not None and state.phase is EpochPhase.SERVING:
+            self.endpoints[EndpointKind.WRITE].admission.on_primary_serving(state.epoch, state is not cluster_state)
+            self._impact.commit_gap.on_primary_serving(state.epoch)
 
     def _replay_ramp_request(self, change: WatchResync) -> None:
         """Apply the last ramp request, which may have been missed while the DCS was unreachable."""
@@ -660,13 +663,15 @@ class Proxy:
     def is_healthy(self) -> bool:
         """Return whether the primary is reachable, or was so recently that held statements have not timed out yet.
 
-        The delay keeps a load balancer from removing all proxies at once during a failover or switchover.
+        The delay keeps a load balancer from removing all proxies at once during a failover or switchover. In a
+        standby region a reachable standby is enough, so that reads continue while the other region is down.
         """
         self._update_health()
         return time.monotonic() < self._healthy_until_s
 
     def _update_health(self) -> None:
-        if self.endpoints[EndpointKind.WRITE].has_reachable_target():
+        kind = EndpointKind.READ if self.routing.is_standby_region else EndpointKind.WRITE
+        if self.endpoints[kind].has_reachable_target():
             self._healthy_until_s = math.inf
         elif self._healthy_until_s == math.inf:
             self._healthy_until_s = time.monotonic() + self.settings.timeouts.hold_timeout_ms / 1000
@@ -686,7 +691,7 @@ class Proxy:
 
     def status(self) -> dict[str, object]:
         """Return the document that ``/status`` serves."""
-        cluster_state = self.routing.cluster_state
+        cluster_state, primary = self.routing.cluster_state, self.routing.get_primary()
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
         findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
         findings += self.admin_console.proxy.reload_findings
@@ -702,9 +707,7 @@ class Proxy:
             "dcs_connected": self.routing.is_dcs_connected,
             "phase": cluster_state.phase.value if cluster_state is not None else None,
             "epoch": self.routing.epoch,
-            "primary": cluster_state.leader.node
-            if cluster_state is not None and cluster_state.leader is not None
-            else None,
+            "primary": primary.node if primary is not None else None,
             "switchover_target": cluster_state.switchover_target if cluster_state is not None else None,
             "findings": [str(finding) for finding in findings],
             "clients": len(self.clients),

@@ -4,26 +4,32 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.role_lookup import build_role_route
-from holdfast.model.cluster_state import Member, NodeRecord, NodeState
+from holdfast.model.cluster_state import ClusterState, Member, NodeRecord, NodeState, Region
+from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.model.region import REGION_APPLICATION_NAME
 from holdfast.model.server_view import Upstream
 from holdfast.postgres.server import Server
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import listen
+from tests.integration.proxy.test_login import login_error
 from tests.support.ports import free_port
 from tests.support.postgres.fixtures import installation, lab, template
-from tests.support.postgres.lab import Lab
-from tests.support.proxy.cluster import KEYS, Cluster, member
+from tests.support.postgres.lab import PASSWORD, Lab
+from tests.support.proxy.cluster import KEYS, Cluster, member, until
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = [pytest.mark.live, pytest.mark.extended]
+
+REGION = Region(0, 0, "dr", "d" * 32, ())
+RELAY_WALSENDER = f"FROM pg_stat_replication WHERE application_name = '{REGION_APPLICATION_NAME}'"
 
 
 @dataclass
@@ -35,6 +41,25 @@ class Home:
     agents: contextlib.AsyncExitStack
     name: str = ""
     port: int = 0
+
+    @property
+    def proxy(self) -> Proxy:
+        assert self.cluster.proxy is not None
+        return self.cluster.proxy
+
+    async def start_region_switchover(self) -> ClusterState:
+        """Connect ``r`` under the relay's name, announce the switchover, and return the state that does so."""
+        conninfo = f"current_setting('primary_conninfo') || ' application_name={REGION_APPLICATION_NAME}'"
+        ((command,),) = await self.lab.execute(
+            "r", f"SELECT format('ALTER SYSTEM SET primary_conninfo=%L', {conninfo})"
+        )
+        await self.lab.execute("r", command)
+        await self.lab.execute("r", "SELECT pg_reload_conf()")
+        await self.lab.until_rows("a", f"SELECT {RELAY_WALSENDER} AND state = 'streaming'")
+        assert self.cluster.state is not None
+        await self.cluster.write(self.cluster.state.start_region_switchover(REGION))
+        await until(self.proxy.routing.is_switchover_pending)
+        return self.cluster.state
 
     async def serve(self, server: Server, epoch: int) -> None:
         """Publish ``server`` as the primary, with the routes of its agent."""
@@ -82,5 +107,26 @@ async def test_relay_follows_a_failover_through_the_read_write_port(home: Home) 
     assert await lab.execute("r", "SELECT epoch FROM t") == [(1,)]
     assert (lab.data_dir("r") / "pg_wal" / "00000002.history").exists()
     assert await lab.execute("b", "SELECT slot_name FROM pg_replication_slots WHERE active") == [("holdfast_r",)]
-    assert home.cluster.proxy is not None
-    assert home.cluster.proxy.replication.status()["connections"] == 1
+    assert home.proxy.replication.status()["connections"] == 1
+
+
+async def test_relay_receives_the_shutdown_checkpoint_only_after_the_demotion(home: Home) -> None:
+    lab, (a, _, _) = home.lab, home.lab.servers
+    switching = await home.start_region_switchover()
+    await a.stop("fast", 30_000, escalate=False)
+    assert "due to replication timeout" not in lab.server_log("a")
+    ((text,),) = await lab.execute("b", "SELECT pg_last_wal_receive_lsn()::text")
+    end = Lsn.parse(text)
+    assert await lab.execute("r", f"SELECT pg_last_wal_receive_lsn() < '{end}'") == [(True,)]
+    await home.cluster.write(switching.demote_region(replace(REGION, term=1, final_position=WalPosition(1, end))))
+    await lab.until_rows("r", f"SELECT WHERE pg_last_wal_receive_lsn() = '{end}'")
+    await until(lambda: home.proxy.replication.status()["connections"] == 0)
+    refusal = await login_error(home.cluster, user="holdfast_replication", password=PASSWORD, replication="on")
+    assert "a standby region does not accept physical replication connections" in refusal
+
+
+async def test_cancelled_region_switchover_ends_the_connection(home: Home) -> None:
+    switching = await home.start_region_switchover()
+    (session,) = home.proxy.replication
+    await home.cluster.write(replace(switching, switchover_target=None, region=REGION))
+    await until(lambda: session.has_ended)

@@ -89,7 +89,9 @@ class CommitTracker(TokenSource):
         delay_ms = timeouts.min_reconnect_delay_ms
         while self._pending_lookups:
             version, target = self.routing.version, self.routing.get_primary()
-            results = await self._query_while_primary(target) if target is not None else ()
+            results: tuple[TokenResult, ...] = ()
+            if target is not None:
+                results = self._resolve_discarded(target) or await self._query_while_primary(target)
             for result in results:
                 _, future = self._pending_lookups.get(result.token, (None, None))
                 if result.outcome is not TransactionOutcome.IN_PROGRESS and future is not None and not future.done():
@@ -103,6 +105,12 @@ class CommitTracker(TokenSource):
                 async with asyncio.timeout(delay_ms / 1000):
                     await self.routing.wait_changed()
             delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
+
+    def _resolve_discarded(self, primary: ServerTarget) -> tuple[TokenResult, ...]:
+        """Resolve the tokens of a deposed region's higher epochs, which the agent would take for future ones."""
+        rule, reason = "token.abandoned-timeline", "its epoch is not in the primary's timeline history"
+        discarded = [query for query, _ in self._pending_lookups.values() if query.epoch > primary.epoch]
+        return tuple(TokenResult(query.token, TransactionOutcome.ABORTED, rule, reason) for query in discarded)
 
     async def _query_while_primary(self, target: ServerTarget) -> tuple[TokenResult, ...]:
         """Query the agent of ``target``. Return no results if it ceases to be the primary first."""

@@ -98,7 +98,7 @@ class CommitVerifier:
         is_slow = time.monotonic() - max(sent_s, self._replicated_s) >= SLOW_COMMIT_S
         if not (is_cancelled or is_hidden or is_slow):
             return None
-        cluster_state = self._routing.cluster_state
+        cluster_state = self._routing.primary_state
         if cluster_state is None or cluster_state.committed.quorum.num_sync == 0 or not server.target.is_primary:
             return None
         if is_read():

@@ -163,11 +163,11 @@ class Endpoint:
     def get_drop_reason(self, server: ServerConnection) -> str | None:
         """Return the reason why the cluster state or the policy requires closing the connection, or None."""
         target = server.target
-        if target.is_primary and self.routing.epoch > target.epoch:
-            return f"epoch {self.routing.epoch} has started"
-        if not target.is_primary and self.routing.is_primary_or_candidate(target.node):
+        if target.is_primary:
+            return self.routing.find_change_of_primary(target)
+        if self.routing.is_primary_or_candidate(target.node):
             return f"{target.node} is being promoted"
-        if not target.is_primary and not self.routing.policy.is_readable(target.node):
+        if not self.routing.policy.is_readable(target.node):
             return f"the policy excludes {target.node} from reads"
         return None
 
@@ -203,7 +203,7 @@ class Endpoint:
         target = server.target
         if self.kind is EndpointKind.WRITE or not (target.is_primary or self.replicas.is_behind(target)):
             return False
-        can_use_primary = not target.is_primary and self.routing.get_primary() is not None
+        can_use_primary = not target.is_primary and self._get_primary() is not None
         return can_use_primary or any(map(self._is_healthy, self.routing.list_standbys()))
 
     def _is_healthy(self, target: ServerTarget) -> bool:
@@ -233,9 +233,14 @@ class Endpoint:
             route_cache.cached_version, route_cache.has_target = self.routing.version, self.has_target()
         return route_cache.is_known_available(time.monotonic())
 
+    def _get_primary(self) -> ServerTarget | None:
+        """Return the primary, unless it is in the other region and its agent has stopped extending the read lease."""
+        primary = self.routing.get_primary()
+        return None if primary is not None and primary.is_remote and not self.lease_deadline.is_valid() else primary
+
     def _list_targets(self) -> list[ServerTarget]:
         """Return the servers to try, best first. Lagging standbys and those with an open circuit breaker come last."""
-        primary = self.routing.get_primary()
+        primary = self._get_primary()
         if self.kind is EndpointKind.WRITE:
             is_open = not self.routing.is_switchover_pending() and not self.is_lease_expired()
             return [primary] if primary is not None and is_open else []
@@ -362,7 +367,8 @@ class Endpoint:
             return build_connection_limit_error(limit_error, hold_timeout_ms if pool is None else queue_timeout_ms)
         if pool is not None and self.can_serve():
             return build_pool_exhausted_error(pool.limits.size, queue_timeout_ms)
-        return build_no_server_error("primary" if self.kind is EndpointKind.WRITE else "server", hold_timeout_ms)
+        server_role = "primary" if self.kind is EndpointKind.WRITE else "server"
+        return build_no_server_error(server_role, hold_timeout_ms, self.routing.cluster_state)
 
     async def _acquire_pooled(
         self, requester: ServerRequester, pool: Pool, hold: StatementHold, once: bool, waiter: PoolWaiter | None
@@ -443,7 +449,9 @@ class Endpoint:
                 continue
             # A walsender that starts on a standby keeps a standby's behavior in parts.
             if self.kind is EndpointKind.WRITE and get_replication_mode(requester.server_parameters) is None:
-                preconnect.start(self.routing.get_candidate(), requester.server_parameters)
+                primary = self.routing.get_primary()  # if it is remote, the read lease may arrive after the state
+                is_awaited = primary is not None and primary.is_remote and self.is_lease_expired()
+                preconnect.start(primary if is_awaited else self.routing.get_candidate(), requester.server_parameters)
             pause_s = delay_ms / 1000 if self._list_targets() else None
             try:
                 async with asyncio.timeout(pause_s):

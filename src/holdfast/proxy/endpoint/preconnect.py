@@ -7,6 +7,7 @@ or used until the cluster state shows that the promotion is complete.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import structlog
 
@@ -30,7 +31,7 @@ class Preconnect:
 
     def start(self, target: ServerTarget | None, parameters: dict[str, str]) -> None:
         """Start logging in to ``target`` and discard any connection to another server."""
-        if target is not None and self._target is not None and target.is_same(self._target):
+        if target is not None and self._is_connecting_to(target):
             return
         self.discard()
         if target is not None:
@@ -43,7 +44,7 @@ class Preconnect:
     async def take(self, target: ServerTarget) -> ServerConnection | None:
         """Return the unchecked connection to ``target``, or None if there is none or the login failed."""
         task = self._task
-        if task is None or self._target is None or not target.is_same(self._target):
+        if task is None or not self._is_connecting_to(target):
             return None
         try:
             server = await task
@@ -52,7 +53,12 @@ class Preconnect:
             self._task = self._target = None
             return None
         self._task = self._target = None
+        server.target = target
         return server if server.is_open else None
+
+    def _is_connecting_to(self, target: ServerTarget) -> bool:
+        """Ignore the epoch, which may have been unknown at the start. The role check verifies it."""
+        return self._target is not None and target.is_same(replace(self._target, epoch=target.epoch, term=target.term))
 
     def discard(self) -> None:
         task, self._task, self._target = self._task, None, None

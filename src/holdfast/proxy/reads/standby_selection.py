@@ -84,8 +84,8 @@ class WalGeometry:
 class PrimaryWalTracker:
     """Samples of the primary's LSN, in the order sent. At most one sample may be in flight."""
 
-    def __init__(self) -> None:
-        self.last_sample_number = 0
+    def __init__(self, last_sample_number: int = 0) -> None:
+        self.last_sample_number = last_sample_number
         self.geometry: WalGeometry | None = None
         self._last_result_ms = 0.0
         self._samples: deque[tuple[int, EpochLsn]] = deque(maxlen=SAMPLES_MAX)

@@ -291,9 +291,11 @@ class ReadReplicaSet:
             self._primary_sampler.close()
             self._primary_sampler = None
         if self._primary_sampler is None and primary is not None:
+            if (latest := self.primary.latest) is not None and latest.epoch > primary.epoch:  # of a deposed region
+                self.primary = standby_selection.PrimaryWalTracker(self.primary.last_sample_number)
             self._primary_sampler = _LsnSampler(self, primary)
         for server in list(self.parked):
-            if server.target.epoch < self.routing.epoch or self.routing.is_switchover_pending():
+            if self.routing.find_change_of_primary(server.target) or self.routing.is_switchover_pending():
                 server.close()
         removed = [r for r in self._members if not any(t.is_same(r.target) for t in standbys)]
         self._members = [r for r in self._members if r not in removed]

@@ -7,6 +7,7 @@ it. The position in its header would not: the rows of a transaction precede its 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -51,6 +52,8 @@ class OutputQueue:
         self._received = StreamState()
         self.delivered = StreamState()
         self.held_bytes = 0
+        self.is_reply_requested = False
+        """True once a keepalive message has requested a reply, as a walsender's last one does."""
         self.fatal_error: m.ErrorReport | None = None
         """The error with which the server has ended the connection."""
 
@@ -91,8 +94,15 @@ class OutputQueue:
                 break
             if chunk.is_sealed:
                 chunk.lsn = progress.flush_lsn
+        return self._release_while(lambda lsn: lsn is not None and lsn <= progress.quorum_lsn)
+
+    def release_all(self) -> bytes:
+        """Return all messages. The quorum must have the final end of the server's WAL."""
+        return self._release_while(lambda _: True)
+
+    def _release_while(self, is_covered: Callable[[int | None], bool]) -> bytes:
         released = []
-        while self._chunks and (lsn := self._chunks[0].lsn) is not None and lsn <= progress.quorum_lsn:
+        while self._chunks and is_covered(self._chunks[0].lsn):
             chunk = self._chunks.popleft()
             released.append(chunk.data)
             self.held_bytes -= len(chunk.data)
@@ -111,6 +121,7 @@ class OutputQueue:
             if kind == m.COPY_DATA:
                 if body < end and buffer[body] == KEEPALIVE and self._received.is_streaming:
                     self._received = StreamState(True, int.from_bytes(buffer[body + 1 : body + 9]))
+                    self.is_reply_requested |= bool(buffer[end - 1])
             elif kind == COPY_BOTH or kind in _STREAM_ENDS:
                 self._received = StreamState(is_streaming=kind == COPY_BOTH)
                 if kind == m.ERROR and (report := m.read_error_report(buffer[body:end])).is_fatal:

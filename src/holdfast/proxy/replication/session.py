@@ -15,14 +15,15 @@ from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.config.traffic_classes import DEFAULT_CLASS
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.lsn import Lsn
+from holdfast.model.region import REGION_APPLICATION_NAME
 from holdfast.model.replication_progress import QuorumProgress
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
-from holdfast.pgwire.replication import build_keepalive, read_logical_start_lsn
+from holdfast.pgwire.replication import ReplicationMode, build_keepalive, get_replication_mode, read_logical_start_lsn
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX
-from holdfast.proxy.pool.server_connection import ServerConnection, send_cancel
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, send_cancel
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.replication.output_queue import OutputQueue
 from holdfast.proxy.replication.sampler import QuorumLsnError, QuorumLsnSampler
@@ -40,6 +41,10 @@ _ASYNCHRONOUS_WARNING: Final = m.ErrorReport(
     "A failover can discard changes that this connection has received.",
     "Run `holdfast status`. The guarantee needs a synchronous standby, which durability=strict enforces.",
 )
+_STANDBY_REGION_ERROR: Final = m.fatal(
+    "57P03", "a standby region does not accept physical replication connections", hint="Connect to the other region."
+)
+"""Otherwise the relay of a region that has just been promoted could stream from its own primary."""
 
 
 class _WalsenderRequester:
@@ -72,8 +77,15 @@ class ReplicationSessions:
 
     async def connect(self, login: StartupMessage) -> ServerConnection:
         """Log in to a walsender, and wait while there is no primary. Raises as `Endpoint.acquire` does."""
+        routing = self.endpoint.routing
+        is_physical = get_replication_mode(login.parameters) is ReplicationMode.PHYSICAL
+        if is_physical and routing.is_standby_region:
+            raise ServerRefusedError(_STANDBY_REGION_ERROR)
         server = await self.endpoint.acquire(_WalsenderRequester(login), is_login=True)
-        state = self.endpoint.routing.cluster_state
+        if is_physical and server.target.is_remote:  # the region was demoted during the wait
+            server.close()
+            raise ServerRefusedError(_STANDBY_REGION_ERROR)
+        state = routing.primary_state
         if state is not None and state.committed.quorum.num_sync == 0:
             server.login_notices += _ASYNCHRONOUS_WARNING.encode(m.NOTICE)
         return server
@@ -85,8 +97,10 @@ class ReplicationSessions:
     def reroute(self) -> None:
         """End the connections to a former primary, and to one whose shutdown their walsenders would delay."""
         for session in self:
+            if session.continue_handover():
+                continue
             reason = self.endpoint.get_drop_reason(session.server)
-            if reason is None and self.endpoint.routing.is_switchover_pending():
+            if reason is None and (self.endpoint.routing.is_switchover_pending() or session.is_handing_over):
                 reason = "a switchover has started"
             if reason is not None:
                 text = f"terminating replication connection because {reason}"
@@ -128,6 +142,8 @@ class ReplicationSession:
         self.server, self.login, self.process_id, self.cancel_key = server, login, process_id, cancel_key
         self.queue = OutputQueue()
         self.has_ended = False
+        self.is_handing_over = False
+        """True if the client is the other region's relay, and waits for the last WAL of a region switchover."""
         self._decoder = FrameDecoder(frozenset((m.COPY_DATA, m.QUERY)))
         self._start_lsn = 0
         """Position of a logical START_REPLICATION that waits in ``_deferred`` until it has been checked."""
@@ -145,6 +161,26 @@ class ReplicationSession:
         self.server.attach(self)
         self._task = asyncio.create_task(self._run())
         return self._task
+
+    def continue_handover(self) -> bool:
+        """Return whether a region switchover keeps this connection open; deliver the rest once the quorum has it."""
+        routing, epoch = self._endpoint.routing, self.server.target.epoch
+        state, name = routing.cluster_state, self.login.parameters.get("application_name")
+        if state is None or state.epoch != epoch or name != REGION_APPLICATION_NAME:
+            return False
+        if state.is_region_switchover:
+            if not self.is_handing_over:
+                self.is_handing_over, self.queue.is_reply_requested = True, False
+                self._update_reading()
+            return True
+        if not (self.is_handing_over and routing.is_handing_over):
+            return False
+        self.server.drop()
+        self._deliver(self.queue.release_all())
+        if self.queue.fatal_error is None and not self.queue.is_inside_message:
+            # The client then disconnects. Closing the socket here could reset it while WAL is still in transit.
+            self.on_server_data(m.fatal("57P01", "the region has been demoted").encode())
+        return not self.queue.is_inside_message
 
     def on_client_data(self, data: bytes) -> None:
         try:
@@ -174,6 +210,8 @@ class ReplicationSession:
         self.terminate(None)
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
+        if self.is_handing_over:
+            return
         text = f"terminating replication connection because the connection to {server.target.node} was lost"
         report = self.queue.fatal_error or m.fatal("08006", text, detail=reason, hint=_RESUME_HINT)
         self.terminate(None if self.queue.fatal_error and not self.queue.held_bytes else report)
@@ -213,7 +251,10 @@ class ReplicationSession:
         self._update_reading()
 
     def _update_reading(self) -> None:
-        self.server.pause_reading(self._is_client_backlogged or self.queue.held_bytes >= REPLICATION_HELD_BYTES_MAX)
+        is_full = self._is_client_backlogged or self.queue.held_bytes >= REPLICATION_HELD_BYTES_MAX
+        if self.is_handing_over and (is_full or self.queue.is_reply_requested):
+            self.server.drop()  # the shutdown would wait for a confirmation of the held WAL (WalSndDone in walsender.c)
+        self.server.pause_reading(is_full)
         self._client.pause_reading(self._is_server_backlogged or bool(self._start_lsn))
 
     async def _run(self) -> None:
@@ -231,6 +272,8 @@ class ReplicationSession:
                 if not (self.queue.held_bytes or self._start_lsn):
                     self._has_work.clear()
         except QuorumLsnError as error:
+            if self.is_handing_over:
+                await asyncio.Future()  # the server is stopping, and the cluster state decides
             text = "terminating replication connection because the quorum LSN is unknown"
             self._fail(m.fatal("08006", text, detail=str(error), hint=error.hint))
         finally:

@@ -22,6 +22,8 @@ class HealthReporter:
 
     def report_outcome(self, target: ServerTarget, outcome: ProxyContactResult) -> None:
         """Publish the result of a contact with the primary, without blocking."""
+        if target.is_remote:  # the agents of this region do not judge the other one's primary
+            return
         if not target.is_primary or (target.node, target.epoch, outcome) == self._last_reported:
             return
         self._last_reported = target.node, target.epoch, outcome

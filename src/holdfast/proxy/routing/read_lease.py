@@ -3,7 +3,8 @@
 A frozen primary that resumes after a failover would return stale data. Each proxy therefore keeps a leased DCS record
 with the epoch that it has applied, and a new primary waits until every record shows the new epoch or has expired. While
 the DCS is unavailable, the lease is extended only for as long as the primary's agent can guarantee that no other
-primary is serving.
+primary is serving. The other region's candidate does not see these records, so in a standby region only the agent
+extends the lease.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ log = structlog.get_logger(__name__)
 
 CLOCK_DRIFT_FACTOR = 0.98
 """Safety factor for durations measured by another host's clock."""
+_MIN_PAUSE_FRACTION = 0.02
+"""Shortest pause between two requests to the other region, relative to ``read_lease_ms``."""
 
 
 class ReadLease:
@@ -78,21 +81,28 @@ class ReadLease:
                 log.debug("read_lease.dcs_unavailable", error=str(error))
                 await asyncio.sleep(self._timeouts.dcs_retry_interval_ms / 1000)
                 continue
-            self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * self._timeouts.proxy_lease_s)
+            if not self._routing.is_standby_region:
+                self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * self._timeouts.proxy_lease_s)
             try:
                 async with asyncio.timeout(interval_s):
-                    while self._routing.epoch <= self._published_epoch:
+                    while self._routing.local_epoch <= self._published_epoch:
                         await self._routing.wait_changed()
             except TimeoutError:
                 pass
 
     async def _run_primary_fallback(self) -> None:
-        interval_s = self._timeouts.read_lease_ms / 4000
+        lease_s = self._timeouts.read_lease_ms / 1000
         while True:
-            await asyncio.sleep(interval_s)
-            remaining_s = self.deadline.expires_s - self.deadline.now_s()
-            if remaining_s < self._timeouts.proxy_lease_s / 2:
+            pause_s = lease_s / 4
+            if self._routing.is_standby_region:  # a response takes long, and every lapse would hold clients
+                pause_s = min(pause_s, max(lease_s * _MIN_PAUSE_FRACTION, self._remaining_s - lease_s / 2))
+            await asyncio.sleep(pause_s)
+            if self._routing.is_standby_region or self._remaining_s < self._timeouts.proxy_lease_s / 2:
                 await self._renew_from_primary()
+
+    @property
+    def _remaining_s(self) -> float:
+        return self.deadline.expires_s - self.deadline.now_s()
 
     def _extend_deadline(self, expires_s: float) -> None:
         was_valid = self.deadline.is_valid()
@@ -122,28 +132,28 @@ class ReadLease:
         entry = await self._dcs.get(self._keys.cluster_state)
         if entry is not None:
             self._apply_change(KeyPut(entry))
-        if self._routing.epoch > self._published_epoch:
-            epoch = self._routing.epoch
+        if (epoch := self._routing.local_epoch) > self._published_epoch:
             await self._dcs.put(self._key, str(epoch).encode(), self._lease)
             self._published_epoch = epoch
 
     async def _renew_from_primary(self) -> None:
         """Extend the deadline by the time for which the primary's quorum or lease rules out another primary."""
         primary = self._routing.get_primary()
+        if primary is None and self._routing.is_standby_region:
+            primary = self._routing.get_candidate()  # its agent can answer before its cluster state arrives here
         if primary is None:
             return
         if self._http_session is None:
-            timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
-            self._http_session = create_session(self._routing.agent_tls, timeout)
+            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
+        timeout_ms = self._timeouts.read_lease_ms if primary.is_remote else self._timeouts.peer_timeout_ms
         started_s = self.deadline.now_s()
         try:
-            async with self._http_session.get(
-                build_api_url(primary.api_url, "/fresh"), headers=self._routing.agent_token.headers
-            ) as response:
+            url, headers = build_api_url(primary.api_url, "/fresh"), self._routing.agent_token.headers
+            async with asyncio.timeout(timeout_ms / 1000), self._http_session.get(url, headers=headers) as response:
                 if mismatch := describe_version_mismatch(primary.api_url, response.status, response.headers):
                     self._log_limit.write(log.error, "agent.incompatible", error=mismatch)
                 body = await response.json()
-            if body["epoch"] == primary.epoch and self._routing.epoch == primary.epoch:
+            if body["epoch"] == primary.epoch and self._routing.find_change_of_primary(primary) is None:
                 self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * int(body["fresh_for_ms"]) / 1000)
         except (aiohttp.ClientError, TimeoutError, OSError, KeyError, TypeError, ValueError) as error:
             log.debug("read_lease.unconfirmed", error=str(error))

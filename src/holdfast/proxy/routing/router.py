@@ -20,9 +20,10 @@ from holdfast.dcs.interface import (
     WatchEvent,
     WatchResync,
 )
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, NodeRecord, NodeState
+from holdfast.model.cluster_state import REGION_COUNT, ClusterState, EpochPhase, Member, NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import StoredStateError
+from holdfast.model.region import RemoteRegion
 from holdfast.proxy.net.tls import ServerTls
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.proxy.routing.route_cache import Versioned
@@ -44,6 +45,10 @@ class ServerTarget:
     socket_dir: str = ""
     """Directory of its Unix socket, or empty to use TCP."""
     tls: ServerTls | None = None
+    term: int = 0
+    """For a primary, the region term."""
+    is_remote: bool = False
+    """True for a server of the other region. Its ``node`` is then ``region/node``, because names may coincide."""
 
     def is_same(self, other: ServerTarget) -> bool:
         """Return whether the targets are equal apart from the agent's URL."""
@@ -55,6 +60,9 @@ class Routing(Versioned):
 
     They remain in effect while the DCS is unavailable, so that a healthy primary continues to serve. A cluster state
     with a lower epoch, as after restoring the DCS from a backup, is logged and ignored.
+
+    In a standby region the primary is that of the other region. Epochs are unique, but a promoted region can have a
+    lower one than the region that it has deposed, so `epoch` can decrease.
     """
 
     def __init__(self, cluster: str) -> None:
@@ -65,6 +73,9 @@ class Routing(Versioned):
         self._records: dict[str, NodeRecord] = {}
         self._live_nodes: set[str] = set()
         self._revision = 0
+        self._remote: RemoteRegion | None = None
+        self._handover_term = 0
+        """The newest term that is known to have begun with a switchover."""
         self._changed = asyncio.Event()
         self.cluster_state: ClusterState | None = None
         self.policy = DEFAULT_POLICY
@@ -117,7 +128,7 @@ class Routing(Versioned):
         self._changed = asyncio.Event()
 
     def _is_relevant(self, key: str) -> bool:
-        is_named_key = key in (self._keys.cluster_state, self._keys.policy)
+        is_named_key = key in (self._keys.cluster_state, self._keys.policy, self._keys.remote_region)
         return is_named_key or key.startswith((self._keys.nodes, self._keys.addresses))
 
     async def wait_changed(self) -> None:
@@ -133,6 +144,8 @@ class Routing(Versioned):
                     self._apply_cluster_state(ClusterState.from_json(entry.value))
             elif entry.key == self._keys.policy:
                 self.policy = Policy.from_json(entry.value)
+            elif entry.key == self._keys.remote_region:
+                self._apply_remote_region(RemoteRegion.from_json(entry.value))
             elif entry.key.startswith(self._keys.nodes):
                 record = NodeRecord.from_json(entry.value)
                 self._records[record.member.node] = record
@@ -155,12 +168,24 @@ class Routing(Versioned):
             log.error("cluster_state.epoch_regressed", epoch=new.epoch, seen=old.epoch)
             return
         self.cluster_state = new
+        self._record_handover(new)
         if old is None or (old.epoch, old.phase, old.switchover_target) != (
             new.epoch,
             new.phase,
             new.switchover_target,
         ):
             log.info("cluster_state.changed", epoch=new.epoch, phase=new.phase, switchover_target=new.switchover_target)
+
+    def _apply_remote_region(self, new: RemoteRegion) -> None:
+        """Apply the record unless it is older. A new relay may not have heard what the previous one has published."""
+        old = self._remote
+        if old is None or old.state.cluster_id != new.state.cluster_id or new.version[:2] >= old.version[:2]:
+            self._remote = new
+            self._record_handover(new.state)
+
+    def _record_handover(self, state: ClusterState) -> None:
+        if state.region is not None and state.region.final_position is not None and state.phase is EpochPhase.STANDBY:
+            self._handover_term = max(self._handover_term, state.region.term)
 
     def _apply_delete(self, key: str) -> None:
         if key == self._keys.cluster_state:
@@ -171,35 +196,92 @@ class Routing(Versioned):
             self._live_nodes.discard(key.removeprefix(self._keys.nodes))
 
     @property
+    def is_standby_region(self) -> bool:
+        """True also if the region is fenced."""
+        return self.cluster_state is not None and self.cluster_state.phase is EpochPhase.STANDBY
+
+    @property
+    def primary_state(self) -> ClusterState | None:
+        """The cluster state of the region that owns the newest term, or None while that state is unknown."""
+        local, remote = self.cluster_state, self._remote
+        if local is None or local.region is None or local.region.is_primary:
+            return local
+        if remote is None or remote.state.cluster_id != local.region.peer_id or remote.version[0] < local.region.term:
+            return None
+        return None if remote.state.phase is EpochPhase.STANDBY else remote.state
+
+    @property
     def epoch(self) -> int:
-        """The newest known epoch, or 0."""
+        """The epoch of `primary_state`, or else `local_epoch`."""
+        state = self.primary_state
+        return state.epoch if state is not None else self.local_epoch
+
+    @property
+    def local_epoch(self) -> int:
+        """The newest known epoch of this region's cluster state, or 0."""
         return self.cluster_state.epoch if self.cluster_state is not None else 0
 
+    def find_change_of_primary(self, target: ServerTarget) -> str | None:
+        """Return why ``target``, which was the primary, no longer is; or None."""
+        if (state := self.primary_state) is None:
+            return "the primary region is changing" if self.is_standby_region else None
+        return None if state.epoch == target.epoch else f"epoch {state.epoch} has started"
+
+    def may_have_lost_commits(self, old: ServerTarget, new: ServerTarget) -> bool:
+        """Return whether a region may have been promoted without a switchover between these two primaries."""
+        return new.term != old.term and not old.term + 1 == new.term == self._handover_term
+
+    def is_foreign_epoch(self, epoch: int) -> bool:
+        """Return whether ``epoch`` belongs to the standby region and is too high to be in the primary's history."""
+        state = self.primary_state
+        if state is None or state.region is None:
+            return False
+        return epoch > state.epoch and epoch % REGION_COUNT != state.region.index
+
     def get_primary(self) -> ServerTarget | None:
-        cluster_state = self.cluster_state
-        return self._build_primary_target(cluster_state.leader) if cluster_state is not None else None
+        state = self.primary_state
+        return self._build_primary_target(state, state.leader) if state is not None else None
 
     def get_candidate(self) -> ServerTarget | None:
-        """Return the standby that is being promoted to replace an earlier primary, if any."""
-        cluster_state = self.cluster_state
-        if cluster_state is None or cluster_state.phase is not EpochPhase.PROMOTING:
-            return None
-        return self._build_primary_target(cluster_state.candidate) if cluster_state.committed.epoch > 0 else None
+        """Return the standby that is being promoted to replace an earlier primary, if any.
 
-    def _build_primary_target(self, member: Member | None) -> ServerTarget | None:
-        record = self._records.get(member.node) if member is not None else None
+        After a switchover to the other region that is its relay, whose epoch is not known yet.
+        """
+        state, remote = self.primary_state, self._remote
+        if remote is not None and self.is_handing_over:
+            return self._build_primary_target(remote.state, remote.state.committed.leader)
+        if state is None or state.phase is not EpochPhase.PROMOTING:
+            return None
+        return self._build_primary_target(state, state.candidate) if state.committed.epoch > 0 else None
+
+    @property
+    def is_handing_over(self) -> bool:
+        """True from this region's demotion in a switchover until the other one begins its promotion."""
+        region = None if self.cluster_state is None else self.cluster_state.region
+        return region is not None and region.final_position is not None and self.primary_state is None
+
+    def _build_primary_target(self, state: ClusterState, member: Member | None) -> ServerTarget | None:
+        if member is None:
+            return None
+        remote = None if state is self.cluster_state else self._remote
+        record = self._records.get(member.node) if remote is None else remote.find_node(member.node)
         if record is None:
             return None
-        node, host, port = record.member.node, record.postgres_host, record.postgres_port
-        return ServerTarget(node, host, port, self.epoch, True, record.api_url, self._sockets.get(node, ""), self._tls)
+        node = member.node if remote is None else f"{state.cluster}/{member.node}"
+        host, port, socket_dir = record.postgres_host, record.postgres_port, self._sockets.get(node, "")
+        term, is_remote = 0 if state.region is None else state.region.term, remote is not None
+        return ServerTarget(node, host, port, state.epoch, True, record.api_url, socket_dir, self._tls, term, is_remote)
 
     def list_agent_urls(self) -> list[str]:
-        """Return the URLs of the agents of the primary and the standbys, in that order."""
-        targets = filter(None, [self.get_primary(), *self.list_standbys()])
-        return [self._records[target.node].api_url for target in targets]
+        """Return the URLs of the agents of the primary and the standbys. A primary in the other region comes last."""
+        urls = [self._records[target.node].api_url for target in self.list_standbys()]
+        if (primary := self.get_primary()) is not None:
+            urls.insert(len(urls) if primary.is_remote else 0, primary.api_url)
+        return urls
 
     def is_switchover_pending(self) -> bool:
-        return self.cluster_state is not None and self.cluster_state.switchover_target is not None
+        state = self.primary_state
+        return state is not None and state.switchover_target is not None
 
     def is_primary_or_candidate(self, node: str) -> bool:
         cluster_state = self.cluster_state
@@ -211,7 +293,7 @@ class Routing(Versioned):
     def list_standbys(self) -> list[ServerTarget]:
         """Return the live, readable standbys of the committed epoch, sorted by name."""
         cluster_state = self.cluster_state
-        if cluster_state is None:
+        if cluster_state is None or (cluster_state.region is not None and cluster_state.region.is_fenced):
             return []
         epoch, sockets, tls = cluster_state.committed.epoch, self._sockets, self._tls
         return [

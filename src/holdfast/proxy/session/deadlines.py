@@ -46,7 +46,7 @@ class SessionTimeoutEnforcer:
         """Check sessions forever. Like the agents, skip checks during a change of primary and in maintenance mode."""
         while True:
             await asyncio.sleep(self._timeouts().limit_check_interval_ms / 1000)
-            policy, cluster_state = self._routing.policy, self._routing.cluster_state
+            policy, cluster_state = self._routing.policy, self._routing.primary_state
             is_serving = cluster_state is not None and cluster_state.phase is EpochPhase.SERVING
             if is_serving and policy.has_session_limits and not policy.paused:
                 self._check_sessions(time.monotonic() * 1000)

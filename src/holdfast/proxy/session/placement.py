@@ -14,7 +14,7 @@ from typing import Final
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.holds import ServerRequester
-from holdfast.proxy.errors import build_ambiguous_snapshot_error, build_replay_timeout_error
+from holdfast.proxy.errors import build_ambiguous_snapshot_error, build_foreign_token_error, build_replay_timeout_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.prerequisites import (
     BEGIN_FOR_IMPORT,
@@ -174,6 +174,9 @@ class Placement:
                     return new_server
             if may_stay:
                 break
+            if waited_ms >= wait_ms and self._is_foreign(token):
+                self._session.rejection = build_foreign_token_error(str(token))
+                break
             if waited_ms >= limit_ms:
                 self._session.rejection = build_replay_timeout_error(
                     str(token), limit_ms, can_move=preamble is not None
@@ -185,6 +188,12 @@ class Placement:
             if endpoint.replicas.has_replayed(server.target, token, server.opened_tick):
                 break
         return None
+
+    def _is_foreign(self, token: EpochLsn) -> bool:
+        """Return whether waiting is useless. In a switchover, a token can arrive before the new cluster state."""
+        endpoint = self._session.endpoint
+        is_current = endpoint.lease_deadline.is_valid() and not endpoint.routing.is_switchover_pending()
+        return is_current and endpoint.routing.is_foreign_epoch(token.epoch)
 
     async def _connect(self, target: ServerTarget, preamble: tuple[bytes, ...]) -> ServerConnection | None:
         self.preamble = preamble

@@ -87,12 +87,13 @@ def prepare_replay(
 def _plan(
     session: FastPath, record: TransactionRecord, server: ServerConnection, loss: ConnectionLoss
 ) -> ReplayPlan | IneligibleReason:
-    routing = session.endpoint.routing
-    committed = routing.cluster_state.committed if routing.cluster_state is not None else None
+    routing, target = session.endpoint.routing, server.target
+    committed = routing.primary_state.committed if routing.primary_state is not None else None
+    may_be_async = routing.policy.allows_async_commit or target.is_remote
     if (
         committed is None
         or committed.quorum.num_sync == 0
-        or (committed.epoch != server.target.epoch and routing.policy.allows_async_commit)  # its quorum is not known
+        or (committed.epoch != target.epoch and may_be_async)  # its quorum is not known
         or (session.requests.commit_flags | server.commit_flags) & SKIPS_WAIT
     ):
         return IneligibleReason.DURABILITY
@@ -223,6 +224,10 @@ class TransactionReplay:
                 if server is None:
                     self._fail(IneligibleReason.NO_FAILOVER)
                     return
+                if session.endpoint.routing.may_have_lost_commits(self._lost_target, server.target):
+                    server.close()
+                    self._fail(IneligibleReason.DURABILITY)
+                    return
                 self._host.resume_input(server)
                 await self._repeat_exchanges(plan)
                 if self._failure is None and self._host.replay is self:
@@ -241,7 +246,7 @@ class TransactionReplay:
             self._succeed()
 
     async def _acquire_new_primary(self) -> ServerConnection | None:
-        """Return a connection to the primary of a newer epoch, or None if the former one accepts a login.
+        """Return a connection to the primary of another epoch, or None if the former one accepts a login.
 
         The error with which the connection ended does not tell: a shutdown and pg_terminate_backend() both send 57P01.
         """
@@ -249,7 +254,7 @@ class TransactionReplay:
         if (probe := await endpoint.connect(self._lost_target, self._host)) is not None:
             probe.close()
             return None
-        while (server := await endpoint.acquire(self._host)).target.epoch <= self._lost_target.epoch:
+        while (server := await endpoint.acquire(self._host)).target.epoch == self._lost_target.epoch:
             server.close()
             if server.connected_at_s > self._lost_at_s:  # an older, pooled connection may be about to fail as well
                 return None

@@ -179,12 +179,18 @@ class Admission(AdmissionBase):
             self._end_ramp("ramp.end")
         self._set_limit()
 
-    def on_primary_serving(self, epoch: int) -> None:
-        """Start a ramp if ``epoch`` has a new primary, unless it is the first that this proxy sees."""
-        if epoch <= self.epoch:
+    def on_primary_serving(self, epoch: int, is_remote: bool = False) -> None:
+        """Start a ramp if ``epoch`` has a new primary, unless it is the first that this proxy sees.
+
+        A primary in the other region gets none, because the ramp would take the round trip for overload.
+        """
+        if epoch == self.epoch:
             return
         is_first, self.epoch = self.epoch == 0, epoch
-        if is_first or not self._policy.admission:
+        if is_remote and self.ramp is not None:
+            self._end_ramp("ramp.end")
+            self._set_limit()
+        if is_first or is_remote or not self._policy.admission:
             return
         concurrency = self.ramp.baseline if self.ramp is not None else self._baseline.concurrency
         if self.ramp is None:
