@@ -10,12 +10,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.model.errors import ConfigurationError
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.lsn import Lsn, TimelineHistory
 from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome, widen_xid
 from holdfast.outcome.commit_token_rules import MAX_SCAN_BYTES, WalRange
-from holdfast.outcome.rules import OutcomeEvidence, prove_no_unlisted_commits
+from holdfast.outcome.rules import OutcomeEvidence, check_epoch, prove_no_unlisted_commits
 
 SLACK_BYTES: Final = 64 * 1024
 """Margin scanned before a given LSN, which marks the end of the token's record rather than its start."""
@@ -79,10 +78,7 @@ def plan_app_token_scan(
 
     Raises `ConfigurationError` if the query names a future epoch.
     """
-    if query.epoch is not None and query.epoch > current_epoch:
-        raise ConfigurationError(
-            f"epoch {query.epoch} has not begun: the current epoch is {current_epoch}. See `holdfast incident list`"
-        )
+    check_epoch(query.epoch or 0, current_epoch)
     ranges: list[WalRange] = []
     remaining_bytes, next_epoch = MAX_SCAN_BYTES, None
     for epoch, start_lsn, end_lsn in _iter_epoch_ranges(current_epoch, history, end, epoch_starts):

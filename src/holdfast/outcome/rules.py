@@ -107,11 +107,17 @@ def decide_outcome(xid: int, epoch: int | None, evidence: OutcomeEvidence) -> Ou
             return resolver.build_answer("unknown.not-assigned", None)
         rule = "unknown.reused" if len(assigned_in) > 1 else "unknown.possibly-reused"
         return resolver.build_answer(rule, None, epochs=epochs)
-    if epoch > evidence.current_epoch:
-        raise ConfigurationError(
-            f"epoch {epoch} has not begun: the current epoch is {evidence.current_epoch}. See `holdfast incident list`"
-        )
+    check_epoch(epoch, evidence.current_epoch)
     return resolver.resolve_in_epoch(epoch)
+
+
+def check_epoch(epoch: int, current_epoch: int) -> None:
+    """Raise `ConfigurationError` for a future epoch, which cannot be told from a higher one of a deposed region."""
+    if epoch > current_epoch:
+        raise ConfigurationError(
+            f"epoch {epoch} has not begun: the current epoch is {current_epoch}. See `holdfast incident list`, or, if "
+            "the epoch belongs to a deposed region, `holdfast lost` in that region"
+        )
 
 
 def prove_no_unlisted_commits(epoch: int, evidence: OutcomeEvidence) -> tuple[str | None, tuple[str, ...]]:
@@ -156,6 +162,9 @@ class _OutcomeResolver:
         """Return the epochs whose primary may have assigned this XID in divergent WAL that was not analyzed."""
         evidence = self._evidence
         served = {e.epoch for e in evidence.events if e.kind == "epoch.serving" and e.epoch < evidence.current_epoch}
+        # The primary that an unplanned promotion has replaced is only in the other region's event log.
+        for promoted in (e.epoch for e in evidence.events if e.kind == "region.promoted" and e.detail.get("fencing")):
+            served.update([e for e in self._lineage if e < promoted][-1:])
         return tuple(sorted(e for e in served if self._may_have_assigned(e) and self._prove_wal_examined(e) is None))
 
     def _may_have_assigned(self, epoch: int) -> bool:

@@ -191,6 +191,15 @@ def test_unknown_outcome_can_still_report_absence() -> None:
     assert "the lost transaction report of n1, the primary of epoch 1, is missing" in results[0].evidence
 
 
+def test_outcome_is_unknown_if_an_unplanned_region_promotion_may_have_lost_the_commit() -> None:
+    def promoted(fencing: str) -> OutcomeEvidence:
+        return replace(NOT_LISTED, events=(Event(1, "n1", "region.promoted", 2, None, {"fencing": fencing}),))
+
+    assert decide_outcome(1005, None, promoted("forced")).rule == "unknown.possibly-reused"
+    assert decide_outcome(900, 1, with_status(XactStatus.ABORTED, promoted("forced"))).rule == "unknown.may-be-lost"
+    assert decide_outcome(1005, None, promoted("")).rule == "committed.confirmed"
+
+
 def test_future_epoch_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match="epoch 3 has not begun: the current epoch is 2"):
         decide_outcome(1005, 3, DIVERGED)
