@@ -13,6 +13,7 @@ from pydantic import JsonValue
 from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.persistent_state import PersistentState, PersistentStateStore
+from holdfast.agent.region import RegionClient
 from holdfast.agent.witness import Witness
 from holdfast.config import settings
 from holdfast.config.timeouts import Timeouts
@@ -80,6 +81,7 @@ class SimulatedHost(SimulatedMachine):
         self.postgres = SimulatedPostgres(name, env.loop, env.network, env.random, env.checks)
         self.persistent_state: PersistentState | None = None
         self.agent: Agent | None = None
+        self.region_client: RegionClient | None = None
 
     @property
     def voter(self) -> VoterProcess | None:
@@ -96,6 +98,7 @@ class SimulatedHost(SimulatedMachine):
             event_log=TraceEventLog(self, dcs, timeouts),
             id_generator=self._factory.create_id_generator(env, self.name),
             create_capture_hooks=lambda agent: CaptureManager(agent, SimulatedCollector()),
+            region_client=self.region_client,
         )
         self.agent = agent = Agent(self.settings, dependencies, bootstrap=bootstrap)
         agent.services.propagates = True

@@ -16,6 +16,7 @@ from typing import Any
 
 from holdfast.model.cluster_state import Member
 from holdfast.model.lsn import Lsn, WalPosition, is_on_history
+from holdfast.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
 from holdfast.model.server_view import ABSENT_SERVER, Replica, ServerStatus, ServerView, Upstream
 from holdfast.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
 from holdfast.sim.invariants import InvariantChecker
@@ -338,12 +339,12 @@ class SimulatedPostgres:
     def _reconcile_walreceiver(self) -> None:
         if self.status is not ServerStatus.STANDBY or self.is_replaying or self.promoting:
             return
-        desired = (self.upstream.node if self.upstream else None, self.application_name)
+        desired = (self.upstream.host if self.upstream else None, self.application_name)
         if self.walreceiver is not None and (self.walreceiver.upstream.host, self.walreceiver.name) == desired:
             return
         self.stop_walreceiver()
         if self.upstream is not None:
-            self.walreceiver = SimulatedWalReceiver(self, self.servers[self.upstream.node], self.application_name)
+            self.walreceiver = SimulatedWalReceiver(self, self.servers[self.upstream.host], self.application_name)
             self.walreceiver.connect()
 
     def stop_walreceiver(self) -> None:
@@ -480,10 +481,10 @@ class SimulatedPostgres:
                 replicas.append(Replica(member, state, flushed, sender.name in sender.sync_names[1]))
         return tuple(replicas)
 
-    def is_slot_available(self, host: str) -> bool:
-        """Return True if the host's replication slot exists and is not in use."""
-        has_slot = self.directory is not None and host in self.directory.slots
-        return has_slot and all(sender.receiver.server.host != host for sender in self.walsenders)
+    def is_slot_available(self, slot: str) -> bool:
+        """Return True if a node's replication slot exists and is not in use."""
+        has_slot = self.directory is not None and slot in self.directory.slots
+        return has_slot and all(sender.receiver.slot != slot for sender in self.walsenders)
 
     def can_stream_from(self, position: WalPosition) -> bool:
         """Return True if a standby whose WAL ends at `position` has not diverged from this server."""
@@ -559,6 +560,7 @@ class SimulatedWalReceiver:
         self.server = server
         self.upstream = upstream
         self.name = name
+        self.slot = REGION_SLOT_NODE if name == REGION_APPLICATION_NAME else server.host
         self.sender: SimulatedWalSender | None = None
         self.streaming = False
         self.is_open = True
@@ -591,7 +593,7 @@ class SimulatedWalReceiver:
             return
         if upstream.status not in (ServerStatus.PRIMARY, ServerStatus.STANDBY) or upstream.stopping:
             return
-        if not upstream.is_slot_available(self.server.host) or not directory.can_stream:
+        if not upstream.is_slot_available(self.slot) or not directory.can_stream:
             return
         if not upstream.can_stream_from(directory.flushed_position()):
             self._accept_diverged_standby(upstream, directory)

@@ -15,6 +15,7 @@ from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.model.node_health import ActivityStats, HostResources
+from holdfast.model.region import REGION_APPLICATION_NAME
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
 from holdfast.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
 from holdfast.sim.postgres import SimulatedCommitResult, SimulatedPostgres
@@ -27,6 +28,9 @@ _REWIND_MS = (80.0, 300.0)
 
 class SimulatedServer:
     """An agent's handle on a `SimulatedPostgres`, with the latency and errors of the real operations."""
+
+    source_statuses: tuple[ServerStatus, ...] = (ServerStatus.PRIMARY,)
+    """States in which another server can be copied."""
 
     def __init__(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> None:
         self.postgres = postgres
@@ -211,7 +215,7 @@ class SimulatedServer:
     async def follow(self, upstream: Upstream, member: Member) -> None:
         await self._simulate_statement()
         self._require_status(ServerStatus.STANDBY)
-        self.postgres.follow(upstream, member.application_name)
+        self.postgres.follow(upstream, REGION_APPLICATION_NAME if upstream.is_remote else member.application_name)
         await self._simulate_statement()
 
     async def promote(self, epoch: int) -> None:
@@ -303,7 +307,7 @@ class SimulatedServer:
 
     async def list_walsenders(self) -> dict[str, WalSender]:
         await self._simulate_statement()
-        return {s.receiver.server.host: WalSender(s.pid, str(s.reply_count)) for s in self.postgres.walsenders}
+        return {s.receiver.slot: WalSender(s.pid, str(s.reply_count)) for s in self.postgres.walsenders}
 
     async def kill_walsender(self, sender: WalSender) -> None: ...
 
@@ -360,11 +364,11 @@ class SimulatedServer:
     ) -> SimulatedDataDirectory:
         """Return the directory of the source primary. Raises `PostgresError` if it is unreachable or was replaced."""
         postgres = self.postgres
-        upstream = postgres.servers[source.node]
+        upstream = postgres.servers[source.host]
         await self._sleep(1, 5)
         directory = upstream.directory
         reachable = not postgres.network.is_partitioned(postgres.host, upstream.host) and not upstream.frozen
-        if directory is None or not reachable or upstream.status is not ServerStatus.PRIMARY:
+        if directory is None or not reachable or upstream.status not in self.source_statuses:
             raise PostgresError(f"could not connect to {source.node}")
         if expected is not None and directory is not expected:
             raise PostgresError(f"the data directory of {source.node} was replaced")
