@@ -524,10 +524,10 @@ class Agent:
                 epoch=o.promised_epoch,
             )
         attached = decision.observed_state is ObservedState.ATTACHED and o.server.streaming
-        if attached and decision.goal_state is GoalState.FOLLOW and self._streaming_from != o.leader_or_candidate:
-            self._streaming_from = o.leader_or_candidate
-            upstream = o.leader_or_candidate.node if o.leader_or_candidate else None
-            self.event_log.record("node.rejoined", self.epoch, decision.rule.id, upstream=upstream)
+        is_following = decision.goal_state in (GoalState.FOLLOW, GoalState.RELAY, GoalState.FOLLOW_RELAY)
+        if attached and is_following and o.cluster_state and self._streaming_from != o.cluster_state.committed.leader:
+            self._streaming_from = leader = o.cluster_state.committed.leader
+            self.event_log.record("node.rejoined", self.epoch, decision.rule.id, upstream=(o.upstream or leader).node)
         elif not attached and decision.observed_state is not ObservedState.UNRESPONSIVE:
             self._streaming_from = None
 

@@ -121,14 +121,18 @@ class _RemoteObject:
 
 
 @asynccontextmanager
-async def start_worker(cluster: ClusterClient, node: str, *, read_only: bool = False) -> AsyncIterator[Worker]:
+async def start_worker(
+    cluster: ClusterClient, node: str, *, read_only: bool = False, url: str | None = None
+) -> AsyncIterator[Worker]:
     """Start a worker on ``node``. On exit, or if this process dies, the worker cancels its call and ends.
 
-    A ``read_only`` worker needs no operator right, and runs only the methods that this permits.
+    A ``read_only`` worker needs no operator right, and runs only the methods that this permits. ``url`` is the
+    address of the agent, if the node is in the other region.
     Raises `AgentUnavailableError`, or `ConfigurationError` if the token is refused.
     """
     try:
-        channel = await cluster.agent_client(node).connect_worker(READ_ONLY_WORKER_PATH if read_only else WORKER_PATH)
+        agent = cluster.agent_client(node) if url is None else cluster.client_for(url, cluster.auth_headers)
+        channel = await agent.connect_worker(READ_ONLY_WORKER_PATH if read_only else WORKER_PATH)
     except AgentUnavailableError as error:
         raise AgentUnavailableError(f"could not use the agent of {node}: {error}. See `holdfast status`") from error
     try:

@@ -13,7 +13,7 @@ from holdfast.forensics.lost.loss_proof import (
     was_synchronous,
 )
 from holdfast.ha.candidate_selection import ChoiceReason
-from holdfast.model.cluster_state import Member
+from holdfast.model.cluster_state import Member, Region
 from holdfast.model.event import Event
 from holdfast.model.findings import UNLOGGED_TABLES
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport, SalvageResult, TupleCounts
@@ -134,6 +134,41 @@ def test_epoch_of_the_other_region_is_not_taken_for_an_unrecorded_failover() -> 
     assert "fsync is off" in assess_losses([*events, WEAKENED], [], [], 3, only_epochs={3}).doubts[0]
     assert was_synchronous(report(CLIENT_WRITE, epoch=3), events)
     assert not was_synchronous(report(CLIENT_WRITE, epoch=2), events), "the other region has been promoted"
+
+
+STANDBY_REGION = Region(1, 2, "dr", "id", ())
+FENCED = Event(2, "n2", "region.fenced", 1, None, {"peer": "dr"})
+
+
+@pytest.mark.parametrize(
+    ("events", "reports", "region", "doubts"),
+    [
+        ([], [], STANDBY_REGION, ["the other region has had the primary"]),
+        ([SERVING], [], replace(STANDBY_REGION, is_fenced=True), ["the other region", "only during"]),
+        ([SERVING, FENCED], [], STANDBY_REGION, ["the other region", "n1 has not rejoined"]),
+        ([SERVING, FENCED, REJOINED], [], STANDBY_REGION, ["the other region"]),
+        ([SERVING, FENCED], [report(CLIENT_WRITE)], STANDBY_REGION, ["saw them succeed", "the other region"]),
+        (
+            [SERVING, FENCED, n1_event("clone.started")],
+            [report(CLIENT_WRITE, node="n2"), report(CLIENT_WRITE, node="n3")],
+            STANDBY_REGION,
+            ["n2 may have acknowledged 1 transactions", "the other region", "n1 was rewound or cloned"],
+        ),
+        (
+            [replace(FENCED, kind="region.promoted", epoch=2, detail={"peer": "home", "fencing": "forced"})],
+            [],
+            replace(STANDBY_REGION, index=0),
+            ["the other region", "region home lists the acknowledged commits"],
+        ),
+    ],
+)
+def test_change_of_region_is_never_proved_to_have_lost_nothing(
+    events: list[Event], reports: list[LostTransactionReport], region: Region, doubts: list[str]
+) -> None:
+    found = assess_losses(events, reports, [], 2 if reports else 1, region=region).doubts
+    assert len(found) == len(doubts), found
+    assert all(part in text and "quorum" not in text for part, text in zip(doubts, found, strict=True)), found
+    assert found[-1] in find_salvage_gaps(events, reports, [], 2, region)
 
 
 def list_xids(*reports: LostTransactionReport) -> list[list[int]]:

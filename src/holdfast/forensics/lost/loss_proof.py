@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from holdfast.ha.candidate_selection import ChoiceReason
-from holdfast.model.cluster_state import Quorum
+from holdfast.model.cluster_state import Quorum, Region
 from holdfast.model.event import Event
 from holdfast.model.findings import UNLOGGED_TABLES
 from holdfast.model.lost_transactions import LostTransactionReport
@@ -111,6 +111,7 @@ def assess_losses(
     unreachable: Sequence[str],
     epoch: int | None,
     only_epochs: Collection[int] | None = None,
+    region: Region | None = None,
 ) -> LossAssessment:
     """Assess whether acknowledged commits were lost.
 
@@ -120,7 +121,7 @@ def assess_losses(
     if epoch is None:
         return LossAssessment(False, ("the event log is unavailable: the DCS is unreachable or has no cluster state",))
     doubts = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
-    epochs = range(2, epoch + 1) if only_epochs is None else only_epochs
+    epochs, region_gaps = _list_epochs(events, reports, epoch, region) if only_epochs is None else (only_epochs, [])
     selected = [a for a in reports if only_epochs is None or not set(a.superseding_epochs).isdisjoint(only_epochs)]
     for report in remove_duplicates(selected):
         node = report.member.node
@@ -128,14 +129,41 @@ def assess_losses(
             doubts.append(f"the WAL of {node} was not read to its end: {report.read_error}")
         if count := len(report.client_transactions):
             doubt = f"{node} may have acknowledged {count} transactions that are not in epoch {report.epoch}"
+            if region_gaps and report.epoch not in epochs:
+                doubt += ": the other region continued without them, so assume that their clients saw them succeed"
             doubts.append(f"{doubt}, {_QUORUM_CAVEAT}" if was_synchronous(report, events) else doubt)
-    doubts += find_unexamined_wal(events, reports, epochs)
+    doubts += [*find_unexamined_wal(events, reports, epochs), *region_gaps]
     skipped = find_skipped_epochs(events)
     previous = {n: n - 1 - (n - 1 in skipped) for n in epochs if n not in skipped}
     planned = {previous.get(number) for number in _find_switchovers(events)}
     exceptions = [e for e in events if e.epoch not in planned or e.detail.get("code") == UNLOGGED_TABLES]
     doubts += find_durability_exceptions(exceptions, previous.values())
     return LossAssessment(not doubts, tuple(doubts))
+
+
+def _list_epochs(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], epoch: int, region: Region | None
+) -> tuple[Collection[int], list[str]]:
+    """Return the epochs up to ``epoch`` that this region accounts for, and what changes of region leave unknown."""
+    changes = [(i, e) for i, e in enumerate(events) if e.kind in ("region.promoted", "region.demoted", "region.fenced")]
+    if not changes and (region is None or region.is_primary):
+        return range(2, epoch + 1), []
+    gaps = ["the other region has had the primary: run `holdfast lost show` there as well"]
+    for index, event in changes:
+        if event.detail.get("fencing"):
+            gaps.append(
+                f"epoch {event.epoch} began without a switchover; region {event.detail.get('peer')} lists the "
+                "acknowledged commits that it had not sent, once it has rejoined"
+            )
+        served = [e for e in events[:index] if e.kind in ("epoch.serving", "region.demoted", "region.fenced")]
+        if event.kind == "region.fenced" and served and served[-1].kind == "epoch.serving":
+            former, last = str(served[-1].detail.get("leader")), served[-1].epoch
+            is_listed = any(a.member.node == former and a.timeline == last for a in reports)
+            if not is_listed and (reason := _explain_unexamined(events[index:], former, 0)):
+                gaps.append(f"this region was fenced in epoch {event.epoch}, and its last primary {former} {reason}")
+    if region is not None and region.is_fenced:
+        gaps.append("this region is fenced, and lists its transactions only during `holdfast region rejoin`")
+    return sorted(get_quorums_by_epoch(events)), gaps
 
 
 def find_durability_exceptions(events: Sequence[Event], epochs: Collection[int]) -> list[str]:
@@ -188,7 +216,11 @@ def _explain_unexamined(events: Sequence[Event], node: str, epoch: int) -> str |
 
 
 def find_salvage_gaps(
-    events: Sequence[Event], reports: Sequence[LostTransactionReport], unreachable: Sequence[str], epoch: int
+    events: Sequence[Event],
+    reports: Sequence[LostTransactionReport],
+    unreachable: Sequence[str],
+    epoch: int,
+    region: Region | None = None,
 ) -> list[str]:
     """Return the reasons why the salvaged rows may not cover everything lost up to ``epoch``."""
     result = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
@@ -200,7 +232,8 @@ def find_salvage_gaps(
             result.append(f"the rows of {where} were not read")
         elif report.salvage is not None and report.client_transactions:
             result += [f"{where}: {note}" for note in report.salvage.notes]
-    return [*result, *find_unexamined_wal(events, reports, range(2, epoch + 1))]
+    epochs, region_gaps = _list_epochs(events, reports, epoch, region)
+    return [*result, *find_unexamined_wal(events, reports, epochs), *region_gaps]
 
 
 def _find_examined_epochs(events: Sequence[Event], reports: Sequence[LostTransactionReport]) -> set[int]:

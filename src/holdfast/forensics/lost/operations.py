@@ -47,9 +47,8 @@ async def read_loss_assessment(
     except DcsUnavailableError:
         return loss_proof.assess_losses((), reports, unreachable, None), []
     synchronous = [a for a in reports if loss_proof.was_synchronous(a, events)]
-    return loss_proof.assess_losses(
-        events, reports, unreachable, None if cluster_state is None else cluster_state.epoch
-    ), synchronous
+    epoch, region = (None, None) if cluster_state is None else (cluster_state.epoch, cluster_state.region)
+    return loss_proof.assess_losses(events, reports, unreachable, epoch, region=region), synchronous
 
 
 async def read_attribution(cluster: ClusterClient) -> Attribution:
@@ -176,11 +175,11 @@ async def _query_relation_names(cluster: ClusterClient, keys: Iterable[str]) -> 
     from holdfast.postgres.catalog import CatalogReader  # loads psycopg, which most commands do not need
 
     cluster_state = await cluster.read_cluster_state()
-    if cluster_state is None or (cluster_state.leader is None and cluster_state.relay is None):
+    if cluster_state is None or cluster_state.upstream_node is None:
         return {}
     names: dict[str, str] = {}
     with suppress(PostgresError, AgentUnavailableError):
-        async with start_worker(cluster, cluster_state.committed.leader.node, read_only=True) as worker:
+        async with start_worker(cluster, cluster_state.upstream_node, read_only=True) as worker:
             databases = await (await worker.open(CatalogReader, "postgres")).list_databases()
             for oid, name in databases.items():
                 if database_keys := [key for key in keys if key.split("/")[1] == str(oid)]:

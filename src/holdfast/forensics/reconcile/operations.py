@@ -19,8 +19,11 @@ from holdfast.forensics.reconcile.queries import KeyedTable
 from holdfast.forensics.reconcile.rules import ACTION_REQUIRED, ReconcileAction, RowImage, RowKey, get_action
 from holdfast.forensics.reconcile.seen_keys import SeenKeys
 from holdfast.forensics.reconcile.selection import DependencyTracker, ReapplySelection, select_transactions
+from holdfast.model.cluster_state import ClusterState
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.quoting import format_name
+from holdfast.model.region import RemoteRegion
 from holdfast.postgres.catalog import CatalogReader
 
 LOOKUP_BATCH_SIZE = 1000
@@ -100,20 +103,15 @@ async def reconcile(
 ) -> ReconcileResult:
     """Reconcile one table. Raises `ConfigurationError` for an invalid request, or another `HoldfastError`."""
     cluster_state = await cluster.read_cluster_state()
-    if cluster_state is None or not (cluster_state.leader or cluster_state.relay):
+    if cluster_state is None or (primary := await _find_primary(cluster, cluster_state)) is None:
         raise HoldfastError("cannot reconcile: no primary is available. See `holdfast status`")
-    # The lost rows of a replaced region stay there, so its relay stands in for the primary.
-    if cluster_state.relay is not None and not await cluster.wait_until_healthy(0):
-        raise HoldfastError(
-            "cannot reconcile: not every node of this region streams from the primary region. "
-            "See `holdfast region status`"
-        )
+    node, url = primary
     reports, unreachable = await read_lost_reports(cluster)
-    missing = find_salvage_gaps(await cluster.events(), reports, unreachable, cluster_state.epoch)
+    missing = find_salvage_gaps(await cluster.events(), reports, unreachable, cluster_state.epoch, cluster_state.region)
     with SalvageCopy(cluster) as copy:
         lost = LostRowSource(drop_duplicate_reports(reports), copy)
         table = request.table or _get_only_table(lost.tables)
-        async with start_worker(cluster, cluster_state.committed.leader.node) as worker:
+        async with start_worker(cluster, node, url=url) as worker:
             keyed_table = await _open_table(worker, table)
             types = await keyed_table.get_column_types()
             spec = _build_spec(request, table, types)
@@ -127,6 +125,20 @@ async def reconcile(
             await work.run(request.ledger, on_progress)
         result.selection = _add_dependencies(work.build_selection(), lost, work.find_restored())
     return result
+
+
+async def _find_primary(cluster: ClusterClient, state: ClusterState) -> tuple[str, str | None] | None:
+    """Return the name of the primary and, if it is in the other region, the URL of its agent.
+
+    The relay cannot be used, because the rows are read through temporary functions.
+    """
+    if state.relay is None:
+        return None if state.leader is None else (state.leader.node, None)
+    if (entry := await cluster.dcs().get(DcsKeys(cluster.name).remote_region)) is None:
+        return None
+    remote = RemoteRegion.from_json(entry.value)
+    record = remote.find_node(remote.state.leader.node) if remote.state.leader else None
+    return None if record is None else (f"{record.member.node} of {remote.state.cluster}", record.api_url)
 
 
 async def _open_table(worker: Worker, table: str) -> KeyedTable:
