@@ -205,7 +205,7 @@ def _on_stalled(o: Observation, state: ClusterState) -> tuple[Action, ...]:
 
 
 def find_best_candidate(o: Observation, state: ClusterState) -> CandidateChoice | None:
-    participants = [r for r in o.participants if r.epoch == state.epoch]
+    participants = [r for r in o.participants if r.epoch == state.epoch and region.may_be_elected(state, r)]
     criteria = SelectionCriteria(
         preferred=state.switchover_target,
         allow_former_leader=o.now_ms - o.phase_since_ms >= o.timeouts.leader_restart_grace_ms,

@@ -12,6 +12,7 @@ from holdfast.model.cluster_state import (
     NO_INCARNATION,
     REGION_COUNT,
     ClusterState,
+    ElectionParticipant,
     EpochPhase,
     LeaderConfiguration,
     Member,
@@ -158,7 +159,25 @@ def list_nodes(o: Observation, state: ClusterState) -> list[RegionNode]:
     if o.member and position and o.server.status in usable and not o.has_foreign_wal:
         is_following = o.server.status is ServerStatus.STANDBY and is_on_remote_history(o) is not False
         nodes.append(RegionNode(o.member, position, is_following, o.server.streaming))
-    return [node for node in nodes if not state.is_retiring(node.member)]
+    return [node for node in nodes if not (state.is_retiring(node.member) or _is_abandoned(state, node.position))]
+
+
+def _is_abandoned(state: ClusterState, position: WalPosition) -> bool:
+    """Return whether this region opened the timeline while it was cut off, and has since followed a lower one.
+
+    A node that missed the rejoin still has such WAL. It would seem to be the most advanced.
+    """
+    region, followed = state.region, state.committed.epoch
+    is_own = region is not None and region.round_up(position.timeline) == position.timeline
+    return is_own and position.timeline > followed and (position.timeline - followed) % REGION_COUNT != 0
+
+
+def may_be_elected(state: ClusterState, participant: ElectionParticipant) -> bool:
+    """Return False for a participant whose timeline was abandoned, and is not that of a failed candidate."""
+    followed = state.committed.epoch
+    is_descendant = any(switch.timeline == followed for switch in participant.history)
+    is_listed = participant.member in state.committed.quorum.members
+    return is_descendant or is_listed or not _is_abandoned(state, participant.position)
 
 
 def acts_for_relay(o: Observation, state: ClusterState) -> bool:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
 import psycopg
 import pytest
@@ -21,6 +24,7 @@ from holdfast.region import operations
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.companion import open_standby_region
 from holdfast.sandbox.startup import temporary_cluster
+from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.ports import next_window
 
@@ -93,7 +97,7 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
         await operations.add_region(standby, home, print)
 
 
-async def test_promotion_needs_fencing_and_rejoin_counts_lost_transactions(unpaired: Pair) -> None:
+async def test_promotion_needs_fencing_and_rejoin_counts_lost_transactions(unpaired: Pair, tmp_path: Path) -> None:
     home, standby = unpaired
     await query(home, "CREATE TABLE notes (id int PRIMARY KEY)")
     await operations.add_region(home, standby, print)
@@ -126,3 +130,19 @@ async def test_promotion_needs_fencing_and_rejoin_counts_lost_transactions(unpai
         await operations.rejoin_region(standby, print)
     for _ in range(2):
         assert (await operations.rejoin_region(home, print)).fields == {"lost_transactions": 3}
+
+    async def run_lost(*arguments: object) -> dict[str, Any]:
+        done = await asyncio.to_thread(holdfast, "lost", *arguments, "--dir", home.layout.root, "--json")
+        assert done.stdout, done.stderr
+        return dict(json.loads(done.stdout))
+
+    shown = await run_lost("show")
+    assert sorted(len(report["transactions"]) for report in shown["reports"]) == [0, 0, 3]
+    assert not any(report["quorum_required"] or report["proved_unacknowledged"] for report in shown["reports"])
+    assert "their clients saw them succeed" in shown["doubts"][0]
+    assert [row["after"] for row in (await run_lost("rows"))["rows"]] == [{"id": str(n)} for n in range(3)]
+    assert (await run_lost("sql"))["sql"].count("INSERT INTO") == 3
+    await query(standby, "INSERT INTO notes VALUES (0)")
+    (ledger := tmp_path / "ledger.csv").write_text("id\n0\n1\n")
+    await run_lost("reconcile", "--ledger", ledger, "--key", "id", "--sql", tmp_path / "reapply.sql")
+    assert (tmp_path / "reapply.sql").read_text().count("INSERT INTO") == 1

@@ -11,11 +11,20 @@ from holdfast.agent.region import merge_report
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.ha import actions as a
 from holdfast.ha import region as rules
-from holdfast.ha.election import coordinate
+from holdfast.ha.election import coordinate, find_best_candidate
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from holdfast.ha.region_requests import plan_request, select_switchover_node
 from holdfast.ha.state_table import GoalState, decide
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, NodeRecord, NodeState, Region
+from holdfast.model.cluster_state import (
+    ClusterState,
+    EpochPhase,
+    LeaderConfiguration,
+    Member,
+    NodeRecord,
+    NodeState,
+    Quorum,
+    Region,
+)
 from holdfast.model.errors import HoldfastError
 from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
 from holdfast.model.region import (
@@ -27,7 +36,20 @@ from holdfast.model.region import (
     build_standby_state,
 )
 from holdfast.model.server_view import ServerStatus, ServerView, Upstream
-from tests.support.ha.builders import N1, N2, N3, NOW_MS, at, make_state, observation, peer, primary, standby
+from tests.support.ha.builders import (
+    N1,
+    N2,
+    N3,
+    NOW_MS,
+    at,
+    make_state,
+    observation,
+    participant,
+    peer,
+    primary,
+    report,
+    standby,
+)
 
 NODES = ("n1", "n2", "n3")
 PROXIES = ("p1:6432", "p2:6432")
@@ -62,8 +84,8 @@ def remote_report(state: ClusterState, node: str = "n1", **changes: Any) -> Regi
 
 def view(*reports: ClusterState | RegionReport) -> RemoteView:
     merged = None
-    for report in reports:
-        merged = merge_report(merged, report if isinstance(report, RegionReport) else remote_report(report), NOW_MS)
+    for item in reports:
+        merged = merge_report(merged, item if isinstance(item, RegionReport) else remote_report(item), NOW_MS)
     assert merged is not None
     return merged
 
@@ -341,6 +363,39 @@ def test_promotion_takes_the_most_wal_and_a_term_and_epoch_above_all_known() -> 
 def test_promotion_is_refused_with_the_reason(changes: dict[str, Any], fencing: str, reason: str) -> None:
     with pytest.raises(HoldfastError, match=reason):
         request(relay(**changes), "promote", fencing=fencing)
+
+
+REJOINED = FENCED.with_relay(N1, 2, replace(HOME_REGION, term=4))
+
+
+def test_node_that_missed_the_rejoin_is_not_promoted_for_its_higher_timeline() -> None:
+    """n3 has timeline 3 from the time when its region was cut off. It cannot tell, because ``dr`` is unreachable."""
+    peers = {"n2": followers(position=at(2, 500))["n2"], "n3": followers(position=at(3, 150), streaming=False)["n3"]}
+    new = request(
+        relay(cluster_state=REJOINED, server=standby(2, 500), peers=peers, remote=None), "promote", fencing="forced"
+    )
+    assert new is not None
+    assert (new.candidate, new.committed.quorum.members) == (N1, {N2})
+    o = observation(N3, cluster_state=REJOINED, server=standby(3, 150), suspected_since_ms=0)
+    assert (
+        get_change(
+            replace(
+                o, peers={"n2": replace(peers["n2"], report=report(N2, streaming=False, goal_state="follow_relay"))}
+            )
+        )
+        is None
+    )
+
+
+def test_node_that_missed_the_rejoin_does_not_replace_a_failed_candidate() -> None:
+    committed = LeaderConfiguration(N1, 2, Quorum(frozenset({N2}), 1))
+    state = REJOINED.promote_region(replace(HOME_REGION, term=5), 5, committed).open_epoch()
+    joined = (participant(N2, state.epoch, 2, 500), replace(participant(N3, state.epoch, 3, 150), history=BRANCH))
+    choice = find_best_candidate(observation(cluster_state=state, participants=joined), state)
+    assert choice is not None
+    assert choice.candidate == N2
+    promoted = replace(participant(N3, state.epoch, 5, 600), history=(*BRANCH, TimelineSwitch(2, Lsn(500))))
+    assert rules.may_be_elected(state, promoted)
 
 
 def test_fencing_is_idempotent_and_can_be_undone_by_a_promotion() -> None:
