@@ -167,7 +167,7 @@ async def _scan_divergent_wal(
     oldest = Lsn(parse_segment_number(segments[0].name, segment_bytes) * segment_bytes)
     start = max(oldest, Lsn(max(0, divergence.lsn - LOOK_BACK_BYTES)))
     wal = DivergentWalParser(divergence.lsn)
-    with tempfile.TemporaryDirectory(prefix="holdfast-wal-") as directory:
+    with tempfile.TemporaryDirectory(prefix="wal-", dir=instance.layout.agent_dir) as directory:
         await asyncio.to_thread(_link_segments, Path(directory), segments, divergence.timeline, oldest, segment_bytes)
         arguments = build_waldump_arguments(Path(directory), divergence.timeline, start, end, segment_bytes)
         status, stderr = await run_waldump(instance.installation, instance.user, arguments, wal.feed)
