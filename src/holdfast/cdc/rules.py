@@ -15,6 +15,9 @@ from holdfast.model.lsn import Lsn, WalPosition
 
 STALL_LAG_BYTES: Final = 16 * 1024**2
 """Lag that the agent's heartbeats take hours to produce. Some consumers confirm nothing while their tables are idle."""
+_REMOTE_LSN: Final = Lsn(2**64 - 1)
+"""Marks the registry of a standby region, which lists the other region's slots and follows all local positions."""
+_REMOTE_REASON: Final = "logical slots do not move between regions"
 
 
 def _is_at_most(xid: int | None, other: int | None) -> bool:
@@ -88,9 +91,25 @@ def update_registry(
         if name in invalidated:
             gaps[name] = SlotGap(name, epoch, "PostgreSQL invalidated it, usually because of max_slot_wal_keep_size")
         elif is_new_epoch and not any((s.name, s.slot_id) == (name, slot_id) for s in (*slots, *inherited)):
-            gaps[name] = SlotGap(name, epoch, f"{node} had no ready copy when it was promoted")
+            is_remote = registry.position.lsn == _REMOTE_LSN
+            reason = _REMOTE_REASON if is_remote else f"{node} had no ready copy when it was promoted"
+            gaps[name] = SlotGap(name, epoch, reason)
     if slot_ids == registry.slot_ids and not (slot_ids and is_new_epoch):
         return registry
+    return SlotRegistry(position, slot_ids, tuple(gaps.values()))
+
+
+def mirror_registry(registry: SlotRegistry, remote_slots: Iterable[Slot], epoch: int) -> SlotRegistry:
+    """Return the registry of a standby region, in which the region's former slots are gaps.
+
+    It lists the other region's slots, so that `update_registry` records them as lost after a promotion.
+    """
+    position, gaps = WalPosition(epoch, _REMOTE_LSN), {gap.name: gap for gap in registry.gaps}
+    if position < registry.position:  # the region has been promoted
+        return registry
+    if registry.position.lsn != _REMOTE_LSN:
+        gaps |= {name: SlotGap(name, registry.position.timeline, _REMOTE_REASON) for name in registry.slot_ids}
+    slot_ids = {slot.name: slot.slot_id for slot in remote_slots if slot.slot_id is not None}
     return SlotRegistry(position, slot_ids, tuple(gaps.values()))
 
 

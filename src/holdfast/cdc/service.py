@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -17,10 +17,13 @@ from holdfast.cdc.queries import SlotStore, is_logical, list_marked
 from holdfast.cdc.standby import StandbySlots
 from holdfast.cdc.types import SLOTS_PATH, SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
 from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.observation import Observation
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
 from holdfast.model.findings import HealthFinding
+from holdfast.model.lsn import Lsn
+from holdfast.model.region import REGION_SLOT_NODE, RemoteRegion
 from holdfast.postgres.instance import Instance
 from holdfast.system.clock import monotonic_ms
 
@@ -56,6 +59,8 @@ class SlotService:
         self._synchronized_ms = 0
         self._inherited: list[Slot] = []
         """The slots that were ready at the last promotion."""
+        self._mirrored: tuple[int, Sequence[object]] | None = None
+        """The epoch, and the names and IDs of the other region's slots, that this relay has last stored."""
         # Without feedback from its start, a standby would give up the catalog rows of its copies.
         instance.configuration.needs_feedback = bool(list_marked(instance.layout))
         instance.before_standby_start = self._standby.install_staged
@@ -86,8 +91,27 @@ class SlotService:
                 log.debug("slots.poll_failed", error=str(error))
 
     async def _store_registry(self) -> None:
+        o = self._observe()
         if self._agent.serves_writes():
             await self.require_primary().store_registry()
+        elif o is not None and o.cluster_state is not None and o.cluster_state.relay == o.node and o.remote is not None:
+            await self._mirror_registry(o.remote.region, o.cluster_state.epoch)
+        else:
+            self._mirrored = None
+
+    async def _mirror_registry(self, remote: RemoteRegion, epoch: int) -> None:
+        """Record which slots the other region has, because it may be unreachable when this one is promoted."""
+        if (record := remote.find_node(remote.state.leader and remote.state.leader.node)) is None:
+            return
+        request, key = SyncRequest(REGION_SLOT_NODE), DcsKeys(self._agent.settings.cluster.name).logical_slots
+        slots = SyncResponse.from_json(await self._client.exchange(record.api_url, SYNC_PATH, request.to_json())).slots
+        if self._mirrored == (current := (epoch, [(slot.name, slot.slot_id) for slot in slots])):
+            return
+        entry = await self._agent.dcs.get(key)
+        stored = SlotRegistry() if entry is None else SlotRegistry.from_json(entry.value)
+        value, revision = rules.mirror_registry(stored, slots, epoch), entry.revision if entry else ABSENT_REVISION
+        if await self._agent.dcs.compare_and_swap(key, value.to_json(), revision):
+            self._mirrored = current
 
     async def _run_role(self) -> None:
         agent = self._agent
@@ -97,11 +121,16 @@ class SlotService:
             await primary.refresh()
             self._report(primary.list_findings())
             return
-        if self._primary is not None and self._primary.epoch != agent.epoch:
+        o = self._observe()
+        is_standby_region = o is not None and o.cluster_state is not None and o.cluster_state.relay is not None
+        if self._primary is not None and (self._primary.epoch != agent.epoch or is_standby_region):
             self._primary = None
             self._report(())
         is_due = monotonic_ms() - self._synchronized_ms >= Timeouts.slot_sync_interval_ms
-        if not agent.serves_reads():
+        if is_standby_region:
+            if self._instance.running and is_logical(self._instance):  # no consumer will advance the slots again
+                await self._standby.synchronize(SyncResponse(agent.epoch, (), Lsn(0), None))
+        elif not agent.serves_reads():
             self._standby.withdraw_reports()
         elif is_due and is_logical(self._instance):
             self._synchronized_ms = monotonic_ms()

@@ -157,3 +157,15 @@ def test_standby_drops_a_table_sync_slot_only_if_it_is_unused() -> None:
     unused = Slot("pg_16390_sync_16385_7", "app", "pgoutput", Lsn(1), Lsn(1), 1)
     assert rules.find_drop_reason(unused, None, 1, 1) is not None
     assert rules.find_drop_reason(replace(unused, walsender_pid=1), None, 1, 1) is None
+
+
+def test_slots_of_both_regions_are_lost_when_a_standby_region_is_promoted() -> None:
+    own = rules.update_registry(SlotRegistry(), [SOURCE], at(2, 600), "n1")
+    remote = replace(SOURCE, name="audit", marker=SlotMarker(at(3, 700), 3, True))
+    standby = rules.mirror_registry(own, [remote, replace(remote, name="dropped")], 2)
+    standby = rules.mirror_registry(standby, [remote], 3)
+    assert rules.is_dropped(SOURCE, standby)  # a node that was down still has its copy
+    promoted = rules.update_registry(standby, [], at(4, 800), "n1")
+    assert [(gap.name, gap.epoch) for gap in promoted.gaps] == [("orders", 2), ("audit", 4)]
+    assert all("between regions" in gap.reason for gap in promoted.gaps)
+    assert rules.mirror_registry(promoted, [remote], 3) is promoted
