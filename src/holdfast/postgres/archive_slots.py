@@ -16,10 +16,12 @@ MAX_RETAINED_BYTES = 4 * 1024**3
 """Applies if ``max_slot_wal_keep_size`` is unlimited, because an outage would otherwise fill every node's disk."""
 
 _SLOT_QUERY = """
-SELECT CASE WHEN wal_status <> 'lost' THEN restart_lsn::text END,
-       CASE WHEN current_setting('max_slot_wal_keep_size') <> '-1' THEN '0/0'
-            WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END::text
-  FROM pg_replication_slots WHERE slot_name = %s
+SELECT CASE WHEN wal_status <> 'lost' AND restart_lsn <= end_lsn THEN restart_lsn::text END,
+       CASE WHEN current_setting('max_slot_wal_keep_size') <> '-1' THEN '0/0' ELSE end_lsn END::text
+  FROM pg_replication_slots,
+       (SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END)
+         AS server (end_lsn)
+ WHERE slot_name = %s
 """
 _DROP_QUERY = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s"
 # The server limits the target to its own position, and fails if the result lies before the slot.
@@ -40,7 +42,8 @@ class RetentionSlot:
     async def retain(self, lsn: Lsn | None) -> Lsn:
         """Release the WAL before ``lsn``, and return the slot's previous position.
 
-        A missing slot, or one that ``max_slot_wal_keep_size`` has invalidated, starts again at the last checkpoint.
+        The slot starts again at the last checkpoint if it is missing, if ``max_slot_wal_keep_size`` has invalidated it,
+        or if a rewind has left it beyond the end of WAL.
         """
         session = self.instance.get_session(SESSION)
         rows = await session.fetch(_SLOT_QUERY, (self.name,))
