@@ -41,6 +41,7 @@ from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.backup import jobs
 from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
+from holdfast.backup.fallback import ArchiveFallback
 from holdfast.backup.rescue import service as rescue
 from holdfast.backup.seeding import Seeder
 from holdfast.backup.segments import build_segment_route
@@ -171,6 +172,7 @@ class _BackupServices(NamedTuple):
     archiver: Archiver
     service: backup.BackupService
     rescuer: rescue.RescueService
+    fallback: ArchiveFallback
 
 
 def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> _BackupServices:
@@ -180,8 +182,9 @@ def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> 
     service = backup.BackupService(agent, instance, archiver, job_runner, partial(agent.findings.replace, "backup"))
     report_findings = partial(agent.findings.replace, "delayed standby")
     rescuer = rescue.RescueService(agent, instance, archiver, job_runner, token, report_findings)
-    agent.report_extensions.append(rescuer.extend_report)
-    return _BackupServices(job_runner, archiver, service, rescuer)
+    fallback = ArchiveFallback(agent, instance)
+    agent.report_extensions += rescuer.extend_report, fallback.extend_report
+    return _BackupServices(job_runner, archiver, service, rescuer, fallback)
 
 
 def _create_prewarm_service(agent: Agent, instance: Instance, token: Tokens) -> prewarm.PrewarmService:

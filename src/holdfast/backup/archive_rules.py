@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.archive import ArchiveState, WalGap
+from holdfast.model.cluster_state import Region
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
@@ -47,9 +48,18 @@ def rebase_state(
     return ArchiveState(timeline, lsn, state.archived_until_ms if lsn == state.archived_lsn else None, gaps)
 
 
-def advance_state(state: ArchiveState, segment_bytes: int, *, is_lost: bool) -> ArchiveState:
-    """Return the state after the next segment has been archived or given up."""
-    start_lsn, end_lsn, gaps = state.archived_lsn, Lsn(state.archived_lsn + segment_bytes), state.gaps
+def find_final_lsn(state: ArchiveState, timeline: int, history: TimelineHistory, region: Region | None) -> Lsn | None:
+    """Return where the other region took over from the timeline of ``state``, an ancestor of ``timeline``, or None."""
+    if state.final_lsn is not None or region is None:
+        return state.final_lsn
+    children = [*(switch.timeline for switch in history[1:]), timeline]
+    starts = zip(children, (switch.switch_lsn for switch in history), strict=False)
+    return next((lsn for child, lsn in starts if child > state.timeline and region.round_up(child) != child), None)
+
+
+def advance_state(state: ArchiveState, size_bytes: int, *, is_lost: bool) -> ArchiveState:
+    """Return the state after the next segments, of ``size_bytes`` in all, have been archived or given up."""
+    start_lsn, end_lsn, gaps = state.archived_lsn, Lsn(state.archived_lsn + size_bytes), state.gaps
     if is_lost:
         if gaps and gaps[-1].end_lsn == start_lsn:
             start_lsn, gaps = gaps[-1].start_lsn, gaps[:-1]
@@ -130,7 +140,8 @@ def check_archive(
             Severity.ALARM,
             "the WAL archive has a gap, so later commits cannot be restored until the next backup",
             f"No node had the WAL from {ranges}.",
-            "Run `holdfast backup create` unless a backup is running, and consider raising max_slot_wal_keep_size.",
+            "Run `holdfast backup create` unless a backup is running. Unless the other region wrote that WAL, consider "
+            "raising max_slot_wal_keep_size.",
         )
 
 

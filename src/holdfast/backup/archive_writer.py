@@ -1,4 +1,4 @@
-"""Archiving by the primary of one committed epoch."""
+"""Archiving by the primary of one committed epoch, or by the relay of a region that was demoted."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from holdfast.api.service import AgentContext, NotPrimaryError
 from holdfast.backup import archive_rules as rules
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.backup.segments import LocalWal, SegmentFetcher, holds_segment
-from holdfast.backup.types import BackupKind
 from holdfast.model.archive import ArchiveState, WalGap
+from holdfast.model.cluster_state import Region
 from holdfast.model.errors import BackupError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.archive_slots import SESSION
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import sample_quorum_progress
-from holdfast.postgres.wal.timelines import build_placeholder, format_history_name
+from holdfast.postgres.wal.timelines import build_placeholder, derive_ancestors, format_history_name
 from holdfast.postgres.wal.waldump_runner import run_waldump
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
@@ -45,7 +45,9 @@ class ArchiveWriter:
         wal: LocalWal,
         fetcher: SegmentFetcher,
         spool_dir: Path,
+        region: Region | None,
     ) -> None:
+        self._region = region
         self.repository = repository
         self._agent = agent
         self._instance = instance
@@ -53,6 +55,7 @@ class ArchiveWriter:
         self._fetcher = fetcher
         self._spool_dir = spool_dir
         self._timeouts = agent.settings.timeouts
+        self._batch_segments = agent.settings.backup.processes * _SEGMENTS_PER_PROCESS
         self._parallel = asyncio.Semaphore(agent.settings.backup.processes)
         self._clock = rules.CommitClock()
         self._started_ms = monotonic_ms()
@@ -77,11 +80,11 @@ class ArchiveWriter:
         """Archive one batch or switch segments if that is due, and return whether to continue without a pause."""
         flush_lsn, segment_bytes = await self._sample(), self._wal.segment_bytes
         if self.state is None:
-            self.state = await self._begin(flush_lsn)
+            self.state = await self._begin(flush_lsn, is_relay=False)
         lsn = self.state.archived_lsn
         starts = range(lsn, rules.round_down(self._quorum_lsn, segment_bytes), segment_bytes)
         if starts:
-            await self._push_batch(starts[: self._agent.settings.backup.processes * _SEGMENTS_PER_PROCESS])
+            await self._push_batch(starts[: self._batch_segments])
             return True
         # While segments are waiting, a switch would only use up max_slot_wal_keep_size.
         if flush_lsn >= lsn + segment_bytes:
@@ -96,6 +99,19 @@ class ArchiveWriter:
         await self._store(self.state)
         return False
 
+    async def finish_once(self, end_lsn: int) -> bool:
+        """On a relay whose WAL ends at ``end_lsn``, archive a batch of the region's WAL; return whether any was due.
+
+        The last segment is complete only when the other region has filled or switched it.
+        """
+        if self.state is None:
+            self.state = await self._begin(end_lsn, is_relay=True)
+        size = self._wal.segment_bytes
+        starts = range(self.state.archived_lsn, min(self.state.final_lsn or 0, rules.round_down(end_lsn, size)), size)
+        if starts:
+            await self._push_batch(starts[: self._batch_segments])
+        return bool(starts)
+
     async def _sample(self) -> int:
         """Update the quorum LSN, which can decrease while standbys reconnect, and return the flush LSN."""
         before_ms = monotonic_ms()
@@ -106,45 +122,58 @@ class ArchiveWriter:
         self._clock.add_sample(before_ms, progress.flush_lsn)
         return progress.flush_lsn
 
-    async def _begin(self, flush_lsn: int) -> ArchiveState:
+    async def _begin(self, flush_lsn: int, *, is_relay: bool) -> ArchiveState:
         """Write the epoch's history, and return the state from which archiving continues."""
         wal, epoch = self._wal, self.epoch
         stored = await self.repository.read_history()
-        if stored is not None and stored.timeline > epoch:
+        newest = 1 if stored is None else stored.superseded or stored.timeline
+        if newest > epoch and not is_relay:
             raise BackupError(
-                f"the repository is at timeline {stored.timeline}, but this node is the primary of epoch {epoch}. "
+                f"the repository is at timeline {newest}, but this node is the primary of epoch {epoch}. "
                 "Unless it is being replaced, check whether a copy of this cluster uses the same repository"
             )
         path = wal.directory / format_history_name(epoch)
-        history = CommittedHistory(epoch, await run_on_disk_thread(path.read_text) if epoch > 1 else "")
-        await self.repository.write_history(history)
+        text = await run_on_disk_thread(path.read_text) if epoch > 1 else ""
+        await self.repository.write_history(CommittedHistory(epoch, text, newest if is_relay else 0))
         state = await self.repository.read_archive_state({epoch, *(switch.timeline for switch in wal.history)})
-        previous_timeline = epoch - 1
+        previous_timeline, final_lsn = epoch - 1, None
         if state is None:
             lsn = rules.round_down(flush_lsn, wal.segment_bytes)
             state = ArchiveState(
                 epoch, lsn, gaps=(WalGap(Lsn(0), lsn),) if await self.repository.list_backups() else ()
             )
         else:
-            previous_timeline = state.timeline
+            previous_timeline, final_lsn = state.timeline, rules.find_final_lsn(state, epoch, wal.history, self._region)
             state = rules.rebase_state(state, epoch, wal.history, wal.segment_bytes) or state
+        files = {**derive_ancestors(text.encode()), epoch: text.encode()}
         for timeline in range(max(previous_timeline + 1, 2), epoch + 1):
-            await self._push_history(timeline)
+            await self._push_history(timeline, files.get(timeline) or build_placeholder(timeline).encode())
+        if is_relay:
+            state = replace(state, final_lsn=final_lsn or state.archived_lsn)
+        elif final_lsn is not None:
+            state = await self._skip_removed_wal(state)
         await self.repository.write_archive_state(state)
         return state
 
-    async def _push_history(self, timeline: int) -> None:
+    async def _skip_removed_wal(self, state: ArchiveState) -> ArchiveState:
+        """Record the other region's WAL as one gap. Asking the other nodes for each segment could take hours."""
+        size_bytes = (
+            await run_on_disk_thread(partial(self._wal.find_oldest_lsn, state.archived_lsn)) - state.archived_lsn
+        )
+        if not size_bytes:
+            return state
+        self._agent.event_log.record("archive.gap", self.epoch, segment=self._wal.name_segment(state.archived_lsn))
+        return rules.advance_state(state, size_bytes, is_lost=True)
+
+    async def _push_history(self, timeline: int, content: bytes) -> None:
         """Push a history file. PostgreSQL finds the latest timeline only if the skipped ones have a file too."""
         name = format_history_name(timeline)
         engine, path = self.repository.engine, self._spool_dir / name
         try:
             if await engine.fetch_wal(name, path):  # after a forced promotion, it can differ from this node's file
                 return
-            if timeline == self.epoch or any(switch.timeline == timeline for switch in self._wal.history):
-                await engine.push_wal(self._wal.directory / name)
-            else:
-                await run_on_disk_thread(partial(path.write_text, build_placeholder(timeline)))
-                await engine.push_wal(path)
+            await run_on_disk_thread(partial(path.write_bytes, content))
+            await engine.push_wal(path)
         finally:
             await run_on_disk_thread(partial(path.unlink, missing_ok=True))
 
@@ -214,7 +243,7 @@ class ArchiveWriter:
     async def _store(self, state: ArchiveState) -> None:
         if state.gaps:
             backups = await self.repository.list_backups()
-            state = rules.close_gaps(state, [b.start_lsn for b in backups if b.kind is not BackupKind.LOGICAL])
+            state = rules.close_gaps(state, [b.start_lsn for b in backups if b.is_on(self.epoch, self._wal.history)])
         if self._clock.archived_until_ms is not None:
             state = replace(state, archived_until_ms=round(time.time() * 1000) - self.lag_ms)
         await self.repository.write_archive_state(state)

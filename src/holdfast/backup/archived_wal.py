@@ -7,13 +7,13 @@ import re
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from holdfast.backup.planning import Archive, check_history
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.model.errors import BackupError
-from holdfast.model.lsn import Lsn
+from holdfast.model.lsn import Lsn, is_on_history
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.wal.control_file import build_waldump_arguments
 from holdfast.postgres.wal.timelines import format_segment_name
@@ -51,6 +51,8 @@ async def read_archive(repository: Repository) -> Archive:
     history = await repository.read_history() or CommittedHistory(1, "")
     archive = Archive(history, repository.record.cluster.wal_segment_bytes, frozenset(segments), tuple(backups), mark)
     await asyncio.to_thread(check_history, archive)
+    if mark is not None and not is_on_history(mark.position, history.timeline, archive.switches):
+        return replace(archive, mark=replace(mark, archived_until_ms=None))  # that time includes discarded commits
     return archive
 
 

@@ -24,9 +24,10 @@ from holdfast.backup.engines.interface import BackupSource
 from holdfast.backup.repository import Repository, create_repository, has_cluster, open_repository
 from holdfast.backup.segments import LocalWal, SegmentFetcher
 from holdfast.backup.types import ClusterIdentity
+from holdfast.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S
 from holdfast.ha.observation import Observation
 from holdfast.model.archive import ArchiveState
-from holdfast.model.cluster_state import NodeRecord
+from holdfast.model.cluster_state import NodeRecord, Region
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import BackupError, DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.model.findings import HealthFinding, Severity
@@ -43,7 +44,6 @@ from holdfast.system.files import make_directory
 
 log = structlog.get_logger(__name__)
 
-_BATCH_TIMEOUT_S = 600
 _SWITCH_PAUSE_S = 0.05
 """Pause after a batch or a segment switch, in which the standbys can confirm the switch."""
 _SERVER_QUERY = """
@@ -106,6 +106,11 @@ class Archiver:
         """True once the cluster is known to archive to the configured repository."""
         self.state: ArchiveState | None = None
         self.command_position: WalPosition | None = None
+
+    @property
+    def is_standby_region(self) -> bool:
+        region = self._get_region()
+        return region is not None and not region.is_primary
 
     async def enable(self) -> Repository:
         """Create the repository if necessary, and return it once archiving has begun. Raises `HoldfastError`."""
@@ -187,6 +192,22 @@ class Archiver:
         o = self._agent.observation
         return o is not None and o.server.status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
 
+    def _get_region(self) -> Region | None:
+        o = self._agent.observation
+        return None if o is None or o.cluster_state is None else o.cluster_state.region
+
+    def _is_relay(self) -> bool:
+        o = self._agent.observation
+        return o is not None and o.cluster_state is not None and o.cluster_state.relay == self._instance.node
+
+    def _must_finish(self, wal: LocalWal) -> bool:
+        """Return whether this relay is on the timeline of the other region's primary, and has WAL left to archive."""
+        o, state = self._agent.observation, self.state
+        if o is None or not self._is_relay() or o.remote is None or o.remote.region.state.leader is None:
+            return False
+        is_finished = state is not None and state.is_finished and state.timeline == wal.end.timeline
+        return o.remote.region.state.epoch == wal.end.timeline and not is_finished
+
     def _require_primary(self) -> int:
         if not self._agent.serves_writes():
             raise NotPrimaryError(f"{self._instance.node} is not the primary: run the command again")
@@ -223,8 +244,11 @@ class Archiver:
         states = [state for state in (*(report.archive for report in reports), self.state) if state is not None]
         if states and self._settings.repository is not None:
             self.is_enabled = True
+            if self.is_standby_region and (wal := self.find_local_wal()):  # a rejoin can discard higher timelines
+                timelines = {wal.end.timeline, *(switch.timeline for switch in wal.history)}
+                states = [state for state in states if state.timeline in timelines]
             if self._writer is None or self._writer.state is None:
-                self.state = max(states, key=lambda state: (state.position, state.archived_until_ms or 0))
+                self.state = max(states, key=lambda state: (state.position, state.archived_until_ms or 0), default=None)
         if self._facts is not None and self._facts.uses_archive_command and self._queued_epoch != self._agent.epoch:
             positions = (self.command_position, *(report.archive_command_position for report in reports))
             self.command_position = max(filter(None, positions), default=None)
@@ -254,7 +278,9 @@ class Archiver:
             wal = self.find_local_wal()
             if wal is None or self._facts is None:
                 return
-            if self.is_enabled:
+            if self.is_standby_region and self.state is not None and self.state.is_finished:
+                await self._slot.retain(wal.end.lsn)
+            elif self.is_enabled:
                 await self._slot.retain(_find_release_lsn(self.state.position if self.state else None, wal))
             if self._facts.uses_archive_command:
                 await self._track_archive_command(wal)
@@ -262,7 +288,7 @@ class Archiver:
     async def _track_archive_command(self, wal: LocalWal) -> None:
         instance, epoch = self._instance, wal.end.timeline
         lsn = _find_release_lsn(self.command_position, wal)
-        slot_lsn = await self._command_slot.retain(lsn)
+        slot_lsn = await self._command_slot.retain(wal.end.lsn if self.is_standby_region else lsn)
         if not self._agent.serves_writes() or self._agent.epoch != epoch:
             return
         lsn = rules.round_down(slot_lsn, wal.segment_bytes) if lsn is None else lsn
@@ -277,17 +303,18 @@ class Archiver:
         self.command_position = WalPosition(epoch, await run_on_disk_thread(partial(find_archived_lsn, wal, lsn)))
 
     async def _use_repository(self) -> None:
-        """Archive on the primary, and check on a standby that it could."""
+        """Archive on the primary or the relay of a demoted region, and check on other nodes that they could."""
         while True:
             pause_s, wal = self._interval_s, self.find_local_wal()
             is_primary = wal is not None and self._agent.serves_writes() and wal.end.timeline == self._agent.epoch
-            task = "archive" if is_primary else "standby"
-            self._errors.pop("standby" if is_primary else "archive", None)
+            is_writer = is_primary or (wal is not None and self._must_finish(wal))
+            task = "archive" if is_writer else "standby"
+            self._errors.pop("standby" if is_writer else "archive", None)
             try:
-                async with asyncio.timeout(_BATCH_TIMEOUT_S):
-                    if wal is not None and is_primary and await self._archive(wal):
+                async with asyncio.timeout(ARCHIVE_BATCH_TIMEOUT_S):
+                    if wal is not None and is_writer and await self._archive(wal, is_primary=is_primary):
                         pause_s = _SWITCH_PAUSE_S
-                    elif not is_primary:
+                    elif not is_writer:
                         await self._check_as_standby()
             except NotPrimaryError:
                 pass
@@ -299,11 +326,13 @@ class Archiver:
                     await self._is_awaited.wait()
             self._is_awaited.clear()
 
-    async def _archive(self, wal: LocalWal) -> bool:
-        epoch = wal.end.timeline
+    async def _archive(self, wal: LocalWal, *, is_primary: bool) -> bool:
+        epoch, region = wal.end.timeline, self._get_region()
         if not self.is_enabled and self._searched_epoch != epoch and self._is_check_due():
             if await has_cluster(self._settings, self._agent.settings.cluster.name, self._get_cluster_id()):
                 self.is_enabled = True
+            elif is_primary and region is not None:  # the demoted region waits for this segment to archive its last WAL
+                await self._instance.get_session(SESSION).fetch("SELECT pg_switch_wal()")
             self._searched_epoch = epoch
             self._errors.pop("archive", None)
         if not self.is_enabled:
@@ -313,14 +342,14 @@ class Archiver:
         repository = await self.get_repository()
         if self._writer is None or (self._writer.epoch, self._writer.repository.record) != (epoch, repository.record):
             spool_dir = self._work_dir / "spool"
-            await run_on_disk_thread(partial(_empty_directory, spool_dir))
-            self._writer = ArchiveWriter(self._agent, self._instance, repository, wal, self._fetcher, spool_dir)
-        has_more = await self._writer.run_once()
+            await run_on_disk_thread(partial(empty_directory, spool_dir))
+            self._writer = ArchiveWriter(self._agent, self._instance, repository, wal, self._fetcher, spool_dir, region)
+        has_more = await (self._writer.run_once() if is_primary else self._writer.finish_once(wal.end.lsn))
         self._errors.pop("archive", None)
         return has_more
 
     async def _check_as_standby(self) -> None:
-        if self._writer is not None and self._writer.epoch != self._agent.epoch:
+        if self._writer is not None and (self._writer.epoch != self._agent.epoch or self.is_standby_region):
             self._writer = None
         if self.is_enabled and self._is_check_due():
             await self._check_repository()
@@ -342,7 +371,7 @@ class Archiver:
             raise
 
     def _record_error(self, task: str, error: Exception) -> None:
-        text = str(error) or f"no response within {_BATCH_TIMEOUT_S} s"
+        text = str(error) or f"no response within {ARCHIVE_BATCH_TIMEOUT_S} s"
         previous, since_ms = self._errors.get(task, (None, monotonic_ms()))
         if previous is None:
             log.warning("archive.failed", task=task, error=text)
@@ -359,7 +388,9 @@ class Archiver:
         published, key = None, DcsKeys(self._agent.settings.cluster.name).archive
         while True:
             await asyncio.sleep(self._interval_s)
-            if (state := self.state) is not None and state != published and self._agent.serves_writes():
+            state = self.state
+            is_source = self._agent.serves_writes() or (state is not None and state.final_lsn and self._is_relay())
+            if state is not None and state != published and is_source:
                 with contextlib.suppress(DcsUnavailableError):
                     await self._agent.dcs.put(key, state.to_json())
                     published = state
@@ -382,11 +413,14 @@ class Archiver:
             return [*findings, *rules.check_archive(self.state, errors.get("archive"), lag_ms, self._timeouts)]
         elif self.is_enabled and "standby" in self._errors:
             findings.append(rules.describe_unusable_repository(self._errors["standby"][0]))
+        elif self.is_enabled and self._is_relay() and "archive" in errors:
+            findings.append(rules.describe_unusable_repository(errors["archive"]))
         self._inactive_ms = now_ms
         return findings
 
 
-def _empty_directory(path: Path) -> None:
+def empty_directory(path: Path) -> None:
+    """Create a directory, or remove its content. Blocks."""
     shutil.rmtree(path, ignore_errors=True)
     make_directory(path, None)
 

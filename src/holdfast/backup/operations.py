@@ -162,7 +162,8 @@ async def create_restore_point(cluster: ClusterClient, name: str, progress: JobP
 
 async def archive_before_shutdown(cluster: ClusterClient) -> str | None:
     """Archive the current segment if the cluster archives WAL. Return the reason if that fails or takes too long."""
-    if not any(report and report.archive for report in (await cluster.fetch_reports()).values()):
+    archives = [report.archive for report in (await cluster.fetch_reports()).values() if report]
+    if not any(archive and archive.final_lsn is None for archive in archives):
         return None
     try:
         async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):

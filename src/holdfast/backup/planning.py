@@ -80,8 +80,7 @@ class Archive:
     @cached_property
     def usable_backups(self) -> list[BackupRecord]:
         """The physical backups on the committed history, in WAL order."""
-        physical = (backup for backup in self.backups if backup.kind is not BackupKind.LOGICAL)
-        return sorted((b for b in physical if self._clip(b.timeline, b.stop_lsn) == b.stop_lsn), key=_get_stop_lsn)
+        return sorted((b for b in self.backups if b.is_on(self.history.timeline, self.switches)), key=_get_stop_lsn)
 
     @cached_property
     def end_lsn(self) -> Lsn:
@@ -168,7 +167,7 @@ def check_history(archive: Archive) -> None:
     if timelines[0] > oldest or not is_ordered:
         raise BackupError(f"{damaged}: it does not lead from timeline {oldest} to timeline {timeline}. {_COPY_HINT}")
     newest = max(int(max(archive.segments, default="0")[:8], 16), archive.mark.timeline if archive.mark else 0)
-    if newest > timeline:
+    if newest > max(timeline, archive.history.superseded):
         raise BackupError(
             f"timelines/{format_history_name(newest)} is missing from the repository, although WAL of timeline "
             f"{newest} was archived. {_COPY_HINT}"
@@ -202,6 +201,9 @@ def choose_backup(
 
     Raises `BackupError` if there is none or a segment is missing. For a time, the caller checks the window's end.
     """
+    if archive.history.superseded and target.lsn is None and target.time is None:
+        reason = "the other region has become the primary region, and only its repository has the later commits"
+        raise build_unreachable_error(archive, target, reason)
     lsn = archive.end_lsn if target.lsn is None else target.lsn
     time_ms = target.time_ms
     candidates = [

@@ -3,7 +3,8 @@
 Layout below ``<repository>/<cluster name>-<cluster ID>/``:
 
 - ``repository.json``: the `RepositoryRecord`
-- ``timelines/``: the history file of each committed epoch; the newest one defines which WAL is valid
+- ``timelines/``: the history file of each committed epoch; the newest one defines which WAL is valid. A demoted region
+  adds the other region's as ``<its own newest timeline>_<timeline>.history``, because that timeline can be lower
 - ``progress/``: the `ArchiveState` of each epoch
 - ``backups/``, ``verifications/``: one record per backup
 - ``<engine name>/``: backups and WAL in the engine's own format
@@ -51,6 +52,8 @@ class CommittedHistory:
 
     timeline: int
     text: str
+    superseded: int = 0
+    """If ``timeline`` is the other region's, the newest timeline that this region had archived, and otherwise 0."""
 
     @property
     def switches(self) -> TimelineHistory:
@@ -67,7 +70,8 @@ class Repository:
 
     async def write_history(self, history: CommittedHistory) -> None:
         """Record that an epoch has committed. A late write by a deposed primary is harmless, being for an older one."""
-        await self.store.put(f"timelines/{format_history_name(history.timeline)}", history.text.encode())
+        prefix = f"{history.superseded:08X}_" if history.superseded else ""
+        await self.store.put(f"timelines/{prefix}{format_history_name(history.timeline)}", history.text.encode())
 
     async def read_history(self) -> CommittedHistory | None:
         """Return the newest committed timeline, or None if nothing has been archived."""
@@ -75,7 +79,8 @@ class Repository:
         text = None if name is None else await self.store.get(name)
         if name is None or text is None:
             return None
-        return CommittedHistory(int(Path(name).stem, 16), text.decode(errors="replace"))
+        superseded, _, timeline = Path(name).stem.rpartition("_")
+        return CommittedHistory(int(timeline, 16), text.decode(errors="replace"), int(superseded or "0", 16))
 
     async def write_archive_state(self, state: ArchiveState) -> None:
         """Record the archiver's progress. Each timeline has its own object, so a deposed primary cannot lower it."""

@@ -16,6 +16,7 @@ from holdfast.backup.types import DUMP_LABEL_SUFFIX, BackupKind, JobKind
 from holdfast.config.policy import Policy
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.lsn import TimelineHistory
 
 MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * MINUTE_MS
@@ -43,6 +44,16 @@ class ScheduleInput:
     epoch_seen_ms: int
     gap_lsn: int = 0
     """The end of the newest gap in the archive."""
+    history: TimelineHistory | None = None
+    """The ancestors of the epoch's timeline, if the node has reached it."""
+
+    @property
+    def is_newest_outdated(self) -> bool:
+        """True if the newest backup does not lead to the present, because of a gap or because its WAL was discarded."""
+        if self.summary.newest is None:
+            return False
+        backup = self.summary.newest.backup
+        return backup.start_lsn < self.gap_lsn or not (self.history is None or backup.is_on(self.epoch, self.history))
 
     @property
     def settled_ms(self) -> int:
@@ -72,6 +83,8 @@ def choose_scheduled_kind(view: ScheduleInput, supported: Collection[BackupKind]
     is_full_due = view.now_ms >= _find_next_time(
         view.summary.newest_full, view.policy.backup_full_interval_h, view.policy
     )
+    full, history = view.summary.newest_full, view.history
+    is_full_due |= full is not None and history is not None and not full.backup.is_on(view.epoch, history)
     return BackupKind.FULL if is_full_due or BackupKind.DIFFERENTIAL not in supported else BackupKind.DIFFERENTIAL
 
 
@@ -89,7 +102,7 @@ def _find_backup_time(view: ScheduleInput) -> float:
     summary, policy = view.summary, view.policy
     if not policy.backup_full_interval_h:
         return math.inf
-    if summary.newest is not None and summary.newest.backup.start_lsn < view.gap_lsn:
+    if view.is_newest_outdated:
         return 0
     full_ms = _find_next_time(summary.newest_full, policy.backup_full_interval_h, policy)
     return min(full_ms, _find_next_time(summary.newest, policy.backup_differential_interval_h, policy))
@@ -109,7 +122,7 @@ def _find_next_time(previous: ListedBackup | None, interval_h: int, policy: Poli
 def _find_test_time(view: ScheduleInput) -> float:
     """Return when the newest physical backup is to be restored."""
     summary, interval_ms = view.summary, view.policy.backup_verification_interval_h * HOUR_MS
-    if not interval_ms or summary.newest is None or summary.newest_full is None:
+    if not interval_ms or summary.newest is None or summary.newest_full is None or view.is_newest_outdated:
         return math.inf
     last = summary.last_tested
     if last is None or last.verification is None or last.backup.finished_ms < summary.newest_full.backup.finished_ms:

@@ -34,7 +34,7 @@ class Seeder:
 
     async def seed(self, data_dir: Path, wal_dir: Path, progress: ProgressCallback) -> bool:
         """Implement `holdfast.postgres.rejoin.Seed`. A failure is recorded as an event."""
-        if not self._agent.policy.seed_from_backup:
+        if not self._agent.policy.seed_from_backup or self._archiver.is_standby_region:
             return False
         instance, timeout, reported = self._instance, asyncio.timeout(_STALL_TIMEOUT_S), None
 
@@ -48,7 +48,10 @@ class Seeder:
         try:
             async with timeout:
                 repository = await self._archiver.get_repository()
-                backup, _ = choose_backup(await read_archive(repository), RestoreTarget())
+                archive = await read_archive(repository)
+                if archive.history.timeline != self._agent.epoch:  # the backup could contain discarded WAL
+                    raise BackupError(f"the primary of epoch {self._agent.epoch} has not archived anything yet")
+                backup, _ = choose_backup(archive, RestoreTarget())
                 if backup.label == self._used_label:  # the first copy may have been unable to stream
                     raise BackupError(f"this node has already been seeded from backup {backup.label}")
                 self._used_label = backup.label

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import struct
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,7 +23,9 @@ from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name, parse_segment_number
 from holdfast.security.http_client import create_session
 from holdfast.security.tokens import Tokens
+from holdfast.system.account import OsUser
 from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.files import sync_directory, write_atomically
 
 SEGMENT_PATH = "/wal/segment"
 _NAME_PATTERN = r"[0-9A-F]{24}"
@@ -47,6 +51,34 @@ class LocalWal:
         """Return whether a segment is on this history and was written to its end. The file may have been removed."""
         start_lsn = parse_segment_number(name, self.segment_bytes) * self.segment_bytes
         return start_lsn + self.segment_bytes <= self.end.lsn and self.name_segment(start_lsn) == name
+
+    def find_oldest_lsn(self, limit_lsn: int) -> Lsn:
+        """Return the start of the consecutive segments that lead up to ``end``, but at least ``limit_lsn``. Blocks."""
+        size = self.segment_bytes
+        lsn = self.end.lsn - self.end.lsn % size
+        while lsn > limit_lsn and holds_segment(self.directory / self.name_segment(lsn - size), lsn - size, size):
+            lsn -= size
+        return Lsn(max(lsn, limit_lsn))
+
+
+def install_segment(source: Path, wal_dir: Path, owner: OsUser | None) -> None:
+    """Copy a complete segment into the ``pg_wal`` of a running standby. Blocks.
+
+    An existing file is completed in place. A walsender that has it open would not notice a replacement, and a
+    walreceiver can only write the same bytes.
+    """
+    content, temporary = source.read_bytes(), wal_dir / "xlogtemp.holdfast"
+    try:
+        if not (wal_dir / source.name).exists():
+            write_atomically(temporary, content, owner, synced=True)
+            with suppress(FileExistsError):
+                os.link(temporary, wal_dir / source.name, follow_symlinks=False)
+                sync_directory(wal_dir)
+                return
+    finally:
+        temporary.unlink(missing_ok=True)
+    with os.fdopen(os.open(wal_dir / source.name, os.O_WRONLY | os.O_NOFOLLOW | os.O_DSYNC), "wb") as file:
+        file.write(content)
 
 
 def holds_segment(path: Path, start_lsn: int, segment_bytes: int) -> bool:

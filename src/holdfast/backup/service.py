@@ -128,7 +128,8 @@ class BackupService:
         is_primary = agent.serves_writes()
         if not is_primary:
             self._report_findings([])
-        if not (is_primary or agent.serves_reads()) or not (self._settings.scheduled or self._archiver.is_enabled):
+        is_serving = is_primary or (agent.serves_reads() and not self._archiver.is_standby_region)
+        if not is_serving or not (self._settings.scheduled or self._archiver.is_enabled):
             return
         if self._epoch != agent.epoch:
             self._epoch, self._epoch_seen_ms = agent.epoch, self._get_time_ms()
@@ -148,8 +149,11 @@ class BackupService:
         agent, archive = self._agent, self._archiver.state
         now_ms, gap_lsn = self._get_time_ms(), max((gap.end_lsn for gap in archive.gaps), default=0) if archive else 0
         seen_ms = self._epoch_seen_ms if self._epoch == agent.epoch else now_ms
-        node, is_primary = self._instance.node, agent.serves_writes()
-        return rules.ScheduleInput(self._summary, agent.policy, now_ms, node, is_primary, agent.epoch, seen_ms, gap_lsn)
+        node, is_primary, wal = self._instance.node, agent.serves_writes(), self._archiver.find_local_wal()
+        history = wal.history if wal is not None and wal.end.timeline == agent.epoch else None
+        return rules.ScheduleInput(
+            self._summary, agent.policy, now_ms, node, is_primary, agent.epoch, seen_ms, gap_lsn, history
+        )
 
     def _get_time_ms(self) -> int:
         return round(self._agent.dcs.clock.wall_ms)

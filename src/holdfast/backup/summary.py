@@ -149,6 +149,7 @@ def build_status(
         else:
             last = replace(last, end_ms=archive.archived_until_ms, end_lsn=archive.archived_lsn)
         windows = (*windows[:-1], last)
+    archive = None if archive is None or archive.is_finished else archive  # a demoted region has no lag
     until_ms = None if archive is None else archive.archived_until_ms
     return BackupStatus(
         newest,

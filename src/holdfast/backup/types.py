@@ -9,7 +9,7 @@ from enum import StrEnum
 from pydantic import JsonValue
 
 from holdfast.model.json_record import JsonRecord
-from holdfast.model.lsn import Lsn
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 
 REPOSITORY_FORMAT = 1
 DUMP_LABEL_SUFFIX = "L"
@@ -84,6 +84,11 @@ class BackupRecord(JsonRecord):
     """Label of the backup that a differential or incremental backup is based on."""
     files: tuple[DumpFile, ...] = ()
     """The contents of a logical backup."""
+
+    def is_on(self, timeline: int, history: TimelineHistory) -> bool:
+        """Return whether this is a physical backup that contains no WAL that ``timeline`` has discarded."""
+        position = WalPosition(self.timeline, self.stop_lsn)
+        return self.kind is not BackupKind.LOGICAL and is_on_history(position, timeline, history)
 
 
 @dataclass(frozen=True, slots=True)

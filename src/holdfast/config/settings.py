@@ -357,6 +357,12 @@ class BackupSettings(Section):
     """File with the access key ID and the secret key, separated by white space."""
     s3_ca_file: Path | None = None
     """CA certificate for an https endpoint."""
+    peer_repository: str | None = None
+    """The other region's repository, or a replica of it, with the same key and credentials. Default: `repository`."""
+    peer_s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
+    """S3 endpoint of `peer_repository`. Default: `s3_endpoint`."""
+    peer_s3_region: str | None = Field(None, min_length=1)
+    """Region for which requests to `peer_repository` are signed. Default: `s3_region`."""
     processes: int = Field(2, ge=1, le=64)
     """Number of files that are compressed and transferred in parallel."""
     verification_queries: dict[str, tuple[str, ...]] = Field({})
@@ -375,12 +381,21 @@ class BackupSettings(Section):
         """True if the repository is reached without TLS."""
         return self.is_s3 and str(self.s3_endpoint).startswith("http:")
 
+    @property
+    def peer(self) -> Self:
+        """The settings with which the relay reads the other region's archive."""
+        names = "repository", "s3_endpoint", "s3_region"
+        return self.model_copy(update={name: getattr(self, f"peer_{name}") or getattr(self, name) for name in names})
+
     @model_validator(mode="after")
     def _validate_repository(self) -> Self:
-        if self.repository is not None and not re.fullmatch(r"/.+|s3://[^/]+(/.*)?", self.repository):
-            raise ValueError(f"repository {self.repository!r} is invalid: write an absolute path or s3://BUCKET/PREFIX")
-        if self.is_s3 and (self.s3_endpoint is None or self.s3_key_file is None):
-            raise ValueError("an s3:// repository requires s3_endpoint and s3_key_file")
+        for name, section in (("repository", self), ("peer_repository", self.peer)):
+            if section.repository is not None and not re.fullmatch(r"/.+|s3://[^/]+(/.*)?", section.repository):
+                raise ValueError(
+                    f"{name} {section.repository!r} is invalid: write an absolute path or s3://BUCKET/PREFIX"
+                )
+            if section.is_s3 and (section.s3_endpoint is None or self.s3_key_file is None):
+                raise ValueError(f"an s3:// {name} requires s3_endpoint and s3_key_file")
         if self.key_file is not None and self.key_command:
             raise ValueError("key_file and key_command exclude each other: remove one of them")
         return self

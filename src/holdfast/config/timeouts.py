@@ -64,6 +64,10 @@ ISOLATED_QUERY_TIMEOUT_S = 10
 """Time for a catalog query on the delayed standby or a temporary server, which a replayed lock may block."""
 REPLAY_STALL_TIMEOUT_S = 300
 """Time without progress after which the replay of a rescue fails, and the delayed standby is reported."""
+ARCHIVE_BATCH_TIMEOUT_S = 600
+FALLBACK_CHECK_INTERVAL_S = 60
+"""Interval at which a relay that streams checks that it could read the other region's archive."""
+FALLBACK_POLL_INTERVAL_S = 0.1
 DELAYED_STANDBY_INTERVAL_S = 1.0
 DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
 STATISTICS_INTERVAL_S = 5

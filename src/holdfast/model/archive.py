@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import ClassVar
 
 from holdfast.model.json_record import JsonRecord
@@ -30,10 +31,38 @@ class ArchiveState(JsonRecord):
     """The gaps that no backup follows yet."""
     error: str | None = None
     """The error of the most recent attempt to archive; never set in the repository."""
+    final_lsn: Lsn | None = None
+    """In a region that was demoted, the LSN at which the other region took over. No later segment is archived."""
+
+    @property
+    def is_finished(self) -> bool:
+        """True if a demoted region has archived all its WAL."""
+        return self.final_lsn is not None and self.archived_lsn >= self.final_lsn
 
     @property
     def position(self) -> WalPosition:
         return WalPosition(self.timeline, self.archived_lsn)
+
+
+class FallbackState(StrEnum):
+    """A relay's use of the other region's archive."""
+
+    READY = "ready"
+    """The relay streams, and could read the archive."""
+    CATCHING_UP = "catching up"
+    """The relay does not stream, and is checking or replaying the archive."""
+    EXHAUSTED = "exhausted"
+    """The relay does not stream, and has replayed all archived WAL."""
+    UNAVAILABLE = "unavailable"
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveFallbackReport:
+    """The state of the fallback, with the end of the other region's archive or the reason why it is unavailable."""
+
+    state: FallbackState
+    archived_lsn: Lsn | None = None
+    error: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from holdfast.model.archive import ArchiveState, DelayedStandbyReport
+from holdfast.model.archive import ArchiveFallbackReport, ArchiveState, DelayedStandbyReport
 from holdfast.model.cluster_state import Member, Membership
 from holdfast.model.findings import HealthFinding
 from holdfast.model.json_record import JsonRecord
@@ -175,6 +175,8 @@ class NodeReport(JsonRecord):
     """The voters in the newest valid cluster state that the agent has seen, even before a restart."""
     archive: ArchiveState | None = None
     """The newest known progress of archiving to the backup repository; None before the first backup."""
+    archive_fallback: ArchiveFallbackReport | None = None
+    """None unless the node is the relay of a standby region and has a repository."""
     delayed_standby: DelayedStandbyReport | None = None
     archive_command_position: WalPosition | None = None
     """With ``archive_mode = on``, the newest known position up to which ``archive_command`` has succeeded."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.ha.health_checks import is_receiving
+from holdfast.model.archive import ArchiveState
 from holdfast.model.node_health import UNKNOWN_LOAD, NodeHealth, ServerLoad
 from holdfast.model.node_report import HealthState, NodeReport
 from holdfast.model.region_health import RegionHealth, RegionRole
@@ -82,8 +83,14 @@ def _measure_replay_backlog(node: NodeMetricsSource) -> int | None:
     return None if position is None or replay_lsn is None else max(0, position.lsn - replay_lsn)
 
 
+def _get_active_archive(node: NodeMetricsSource) -> ArchiveState | None:
+    """Return the progress of archiving, unless it has ended because the region was demoted."""
+    archive = node.report.archive
+    return None if archive is None or archive.is_finished else archive
+
+
 def _measure_archive_lag(node: NodeMetricsSource) -> int | None:
-    position, archive = node.report.position, node.report.archive
+    position, archive = node.report.position, _get_active_archive(node)
     return None if position is None or archive is None else max(0, position.lsn - archive.archived_lsn)
 
 
@@ -113,7 +120,7 @@ NODE_METRICS: Final[tuple[Metric[NodeMetricsSource], ...]] = (
     _scalar_metric("archive_lag_bytes", _measure_archive_lag, "WAL that is not in the backup repository yet."),
     _scalar_metric(
         "archived_until_timestamp_seconds",
-        lambda n: ms_to_seconds(n.report.archive.archived_until_ms if n.report.archive else None),
+        lambda n: ms_to_seconds(archive.archived_until_ms if (archive := _get_active_archive(n)) else None),
         "Unix time up to which the backup repository has all commits.",
     ),
     _region_metric(

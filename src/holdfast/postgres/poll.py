@@ -97,6 +97,11 @@ class ServerPoll:
         return is_waiting or self.walreceiver_status is not None
 
     @property
+    def is_waiting_to_retry(self) -> bool:
+        """True if the startup process has found no further WAL, neither in ``pg_wal`` nor by streaming."""
+        return self.startup_wait_event == _RETRY_WAIT_EVENT and not self.walreceiver_pids
+
+    @property
     def end_lsn(self) -> Lsn | None:
         """The standby's end of WAL.
 
@@ -104,7 +109,7 @@ class ServerPoll:
         it has replayed every complete record, and anything further is a partial record. That does not hold while it
         waits for a walreceiver, because it may not have run since more WAL arrived.
         """
-        if self.startup_wait_event == _RETRY_WAIT_EVENT and not self.walreceiver_pids:
+        if self.is_waiting_to_retry:
             return self.replay_lsn
         ends = [lsn for lsn in (self.receive_lsn, self.replay_lsn) if lsn is not None]
         return max(ends) if ends else None

@@ -16,6 +16,7 @@ from holdfast.cdc.types import SLOTS_PATH, SlotsReport
 from holdfast.config.timeouts import RegionCommandTimeouts, Timeouts
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
+from holdfast.model.archive import FallbackState
 from holdfast.model.cluster_state import Region
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
@@ -183,6 +184,7 @@ async def promote_region(
         if dry_run:
             return RegionResult(f"{own.name} can be promoted.", (), (f"fence {region.peer}: {fencing}", *steps), fields)
         started_s = time.monotonic()
+        await _wait_for_archive(cluster, own, progress)
         await _send(cluster, own, RegionRequest(RegionOperation.PROMOTE, fencing=fencing))
     elif other is not None and other.term > own.term:
         raise HoldfastError(f"{own.name} has been replaced by {other.name}; {_STATUS_HINT}")
@@ -229,6 +231,22 @@ async def _fence(
         if not result.ok:
             raise HoldfastError(f"cannot promote: the fencing command failed ({result.message}). Correct it")
     return "forced" if command is None else "fencing command"
+
+
+async def _wait_for_archive(cluster: ClusterClient, own: RegionView, progress: Progress) -> None:
+    """Wait until the relay has replayed the other region's archive. It reports a stall itself, after a timeout."""
+    relay, is_announced = own.state.relay or "", False
+    while relay in own.urls and (view := await _observe(cluster, [own.urls[relay]])) is not None:
+        report = view.reports[relay]
+        if report.streaming or (fallback := report.archive_fallback) is None:
+            return
+        if fallback.state is not FallbackState.CATCHING_UP:
+            progress(f"{relay}: {view.describe_node(relay)}")
+            return
+        if not is_announced:
+            progress(f"waiting until {relay} has replayed the archive, which can reduce the loss")
+            is_announced = True
+        await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
 
 
 def _has_stopped(view: RegionView) -> bool:

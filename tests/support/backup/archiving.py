@@ -15,6 +15,7 @@ from holdfast.backup.segments import build_segment_route
 from holdfast.config.settings import BackupSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.api_version import VERSION_HEADERS
+from holdfast.model.cluster_state import Region
 from holdfast.model.errors import DcsUnavailableError, PostgresError
 from holdfast.model.findings import HealthFinding
 from holdfast.postgres.server import Server
@@ -96,10 +97,11 @@ class ArchivingNode:
             await runner.cleanup()
 
     async def _poll(self) -> None:
-        nodes = self._cluster.nodes
+        cluster, nodes = self._cluster, self._cluster.nodes
         self.observation = SimpleNamespace(
             cluster_id="0a",
-            cluster_state=SimpleNamespace(data_nodes=tuple(nodes)),
+            cluster_state=SimpleNamespace(data_nodes=tuple(nodes), region=cluster.region, relay=cluster.relay),
+            remote=None if cluster.relay is None else SimpleNamespace(region=SimpleNamespace(state=cluster.remote)),
             server=await self.server.poll(),
             peers={name: node for name, node in nodes.items() if node is not self},
         )
@@ -114,6 +116,10 @@ class ArchivingCluster:
         self.nodes: dict[str, ArchivingNode] = {}
         self.leader: str | None = "a"
         self.epoch = 1
+        self.region: Region | None = None
+        self.relay: str | None = None
+        self.remote = SimpleNamespace(leader=None, epoch=0)
+        """The cluster state of the other region."""
 
     async def start_agent(self, server: Server, **backup: Any) -> ArchivingNode:
         """Start or restart a node's agent, and wait for its first poll."""

@@ -6,9 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.backup.archive_rules import ActivityDetector, CommitClock, advance_state, close_gaps, rebase_state
+from holdfast.backup.archive_rules import (
+    ActivityDetector,
+    CommitClock,
+    advance_state,
+    close_gaps,
+    find_final_lsn,
+    rebase_state,
+)
 from holdfast.backup.segments import LocalWal
 from holdfast.model.archive import ArchiveState, WalGap
+from holdfast.model.cluster_state import Region
 from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
 
 SIZE = 1 << 24
@@ -82,3 +90,12 @@ def test_commit_of_another_transaction_is_activity(manager: str, xid: int, descr
         line = "rmgr: {} len (rec/tot): 34/ 34, tx: {}, lsn: 0/00000028, prev 0/00000010, desc: {}".format(*record)
         detector.feed("5/16390", line)
     assert (detector.is_active, detector.resume_lsn) == (is_active, 0x28)
+
+
+def test_final_lsn_is_the_start_of_the_other_regions_first_later_timeline() -> None:
+    even, odd = Region(0, 0, "dr", "0b", ()), Region(1, 1, "main", "0a", ())
+    state = ArchiveState(1, Lsn(SIZE))
+    assert find_final_lsn(state, 7, HISTORY, even) == 5 * SIZE + 80
+    assert find_final_lsn(state, 7, HISTORY, odd) == 3 * SIZE
+    assert find_final_lsn(state, 6, HISTORY, even) is find_final_lsn(state, 7, HISTORY, None) is None
+    assert find_final_lsn(ArchiveState(7, Lsn(SIZE), final_lsn=Lsn(9)), 7, HISTORY, even) == 9

@@ -23,7 +23,7 @@ from holdfast.backup.summary import Attempts, BackupListing, BackupSummary, List
 from holdfast.backup.types import BackupKind, BackupRecord, JobKind, VerificationRecord
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.model.errors import ConfigurationError
-from holdfast.model.lsn import Lsn
+from holdfast.model.lsn import Lsn, TimelineSwitch
 
 FULL, DIFFERENTIAL, LOGICAL = BackupKind.FULL, BackupKind.DIFFERENTIAL, BackupKind.LOGICAL
 START_MS = 20_000 * DAY_MS
@@ -167,3 +167,10 @@ def test_backup_that_cannot_be_restored_does_not_replace_an_older_one() -> None:
     assert expire("01", "02", "03") == ("01", "02")
     assert expire("01", "02") == ("01",)
     assert expire(problem="the history is damaged") == ()
+
+
+def test_backup_with_discarded_wal_is_replaced_by_a_full_one_and_not_tested() -> None:
+    kept, discarded = (view(0.1, entry(0), epoch=4, history=(TimelineSwitch(1, Lsn(lsn)),)) for lsn in (200, 199))
+    assert [find_due_job(current) for current in (kept, discarded)] == [JobKind.VERIFICATION, JobKind.BACKUP]
+    assert choose_scheduled_kind(discarded, {FULL, DIFFERENTIAL}) is FULL
+    assert find_due_job(replace(discarded, is_primary=False)) is None

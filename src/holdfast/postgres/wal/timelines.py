@@ -15,7 +15,7 @@ from pathlib import Path
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition
 from holdfast.system.account import OsUser
-from holdfast.system.files import sync_directory, write_atomically
+from holdfast.system.files import sync_directory, write_atomically, write_durably
 
 _HISTORY_FILE = re.compile(r"\A([0-9A-F]{8})\.history\Z")
 _SEGMENT_FILE = re.compile(r"\A[0-9A-F]{24}\Z")
@@ -74,7 +74,7 @@ def write_placeholders(wal_dir: Path, epoch: int, owner: OsUser | None, *, archi
     if newest >= epoch:
         raise PostgresError(f"cannot promote to epoch {epoch}: timeline {newest} already exists in {wal_dir}")
     current = next((t for t in reversed(existing) if not is_placeholder(wal_dir, t)), 1)
-    ancestors = _derive_ancestors((wal_dir / format_history_name(current)).read_bytes()) if current > 1 else {}
+    ancestors = derive_ancestors((wal_dir / format_history_name(current)).read_bytes()) if current > 1 else {}
     missing = [t for t in range(2, epoch) if t not in existing or (t in ancestors and is_placeholder(wal_dir, t))]
     for timeline in missing:
         content = ancestors.get(timeline) or build_placeholder(timeline)
@@ -94,7 +94,23 @@ def expects_later_timeline(wal_dir: Path, end_lsn: Lsn | None) -> bool:
     return history is not None and end_lsn is not None and history[-1].switch_lsn > end_lsn
 
 
-def _derive_ancestors(history: bytes) -> dict[int, bytes]:
+def read_newest_history(wal_dir: Path) -> tuple[int, str]:
+    """Return the newest timeline that has a real history file, and that file's content (empty for timeline 1)."""
+    timeline = next((t for t in reversed(list_timelines(wal_dir)) if not is_placeholder(wal_dir, t)), 1)
+    return timeline, (wal_dir / format_history_name(timeline)).read_text() if timeline > 1 else ""
+
+
+def install_history(wal_dir: Path, timeline: int, newest: int, text: str, owner: OsUser | None) -> None:
+    """Let a standby and those that follow it find ``timeline``: ``newest``, whose file is ``text``, or an ancestor."""
+    if timeline == 1 or timeline < max(list_timelines(wal_dir), default=1):
+        return
+    if read_history(wal_dir, timeline) is None:
+        content = text if timeline == newest else derive_ancestors(text.encode())[timeline]
+        write_durably(wal_dir / format_history_name(timeline), content, owner)
+    write_placeholders(wal_dir, timeline + 1, owner, archived=False)
+
+
+def derive_ancestors(history: bytes) -> dict[int, bytes]:
     """Return the exact history files of a timeline's ancestors.
 
     PostgreSQL writes a history file as the parent's file, a newline, and an entry that names the parent.

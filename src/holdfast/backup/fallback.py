@@ -1,0 +1,206 @@
+"""Replay of the other region's archive by a relay that cannot stream (docs/internals/archiving.md).
+
+The relay's agent writes segments into ``pg_wal``, where the startup process looks whenever streaming has failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from holdfast.backup.archiver import ArchivingAgent, empty_directory
+from holdfast.backup.planning import Archive
+from holdfast.backup.repository import CommittedHistory, Repository, open_repository
+from holdfast.backup.segments import holds_segment, install_segment
+from holdfast.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S, FALLBACK_CHECK_INTERVAL_S, FALLBACK_POLL_INTERVAL_S
+from holdfast.model.archive import ArchiveFallbackReport, FallbackState
+from holdfast.model.cluster_state import Region
+from holdfast.model.errors import BackupError, HoldfastError
+from holdfast.model.lsn import Lsn, WalPosition, is_on_history
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.poll import ServerPoll, find_wal_position, poll_server
+from holdfast.postgres.wal.timelines import find_timeline_at, install_history, read_newest_history
+from holdfast.system.clock import monotonic_ms
+from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.tasks import cancel_and_wait
+
+_PURPOSE: Final = "archive fallback"
+_BATCH_SEGMENTS: Final = 8
+_MAX_RECORD_BYTES: Final = 1024**3
+"""Replay that is further behind the installed WAL than this is not waiting for the rest of a record."""
+_FINAL_WAITS: Final = 3
+"""The startup process can need one failed attempt to stream to find a new timeline, and another to find its WAL."""
+
+
+class ArchiveFallback:
+    """The service, which acts only on the relay."""
+
+    def __init__(self, agent: ArchivingAgent, instance: Instance) -> None:
+        self._agent, self._instance, self._timeouts = agent, instance, agent.settings.timeouts
+        self._work_dir = instance.state_dir.absolute() / "archive-fallback"
+        self._repository: Repository | None = None
+        self._installed: set[str] = set()
+        """The segments that were written since the server last streamed, except those that it has replayed."""
+        self._report = ArchiveFallbackReport(FallbackState.READY)
+        self._progress_ms = 0
+
+    def extend_report(self, report: NodeReport) -> NodeReport:
+        if self._find_region() is None:
+            return report
+        own = self._report
+        if self._is_streaming():
+            own = own if own.error else replace(own, state=FallbackState.READY)
+        elif own.state is FallbackState.READY:
+            own = replace(own, state=FallbackState.CATCHING_UP)
+        is_overdue = monotonic_ms() - self._progress_ms >= self._timeouts.archive_stall_timeout_ms
+        if own.state is FallbackState.CATCHING_UP and is_overdue:
+            own = replace(own, state=FallbackState.UNAVAILABLE, error="the repository or the server makes no progress")
+        return replace(report, archive_fallback=own)
+
+    async def run(self) -> None:
+        next_check_ms = 0
+        while self._agent.settings.backup.peer.repository is not None:
+            region, is_streaming, has_more = self._find_region(), self._is_streaming(), False
+            self._progress_ms = monotonic_ms()
+            if region is None or is_streaming:
+                self._installed.clear()
+                self._report = self._report if self._report.error else replace(self._report, state=FallbackState.READY)
+            if region is not None and not (is_streaming and monotonic_ms() < next_check_ms):
+                next_check_ms = monotonic_ms() + 1000 * FALLBACK_CHECK_INTERVAL_S * is_streaming
+                try:
+                    async with asyncio.timeout(ARCHIVE_BATCH_TIMEOUT_S):
+                        has_more = await self._run_once(region)
+                except (HoldfastError, OSError) as error:
+                    self._report = ArchiveFallbackReport(FallbackState.UNAVAILABLE, error=str(error) or "timed out")
+            await asyncio.sleep(0 if has_more else 2 * self._timeouts.heartbeat_interval_ms / 1000)
+
+    def _find_region(self) -> Region | None:
+        """Return the description of the regions if this node is the running relay and has a repository to read."""
+        o = self._agent.observation
+        if o is None or o.cluster_state is None or o.state_problem or not self._agent.settings.backup.peer.repository:
+            return None
+        is_relay = o.cluster_state.relay == o.node and o.server.status is ServerStatus.STANDBY
+        return o.cluster_state.region if is_relay else None
+
+    def _is_streaming(self) -> bool:
+        return self._agent.observation is not None and self._agent.observation.server.streaming
+
+    def _is_needed(self) -> bool:
+        return self._find_region() is not None and not self._is_streaming()
+
+    async def _run_once(self, region: Region) -> bool:
+        """Check the archive and, unless the server streams, replay one batch. Return whether there may be more."""
+        is_stale = self._report.error is not None and self._is_streaming()  # it may have been recreated
+        if self._repository is None or is_stale or self._repository.record.cluster.cluster_id != region.peer_id:
+            settings = self._agent.settings.backup.peer
+            self._repository = await open_repository(settings, region.peer, region.peer_id, self._work_dir)
+        archive = await self._read_archive(self._repository)
+        archived_lsn = archive.mark.archived_lsn if archive.mark else None
+        if self._is_streaming():
+            self._report = ArchiveFallbackReport(FallbackState.READY, archived_lsn)
+            return False
+        first, size = await self._find_next_segment(archive), archive.segment_bytes
+        # The primary records its progress only after a batch, so one more segment is always tried.
+        numbers = range(first, first + min(_BATCH_SEGMENTS, max(0, (archived_lsn or 0) // size - first) + 1))
+        catching_up = ArchiveFallbackReport(FallbackState.CATCHING_UP, archived_lsn)
+        self._report = catching_up if len(numbers) > 1 else self._report
+        if count := await self._install(self._repository, archive, numbers):
+            self._report = catching_up
+            await self._wait_for_replay()
+        if count == len(numbers) or not self._is_needed():
+            return count > 0
+        if (first + count) * size < (archived_lsn or 0):
+            raise BackupError(
+                f"WAL segment {archive.get_segment_name(first + count)} is missing from the archive of {region.peer}. "
+                "If its primary has removed the segment too, run `holdfast region rejoin`"
+            )
+        self._report = ArchiveFallbackReport(FallbackState.EXHAUSTED, archived_lsn)
+        return False
+
+    async def _read_archive(self, repository: Repository) -> Archive:
+        """Return the archive without a listing. If the server knows a newer timeline, that one names the segments."""
+        mark, stored = await repository.read_archive_state(), await repository.read_history()
+        local = CommittedHistory(*await run_on_disk_thread(partial(read_newest_history, self._instance.layout.wal_dir)))
+        history = stored if stored is not None and stored.timeline > local.timeline else local
+        mark = mark if mark is not None and mark.timeline == history.timeline else None
+        return Archive(history, repository.record.cluster.wal_segment_bytes, frozenset(), (), mark)
+
+    async def _poll(self) -> ServerPoll:
+        return await poll_server(self._instance.get_session(_PURPOSE), self._timeouts.agent_statement_timeout_ms)
+
+    async def _find_next_segment(self, archive: Archive) -> int:
+        poll, size, wal_dir = await self._poll(), archive.segment_bytes, self._instance.layout.wal_dir
+        end, history = await find_wal_position(poll, self._instance, _PURPOSE)
+        lsn = poll.replay_lsn or end.lsn  # the WAL beyond it can be part of a record that a failover has discarded
+        position = WalPosition(find_timeline_at(lsn, end.timeline, history), lsn)
+        if not is_on_history(position, archive.history.timeline, archive.switches):
+            raise BackupError(
+                f"timeline {archive.history.timeline} of the archive does not continue this server's WAL at {lsn}. "
+                "See `holdfast region status`"
+            )
+        number = lsn // size
+        self._installed = {name for name in self._installed if name >= archive.get_segment_name(number - 1)}
+        while (name := archive.get_segment_name(number)) in self._installed:
+            if not await run_on_disk_thread(partial(holds_segment, wal_dir / name, number * size, size)):
+                break  # a restartpoint has recycled another segment to this name
+            number += 1
+        if (number - 1) * size - lsn > _MAX_RECORD_BYTES:
+            raise BackupError(f"replay of the archived WAL has stopped at {lsn}. See the server log")
+        return number
+
+    async def _install(self, repository: Repository, archive: Archive, numbers: range) -> int:
+        """Fetch segments and write them into ``pg_wal`` in order, up to the first missing one. Return their number."""
+        spool_dir, count = self._work_dir / "spool", 0
+        await run_on_disk_thread(partial(empty_directory, spool_dir))
+        paths = [spool_dir / archive.get_segment_name(number) for number in numbers]
+        fetches = [asyncio.create_task(repository.engine.fetch_wal(path.name, path)) for path in paths]
+        try:
+            for number, path, fetch in zip(numbers, paths, fetches, strict=True):
+                if not await fetch or not self._is_needed():
+                    break
+                if not self._installed:
+                    self._agent.event_log.record("archive.fallback_started", self._agent.epoch, segment=path.name)
+                await run_on_disk_thread(partial(self._write, archive, number, path))
+                self._installed.add(path.name)
+                count, self._progress_ms = count + 1, monotonic_ms()
+        finally:
+            await cancel_and_wait(*fetches)
+            await run_on_disk_thread(partial(empty_directory, spool_dir))
+        return count
+
+    def _write(self, archive: Archive, number: int, path: Path) -> None:
+        """Install a segment. Only then does its timeline get a history file, which a promotion would have to exceed."""
+        size, wal_dir, user = archive.segment_bytes, self._instance.layout.wal_dir, self._instance.user
+        if not holds_segment(path, number * size, size):
+            raise BackupError(f"archived WAL segment {path.name} does not begin at {Lsn(number * size)}: it is damaged")
+        install_segment(path, wal_dir, user)
+        install_history(wal_dir, int(path.name[:8], 16), archive.history.timeline, archive.history.text, user)
+
+    async def _wait_for_replay(self) -> None:
+        """Wait until the startup process has read all WAL in ``pg_wal``, which bounds the read-ahead.
+
+        It does not look there while a walreceiver exists, and an attempt to connect can hang for minutes.
+        """
+        waits, previous = 0, await self._poll()
+        terminated: set[int] = set()
+        while waits < _FINAL_WAITS and self._find_region() is not None:
+            await asyncio.sleep(FALLBACK_POLL_INTERVAL_S)
+            poll = await self._poll()
+            if poll.walreceiver_status == "streaming" and poll.has_received_wal:
+                return
+            if poll.replay_lsn != previous.replay_lsn:
+                waits, previous, self._progress_ms = 0, poll, monotonic_ms()
+            pids = set(poll.walreceiver_pids) - terminated
+            waits += bool(pids) or poll.is_waiting_to_retry
+            terminated |= pids
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
