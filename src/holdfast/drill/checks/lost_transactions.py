@@ -158,10 +158,16 @@ def compute_expected_tables(
 
 
 class LossVerifier:
-    """Verifier for one run. It writes to the cluster when it runs the salvage script."""
+    """Verifier for one run. It writes to the cluster when it runs the salvage script.
 
-    def __init__(self, cluster: LocalCluster, workload: Workload, primary: str) -> None:
+    `source` is the cluster whose nodes have the reports, if that is the other region.
+    """
+
+    def __init__(
+        self, cluster: LocalCluster, workload: Workload, primary: str, source: LocalCluster | None = None
+    ) -> None:
         self._cluster = cluster
+        self._source = source or cluster
         self._workload = workload
         self._primary = primary
         self.problems: list[str] = []
@@ -169,7 +175,7 @@ class LossVerifier:
 
     async def verify(self, lost: Sequence[WriteId]) -> LostTransactionStats:
         """Compare the reports, run their scripts and check the rows. Raises `psycopg.Error` or `HoldfastError`."""
-        reports, unresponsive = await operations.read_lost_reports(self._cluster)
+        reports, unresponsive = await operations.read_lost_reports(self._source)
         if unresponsive:
             self.problems.append(f"could not get lost transaction reports from {', '.join(unresponsive)}")
         for report in reports:
@@ -178,7 +184,7 @@ class LossVerifier:
         rows: dict[TransactionKey, list[operations.SalvagedRow]] = defaultdict(list)
         for report in operations.drop_duplicate_reports(reports):
             timelines = {t.xid: report.get_timeline(t) for t in report.transactions}
-            for row in await operations.read_salvaged_rows(self._cluster, report):
+            for row in await operations.read_salvaged_rows(self._source, report):
                 rows[timelines[row.xid], row.xid].append(row)
         history, ledger_transactions = self._workload.history, self._ledger_transactions()
         dsn = await self._cluster.reader_dsn(self._primary)
@@ -244,7 +250,7 @@ class LossVerifier:
     ) -> int:
         """Run the salvage scripts and return the number of rows that are still missing or different."""
         salvaged = [a for a in operations.drop_duplicate_reports(list(reports)) if a.salvage is not None]
-        await self._run_script(await operations.read_script(self._cluster, *salvaged))
+        await self._run_script(await operations.read_script(self._source, *salvaged))
         await connection.execute("SET search_path = pg_catalog")
         copies = Counter((r.writer, r.sequence, r.payload) for r in await read_rows(connection, self._workload.schema))
         unrestored = sum(copies[(*key, self._workload.expected_payload(*key))] != 1 for key in lost)

@@ -50,6 +50,8 @@ from holdfast.system.files import write_atomically
 
 DIRECTORY_PREFIX = "holdfast-drill-"
 LOCK_FILE = "drill.lock"
+CLUSTER_NAMES = ("main", "dr")
+"""Name of the cluster in each region."""
 PROXIES = ("p1", "p2")
 POSTGRES_PORT, API_PORT = 5432, 8008
 ETCD_DEFAULTS = ("--heartbeat-interval=100", "--election-timeout=1000")
@@ -61,15 +63,37 @@ def host_dir(layout: ClusterLayout, name: str) -> Path:
     return layout.root / f"host-{name}"
 
 
+def _make_directories(layout: ClusterLayout, file: ClusterFile, volumes: Mapping[str, Volume]) -> ClusterFile:
+    owner = prerequisites.get_owner_ids(file.os_user)
+    for name in (*file.nodes, *PROXIES):
+        host_dir(layout, name).mkdir(mode=0o711)
+        (host_dir(layout, name) / "run").mkdir(mode=0o700)
+    for name, volume in volumes.items():
+        mount(volume, layout.node(name))
+        for subdirectory in () if volume.with_agent else ("state", "log", "socket"):
+            (host_dir(layout, name) / subdirectory).mkdir()
+            (layout.node(name) / subdirectory).symlink_to(host_dir(layout, name) / subdirectory)
+    file = sandbox_layout.make_directories(layout, file, owner)
+    for name in PROXIES:
+        layout.node(name).mkdir(mode=0o700)
+    for name in file.nodes:
+        dcs_dir = host_dir(layout, name) / "etcd"
+        dcs_dir.mkdir(mode=0o700)
+        if owner is not None:
+            os.chown(dcs_dir, *owner)
+    return file
+
+
 class NamespaceCluster(LocalCluster):
     """Cluster spread over namespace hosts. Create it with `namespace_cluster`."""
 
-    def __init__(self, layout: ClusterLayout, file: ClusterFile, jitter_ms: float = 0.0) -> None:
+    def __init__(self, layout: ClusterLayout, file: ClusterFile, jitter_ms: float = 0.0, region: int = 0) -> None:
         super().__init__(layout, file)
         names = (*file.nodes, *file.proxies)
         self.hosts: dict[str, namespaces.NamespaceHost] = {}
         for number, name in enumerate(names, 1):
-            self.hosts[name] = namespaces.NamespaceHost(name, number, file.address(name), uses_tap=jitter_ms > 0)
+            address = file.address(name)
+            self.hosts[name] = namespaces.NamespaceHost(name, number, address, uses_tap=jitter_ms > 0, region=region)
         links = [host.tap_link for host in self.hosts.values() if host.tap_link is not None]
         self._jitter_ms = jitter_ms
         self._delay_process = LinkDelayProcess(links, 0.0, seed=1) if links else None
@@ -90,6 +114,7 @@ class NamespaceCluster(LocalCluster):
         jitter_ms: float,
         pooling: PoolMode,
         tls: bool = False,
+        home: NamespaceCluster | None = None,
     ) -> NamespaceCluster:
         """Create the directories, volumes, network and hosts without starting any process.
 
@@ -100,44 +125,35 @@ class NamespaceCluster(LocalCluster):
         prerequisites.check_system()
         os_user = prerequisites.find_server_user()
         postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
-        addresses = {name: f"10.77.1.{number}" for number, name in enumerate(names, 1)}
-        addresses |= {name: f"10.77.2.{number}" for number, name in enumerate(PROXIES, 1)}
+        region = int(home is not None)
+        addresses = {
+            name: f"10.77.{namespaces.SUBNETS[region] + subnet}.{number}"
+            for subnet, group in enumerate((names, PROXIES), 1)
+            for number, name in enumerate(group, 1)
+        }
         node_ports = {name: NodePorts(POSTGRES_PORT, API_PORT) for name in names}
         ports = ClusterPorts(
             0, write=6432, read=6433, proxy_api=6434, etcd_client=2379, etcd_peer=2380, nodes=node_ports
         )
         file = ClusterFile(
-            "main",
+            CLUSTER_NAMES[region],
             names,
             ports,
             postgresql,
             etcd,
             os_user,
             parameters=dict(parameters),
+            complete=home is not None,  # no agent bootstraps a standby region
             addresses=addresses,
             pool_mode=pooling,
             tls=tls,
         )
-        owner = prerequisites.get_owner_ids(os_user)
-        for name in (*names, *PROXIES):
-            host_dir(layout, name).mkdir(mode=0o711)
-            (host_dir(layout, name) / "run").mkdir(mode=0o700)
-        for name, volume in volumes.items():
-            mount(volume, layout.node(name))
-            for subdirectory in () if volume.with_agent else ("state", "log", "socket"):
-                (host_dir(layout, name) / subdirectory).mkdir()
-                (layout.node(name) / subdirectory).symlink_to(host_dir(layout, name) / subdirectory)
-        file = sandbox_layout.make_directories(layout, file, owner)
-        for name in PROXIES:
-            layout.node(name).mkdir(mode=0o700)
-        for name in names:
-            dcs_dir = host_dir(layout, name) / "etcd"
-            dcs_dir.mkdir(mode=0o700)
-            if owner is not None:
-                os.chown(dcs_dir, *owner)
+        file = _make_directories(layout, file, volumes)
+        if home is not None:
+            shutil.copytree(home.layout.secrets, layout.secrets, dirs_exist_ok=True)
         write_configs(layout, file)
-        namespaces.create_network()
-        cluster = cls(layout, file, jitter_ms)
+        namespaces.create_network(region)
+        cluster = cls(layout, file, jitter_ms, region)
         cluster.volumes = tuple(volumes)
         return cluster
 
@@ -337,11 +353,13 @@ async def namespace_cluster(
     jitter_ms: float = 0.0,
     pooling: PoolMode = "session",
     tls: bool = False,
+    home: NamespaceCluster | None = None,
 ) -> AsyncIterator[NamespaceCluster]:
     """Provide a running cluster, and remove its processes, hosts and files afterwards.
 
     The caller must have called `enter_namespace`. `jitter_ms` is the maximum link delay after
     `NamespaceCluster.enable_jitter`. If the process is killed, the next run removes what it left behind.
+    With `home`, the cluster is in the second region, shares its secrets, and waits for ``holdfast region add``.
     """
     remove_leftovers(progress)
     root, lock = _claim_directory(nodes)
@@ -355,17 +373,19 @@ async def namespace_cluster(
             jitter_ms=jitter_ms,
             pooling=pooling,
             tls=tls,
+            home=home,
         )
         progress(f"{nodes} nodes, {len(PROXIES)} proxies and the clients, each in its own network namespace, in {root}")
         cluster.start()
-        await cluster.wait_until_serving(progress)
-        await cluster.wait_until_proxy_ready()
+        if home is None:
+            await cluster.wait_until_serving(progress)
+            await cluster.wait_until_proxy_ready()
         yield cluster
     finally:
         if cluster is not None:
             await cluster.stop()
             await cluster.close()
-        namespaces.remove_network()
+        namespaces.remove_network(int(home is not None))
         for name in volumes or {}:
             unmount(ClusterLayout.from_directory(root).node(name))
         sandbox_layout.remove_cluster(ClusterLayout.from_directory(root))

@@ -1,7 +1,7 @@
 """Network links with variable delay for kernels without ``netem``, implemented by a forwarding process.
 
 A link is a pair of TAP devices, one on the host and one on the bridge. In each direction, the delay approaches a random
-target that changes periodically. Frames are never reordered.
+target that changes periodically, and a fixed delay can be added. Frames are never reordered.
 """
 
 from __future__ import annotations
@@ -53,10 +53,11 @@ class TapLink:
 class DelayQueue:
     """Delay queue for one direction of a link."""
 
-    def __init__(self, source: int, target: int, jitter_ms: float, rng: random.Random) -> None:
+    def __init__(self, source: int, target: int, jitter_ms: float, fixed_ms: float, rng: random.Random) -> None:
         self._source = source
         self._target = target
         self._jitter_s = jitter_ms / 1000
+        self._fixed_s = fixed_ms / 1000
         self._rng = rng
         self._delay_s = 0.0
         self._target_delay_s = 0.0
@@ -83,7 +84,7 @@ class DelayQueue:
             except OSError:  # the device is down or was removed
                 break
             self._delay_s += (self._target_delay_s - self._delay_s) * _SLEW
-            self._last_due = max(self._last_due, now + self._delay_s)
+            self._last_due = max(self._last_due, now + self._fixed_s + self._delay_s)
             if len(self._queue) < _MAX_QUEUED_FRAMES:
                 self._queue.append((self._last_due, frame))
         self._schedule_write()
@@ -107,9 +108,9 @@ class DelayQueue:
 class LinkDelayProcess:
     """Child process that forwards the frames of the links. It exits with its parent."""
 
-    def __init__(self, links: Sequence[TapLink], jitter_ms: float, seed: int) -> None:
+    def __init__(self, links: Sequence[TapLink], jitter_ms: float, seed: int, fixed_ms: float = 0.0) -> None:
         descriptors = [end for link in links for end in (link.host, link.switch)]
-        arguments = [str(jitter_ms), str(seed), *map(str, descriptors)]
+        arguments = [str(jitter_ms), str(fixed_ms), str(seed), *map(str, descriptors)]
         command = [sys.executable, "-m", "holdfast.drill.hosts.delay_link", *arguments]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=descriptors)
 
@@ -125,13 +126,13 @@ class LinkDelayProcess:
             self._process.stdin.close()
 
 
-async def forward_frames(links: Sequence[TapLink], jitter_ms: float, seed: int) -> None:
+async def forward_frames(links: Sequence[TapLink], jitter_ms: float, fixed_ms: float, seed: int) -> None:
     """Forward frames until standard input is closed. Each input line sets a new jitter in milliseconds."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     rng = random.Random(seed)
-    queues = [DelayQueue(c.host, c.switch, jitter_ms, rng) for c in links]
-    queues += [DelayQueue(c.switch, c.host, jitter_ms, rng) for c in links]
+    queues = [DelayQueue(c.host, c.switch, jitter_ms, fixed_ms, rng) for c in links]
+    queues += [DelayQueue(c.switch, c.host, jitter_ms, fixed_ms, rng) for c in links]
 
     def on_input() -> None:
         line = os.read(sys.stdin.fileno(), 4096)
@@ -147,11 +148,11 @@ async def forward_frames(links: Sequence[TapLink], jitter_ms: float, seed: int) 
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Run with the arguments ``jitter_ms seed host switch [host switch ...]``; link ends are inherited descriptors."""
-    jitter_ms, seed, *ends = arguments
+    """Run with ``jitter_ms fixed_ms seed host switch [host switch ...]``; link ends are inherited descriptors."""
+    jitter_ms, fixed_ms, seed, *ends = arguments
     numbers = [int(end) for end in ends]
     links = [TapLink(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
-    asyncio.run(forward_frames(links, float(jitter_ms), int(seed)))
+    asyncio.run(forward_frames(links, float(jitter_ms), float(fixed_ms), int(seed)))
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 The drill process runs in the outer namespace, which is the clients' host, and holds the only references to the others.
 The kernel therefore removes the network when all processes exit. No name is visible outside, so drills can run
-concurrently.
+concurrently. A second region has a bridge of its own, which the clients' host also reaches directly.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from holdfast.drill.hosts.delay_link import TapLink, open_tap
+from holdfast.drill.hosts.delay_link import LinkDelayProcess, TapLink, open_tap
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.sandbox.processes import ProcessHandle
 
-BRIDGE = "holdfast0"
-CLIENTS_ADDRESS = "10.77.0.1"
+BRIDGES = ("holdfast0", "holdfast1")
+"""The bridge of each region."""
+SUBNETS = (0, 128)
+"""Third byte of the first address of each region."""
 PREFIX_BITS = 16
 _CLONE_NEWNET = 0x40000000
 """Flag of unshare(2)."""
@@ -64,7 +66,7 @@ def enter_namespace(command: Sequence[str]) -> None:
     if os.geteuid() != 0:
         unshare += ["--user", "--map-current-user", "--keep-caps"]
     # Kernel settings do not show reliably what is permitted, so try the operations.
-    script = f"ip link add {BRIDGE} type bridge && ip link add port0 type veth peer name port1 && tc qdisc >/dev/null"
+    script = f"ip link add bridge0 type bridge && ip link add port0 type veth peer name port1 && tc qdisc >/dev/null"
     result = subprocess.run(
         [*unshare, "sh", "-c", script], env=_environment(), capture_output=True, text=True, check=False
     )
@@ -105,26 +107,27 @@ class FrozenProcesses:
 class NamespaceHost:
     """One host: a network namespace with an address, a link to the bridge, and the processes inside it."""
 
-    def __init__(self, name: str, number: int, address: str, *, uses_tap: bool = False) -> None:
+    def __init__(self, name: str, number: int, address: str, *, uses_tap: bool = False, region: int = 0) -> None:
         """Create the host. With `uses_tap`, a `LinkDelayProcess` must forward the frames of `tap_link`."""
         self.name = name
         self.address = address
         self.tap_link: TapLink | None = None
         self._uses_tap = uses_tap
         self._number = number
+        self._region = region
         self._namespace: int | None = None
         self._attach_network()
 
     def _attach_network(self) -> None:
         self._namespace = _new_network_namespace()
-        mac = f"{_MAC_PREFIX}:{self._number >> 8:02x}:{self._number & 255:02x}"
+        mac = f"{_MAC_PREFIX}:{self._region:02x}:{self._number:02x}"
         if self._uses_tap:
             inner = f"inner-{self.name}"
             self.tap_link = TapLink(host=open_tap(inner), switch=open_tap(self._port))
             _run("ip", "link", "set", inner, "netns", self._netns, "name", "eth0")
         else:
             _run("ip", "link", "add", self._port, "type", "veth", "peer", "name", "eth0", "netns", self._netns)
-        _run("ip", "link", "set", self._port, "master", BRIDGE, "up")
+        _run("ip", "link", "set", self._port, "master", BRIDGES[self._region], "up")
         self.run("ip", "link", "set", "lo", "up")
         # Keep the MAC address across reboots, so that ARP caches stay valid.
         self.run("ip", "link", "set", "eth0", "address", mac, "up")
@@ -213,7 +216,7 @@ class NamespaceHost:
 
     @property
     def _port(self) -> str:
-        return f"port-{self.name}"
+        return f"port{self._region}-{self.name}"
 
     def disconnect(self) -> None:
         """Make the bridge drop all frames to and from this host."""
@@ -244,18 +247,40 @@ class NamespaceHost:
             subprocess.run(command, env=_environment(), capture_output=True, check=False)
 
 
-def create_network() -> None:
-    """Create the bridge and assign it the clients' address."""
+class RegionLink:
+    """The link between the bridges of the two regions, which delays each frame by half of `round_trip_ms`."""
+
+    _PORTS = ("region0", "region1")
+
+    def __init__(self, round_trip_ms: float) -> None:
+        self._ends = TapLink(*map(open_tap, self._PORTS))
+        for port, bridge in zip(self._PORTS, BRIDGES, strict=True):
+            _run("ip", "link", "set", port, "master", bridge, "up")
+        self._process = LinkDelayProcess([self._ends], 0.0, seed=1, fixed_ms=round_trip_ms / 2)
+
+    def set_connected(self, is_connected: bool) -> None:
+        """Forward all frames, or drop them, including those in transit."""
+        for port in reversed(self._PORTS):
+            _run("bridge", "link", "set", "dev", port, "state", "3" if is_connected else "0")
+
+    def close(self) -> None:
+        self._process.close()
+        os.close(self._ends.host)
+        os.close(self._ends.switch)
+
+
+def create_network(region: int = 0) -> None:
+    """Create the bridge of a region and assign it an address of the clients' host."""
     if not is_in_namespace():
         raise HostEnvironmentError("the drill network requires a private network namespace: use holdfast drill run")
     _run("ip", "link", "set", "lo", "up")
-    _run("ip", "link", "add", BRIDGE, "type", "bridge")
-    _run("ip", "link", "set", BRIDGE, "up")
-    _run("ip", "address", "add", f"{CLIENTS_ADDRESS}/{PREFIX_BITS}", "dev", BRIDGE)
+    # Without an address of its own, a bridge takes that of a port, and changes it when that host loses power.
+    _run("ip", "link", "add", BRIDGES[region], "address", f"{_MAC_PREFIX}:{region:02x}:00", "up", "type", "bridge")
+    _run("ip", "address", "add", f"10.77.{SUBNETS[region]}.1/{PREFIX_BITS + 1}", "dev", BRIDGES[region])
 
 
-def remove_network() -> None:
-    subprocess.run(["ip", "link", "del", BRIDGE], env=_environment(), capture_output=True, check=False)
+def remove_network(region: int = 0) -> None:
+    subprocess.run(["ip", "link", "del", BRIDGES[region]], env=_environment(), capture_output=True, check=False)
 
 
 def _new_network_namespace() -> int:
