@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 from holdfast.drill.catalogue import CATALOGUE
+from holdfast.drill.region.scenarios import REGION_DRILLS
 from holdfast.drill.scenario import Drill
+from holdfast.drill.standalone import StandaloneDrill
 from shop_drills.catalogue import load_drills
 
 PAGE = Path(__file__).parents[1] / "docs" / "internals" / "drills.md"
@@ -26,8 +29,8 @@ def format_row(drill: Drill) -> str:
     return f"| `{drill.name}` | {faults} | {failover} | {stall} | {drill.proves}{suffix} |\n"
 
 
-def format_shop_table() -> str:
-    rows = (f"| `{d.name}` | {d.fault} | {d.proves} |\n" for d in load_drills().values())
+def format_standalone_table(drills: Iterable[StandaloneDrill]) -> str:
+    rows = (f"| `{d.name}` | {d.fault} | {d.proves} |\n" for d in drills)
     return "\n| Drill | Faults | What it shows |\n|---|---|---|\n" + "".join(rows)
 
 
@@ -39,7 +42,8 @@ def replace_block(page: str, name: str, text: str) -> str:
 def main() -> int:
     page = PAGE.read_text()
     expected = replace_block(page, "drills", HEADER + "".join(map(format_row, CATALOGUE.values())))
-    expected = replace_block(expected, "shop drills", format_shop_table())
+    expected = replace_block(expected, "region drills", format_standalone_table(REGION_DRILLS.values()))
+    expected = replace_block(expected, "shop drills", format_standalone_table(load_drills().values()))
     if "--check" not in sys.argv[1:]:
         PAGE.write_text(expected)
     elif page != expected:

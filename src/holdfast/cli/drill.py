@@ -60,6 +60,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast.drill.game_day import GAME_DAY
     from holdfast.drill.major_upgrade import MAJOR_UPGRADE
     from holdfast.drill.migration.scenario import ONLINE_MIGRATION
+    from holdfast.drill.region.scenarios import REGION_DRILLS
     from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
     from holdfast.drill.response.disk_filling import DISK_FILLING
     from holdfast.drill.response.lag_rising import LAG_RISING
@@ -74,7 +75,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         GAME_DAY,
         CANARY,
     )
-    return {**ADOPTION_DRILLS, **BACKUP_DRILLS, **{drill.name: drill for drill in single}}
+    return {**ADOPTION_DRILLS, **BACKUP_DRILLS, **REGION_DRILLS, **{drill.name: drill for drill in single}}
 
 
 def _is_shop(name: str) -> bool:

@@ -393,6 +393,8 @@ class DrillTimeouts(BaseModel):
     """Time for a new primary to accept writes; twice ``hold_timeout_ms``."""
     rejoin_timeout_s: float = Field(60.0, gt=0)
     """Time for the former primary to rejoin as a standby, even if it is cloned."""
+    region_step_timeout_s: float = Field(120.0, gt=0)
+    """Time for one step of a region drill, which may include a clone over the link between the regions."""
     replay_timeout_s: float = Field(15.0, gt=0)
     """Time for a standby to catch up before its rows are compared."""
     statement_timeout_s: float = Field(45.0, gt=0)

@@ -66,7 +66,7 @@ def enter_namespace(command: Sequence[str]) -> None:
     if os.geteuid() != 0:
         unshare += ["--user", "--map-current-user", "--keep-caps"]
     # Kernel settings do not show reliably what is permitted, so try the operations.
-    script = f"ip link add bridge0 type bridge && ip link add port0 type veth peer name port1 && tc qdisc >/dev/null"
+    script = "ip link add bridge0 type bridge && ip link add port0 type veth peer name port1 && tc qdisc >/dev/null"
     result = subprocess.run(
         [*unshare, "sh", "-c", script], env=_environment(), capture_output=True, text=True, check=False
     )
