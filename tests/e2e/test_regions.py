@@ -57,7 +57,8 @@ async def test_documented_commands_add_switch_promote_and_rejoin(cluster: LocalC
         await session.execute("INSERT INTO notes VALUES ('last in main')")
         assert "No commit was lost" in await run(switchover)
         assert "dr is already the primary region" in await run(switchover)
-        assert await cluster.wait_until_healthy(120)
+        assert await (await session.execute("SELECT count(*) FROM notes")).fetchall() == [(2,)]
+    assert await cluster.wait_until_healthy(120)
 
     await run(down)
     refused = await asyncio.to_thread(holdfast, "region", "promote", "--dir", cluster.layout.root)
