@@ -95,6 +95,7 @@ nav:
   - Concepts:
       - concepts/architecture.md
       - concepts/guarantees.md
+      - concepts/scenarios.md
       - concepts/durability.md
       - concepts/failure-detection.md
       - concepts/fencing.md
