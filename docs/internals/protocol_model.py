@@ -24,8 +24,8 @@ Changes of the voters and lease grants are explored with --members, for example 
 `--members 1 --faults 0 --k 0 --spare`. The rules about voters select such a scope themselves.
 
 --regions checks a second, more abstract model: two regions with synchronous replication, failovers, changes of the relay,
-planned moves, unplanned promotions, stale reports and rejoins. Its default scope finds a counterexample for each of its
-rules. The invariants are:
+planned moves, unplanned promotions, stale reports and rejoins. Each of its rules selects a scope that has a
+counterexample. The invariants are:
 
 - At most one region acknowledges commits.
 - Neither a planned move nor a failover loses an acknowledged commit, and a move survives the loss of one node.
@@ -512,6 +512,7 @@ REGION_RULES = {
     "fence-standby": "a standby region records that term too, which cancels a planned move to it",
     "fence-stopped": "a region confirms a fence only after its primary has stopped",
     "most-wal": "the candidate of an unplanned promotion is the node with the most WAL",
+    "rejoined-only": "a node that missed the rejoin is no candidate, although its timeline may be the highest",
     "ask-first": "a returning region asks the other before it starts a server",
     "ask-all": "it asks every agent, because the first response may be stale",
     "higher-term": "a region that learns of a higher term stops its servers and is fenced",
@@ -584,6 +585,16 @@ def is_prefix(a: Wal, b: Wal) -> bool:
     return b[:len(a)] == a
 
 
+def missed_rejoin(r: Region) -> bool:
+    """Return whether the other node still has WAL of a history that the relay has discarded."""
+    return not is_prefix(r.copy, r.wal) and not is_prefix(r.wal, r.copy)
+
+
+def rewind_other_node(s: Pair, i: int) -> Pair:
+    r = s.regions[i]
+    return change(s._replace(listed=s.listed | s.acked & set(r.copy) - set(r.wal)), i, copy=r.wal)
+
+
 def round_up(i: int, number: int) -> int:
     return number + (i - number) % 2
 
@@ -646,7 +657,8 @@ def standby_region(s: Pair, i: int, broken: str | None) -> PairSteps:
     if r.server != STOPPED:  # a primary that is cut off from its DCS learns of a fence late
         yield f"{me} stops its primary", change(s, i, server=STOPPED)
         return
-    is_diverged = not (is_prefix(r.wal, o.wal) and is_prefix(r.copy, o.wal))
+    newest = r.wal if missed_rejoin(r) else max(r.wal, r.copy, key=len)
+    is_diverged = not is_prefix(newest, o.wal)
     has_upstream = o.server == OPEN and o.term == r.term
     if has_upstream and s.promoting is None and (r.fenced or is_diverged) and not r.may_rewind:
         yield f"the operator asks {me} to rejoin", change(s, i, fenced=False, may_rewind=True, final=None)
@@ -655,19 +667,24 @@ def standby_region(s: Pair, i: int, broken: str | None) -> PairSteps:
         after = s._replace(listed=s.listed if broken == "list-first" else s.listed | divergent & s.acked)
         if not r.may_rewind:
             after = after._replace(violation="WAL is discarded without a request")
-        yield f"{me} discards {sorted(divergent)} and copies the primary", change(
-            after, i, wal=o.wal, copy=o.wal, epoch=o.epoch if broken == "epoch-kept" else r.epoch)
+        after = change(after, i, wal=o.wal, copy=o.wal, epoch=o.epoch if broken == "epoch-kept" else r.epoch)
+        yield f"{me} discards {sorted(divergent)} and copies the primary", after
+        if s.faults and not is_prefix(r.copy, o.wal):
+            yield f"{me}'s relay copies the primary while the other node is down", change(
+                after._replace(faults=s.faults - 1), i, copy=r.copy)
     if r.fenced:
         return
     if has_upstream and not is_diverged:
         released = o.wal if broken == "relay-quorum-lsn" else o.copy
         if len(r.wal) < len(released):
             yield f"{me}'s relay receives {released[-1]}", change(s, i, wal=released)
-        if r.may_rewind and (is_prefix(max(r.wal, r.copy, key=len), released) or broken == "copy-confirmed"):
+        if r.may_rewind and (is_prefix(newest, released) or broken == "copy-confirmed"):
             yield f"{me} completes its rejoin", change(s, i, may_rewind=False)
-    if len(r.copy) < len(r.wal):
+    if missed_rejoin(r):
+        yield f"{me}'s other node is rewound", rewind_other_node(s, i)
+    elif len(r.copy) < len(r.wal):
         yield f"{me}'s other node receives {r.wal[-1]}", change(s, i, copy=r.wal)
-    if s.faults and r.wal != r.copy:
+    if s.faults and r.wal != r.copy and not missed_rejoin(r):
         after = s._replace(faults=s.faults - 1)
         yield f"{me} changes its relay without an epoch", change(after, i, wal=r.copy, copy=r.wal)
         yield f"{me} loses its relay's disk", change(after, i, wal=r.copy)
@@ -750,11 +767,13 @@ def promote_unplanned(s: Pair, i: int, term: int, broken: str | None) -> Pair:
 
     It skips `term`, which a planned move or the fence would use, so that the two kinds of promotion can be told apart.
     """
+    if missed_rejoin(s.regions[i]) and broken != "rejoined-only":
+        s = rewind_other_node(s, i)
     r = s.regions[i]
-    wal, copy = (r.wal, r.copy) if broken == "most-wal" else sorted((r.wal, r.copy), key=len, reverse=True)
-    if s.acked & set(copy) - set(wal):
+    copy, wal = (r.copy, r.wal) if broken == "most-wal" else sorted((r.wal, r.copy), key=lambda w: (w[-1][0], len(w)))
+    if s.acked & set(copy) - set(wal) and (wal == r.copy or not missed_rejoin(r)):
         s = s._replace(violation="a promotion discards a commit that the region had received")
-    return promote(change(s, i, required=s.acked & set(copy)), i, term + 2, wal, copy, broken)
+    return promote(change(s, i, required=s.acked & set(copy) & set(wal)), i, term + 2, wal, copy, broken)
 
 
 def pair_violation(s: Pair, broken: str | None) -> str:
@@ -851,6 +870,8 @@ def main(arguments: list[str] | None = None) -> int:
     p.add_argument("--depth", type=int, default=120)
     p.add_argument("--seed", type=int, default=1)
     a = p.parse_args(arguments)
+    if a.broken == "rejoined-only" and a.promotions < 2:
+        a.moves, a.promotions = 0, 2
     a.forced |= a.broken in FORCED_RULES
     a.regions |= a.forced or a.broken in REGION_RULES
     if a.broken in VOTER_RULES and not a.members:

@@ -18,7 +18,7 @@ _RULES_BY_VIOLATION = {
     "is used twice, or is not above its parent": "disjoint-epochs epoch-kept above-timeline",
     "leaves the standby region diverged": "relay-quorum-lsn copy-confirmed demote-first fetch-demoted",
     "not the one with the newest term": "higher-term term-order",
-    "discards a commit that the region had received": "most-wal",
+    "discards a commit that the region had received": "most-wal rejoined-only",
     "discarded without a request": "rejoin-first",
     "neither kept nor listed": "list-first",
 }
@@ -26,6 +26,7 @@ _VIOLATIONS = {rule: violation for violation, rules in _RULES_BY_VIOLATION.items
 _LARGE_SCOPES = (
     "",
     "--promotions 2 --moves 1 --faults 0",
+    "--promotions 2 --moves 0",
     "--walks 2000 --writes 4 --elections 4 --faults 3 --moves 4 --promotions 4",
 )
 
@@ -44,7 +45,7 @@ def test_regions_have_no_violation(mode: str, scope: str, capsys: pytest.Capture
 @pytest.mark.parametrize("rule", _MODEL["REGION_RULES"])
 def test_omitted_region_rule_causes_its_violation(rule: str, capsys: pytest.CaptureFixture[str]) -> None:
     # The smallest scope that has a counterexample keeps the search short.
-    moves, faults = 1 + (rule == "newer-term"), int(rule in ("final-quorum", "most-wal"))
+    moves, faults = 1 + (rule == "newer-term"), int(rule in ("final-quorum", "most-wal", "rejoined-only"))
     status = _MODEL["main"](["--break", rule, f"--moves={moves}", f"--faults={faults}"])
     output = capsys.readouterr().out
     assert status == 1, output
