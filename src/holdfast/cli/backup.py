@@ -272,7 +272,9 @@ def format_backup_status(status: ClusterStatus) -> Iterator[str]:
     backups = status.backups
     if backups is None:
         return
-    if backups.newest is None:
+    if backups.newest is None and status.region is not None and status.region.role != "primary":
+        yield f"none here: backups are taken in region {status.region.peer}"
+    elif backups.newest is None:
         yield expand_commands("none: run `holdfast backup create`")
     else:
         record = backups.newest.backup

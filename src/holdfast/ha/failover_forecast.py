@@ -131,11 +131,17 @@ def _forecast_region_promotion(snapshot: ClusterSnapshot, region: RegionHealth) 
     reports = [r for r in snapshot.reports.values() if r is not None]
     problems = [f"{name}: its agent does not answer" for name, r in snapshot.reports.items() if r is None]
     problems += [f"{r.node}: {f.message}" for r in reports for f in r.findings if f.severity is Severity.ALARM]
-    standbys = [(r.position, r.node) for r in reports if r.position and r.status is ServerStatus.STANDBY]
-    if not standbys:
-        return FailoverForecast(None, "no standby of this region is running", None, None, tuple(problems))
+    relay, policy = snapshot.cluster_state.relay, snapshot.policy
+    standbys = [
+        (r.node == relay and r.streaming, r.position, r.node)  # a streaming relay has the most WAL
+        for r in reports
+        if r.position and r.status is ServerStatus.STANDBY and policy.is_promotable(r.node)
+    ]
+    if policy.paused or len(standbys) <= (0 if policy.allows_async_commit else policy.synchronous_node_count or 1):
+        reason = "the region is paused" if policy.paused else "too few promotable nodes of this region are running"
+        return FailoverForecast(None, reason, None, None, tuple(problems))
     reason = f"it has the most WAL; region {region.peer} is replaced only by `holdfast region promote`"
-    return FailoverForecast(max(standbys)[1], reason, region.lag_bytes, None, tuple(problems), is_async=True)
+    return FailoverForecast(max(standbys)[2], reason, region.lag_bytes, None, tuple(problems), is_async=True)
 
 
 def _find_majority_failure(snapshot: ClusterSnapshot) -> str | None:

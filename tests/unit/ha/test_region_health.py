@@ -201,6 +201,8 @@ def test_forecast_of_a_standby_region_describes_its_promotion() -> None:
     forecast = json.loads(json.dumps(build_forecast(take_snapshot(DR)).to_dict()))
     assert (forecast["on_primary_loss"]["candidate"], forecast["region"]["rpo_ms"]) == ("n1", 85)
     assert build_forecast(take_snapshot(FENCED)).on_primary_loss.candidate is None
+    alone = replace(take_snapshot(DR), reports={"n1": report(N1), "n2": None, "n3": None})
+    assert build_forecast(alone).on_primary_loss.candidate is None
 
 
 def test_diagnosis_of_a_standby_region_names_its_findings_instead_of_a_missing_primary() -> None:

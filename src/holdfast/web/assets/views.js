@@ -155,10 +155,12 @@ export function renderSlo({ objectives, window_days, requests, covered_s }, clie
   return [objectives.map(render), soft(`${count(requests, "request")} in the last ${count(window_days, "day")}; the proxies counted for ${covered_s ? duration(1000 * covered_s) : "none"} of that time.`)];
 }
 
-export function renderBackups({ backups }) {
+export function renderBackups(s) {
+  const { backups } = s;
   if (!backups) return soft("Unknown while etcd is unreachable.");
   const { newest, state, windows, jobs } = backups;
   const running = jobs.length > 0 && ["Running", jobs.join(", ")];
+  if (!newest && isFollowing(s)) return soft(`Backups are taken in region ${s.region.peer}.`);
   if (!newest) return [el("p.figure", badge("warn", "No backup")), soft(prose("Run `holdfast backup create`.")), facts([running])];
   const describe = (w) => el("p", timestamp(w.start_ms), el("br"), `to ${w.end_ms === null ? "a gap in the WAL archive" : timestamp(Math.max(w.start_ms, w.end_ms))}`,
     w.missing_segment && ` (${w.missing_segment} is missing)`);
