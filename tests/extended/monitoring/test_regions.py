@@ -1,0 +1,67 @@
+"""The status, metrics, diagnosis and console of two real regions, through an interruption of the stream."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.model.findings import Severity
+from holdfast.ops.status import ClusterStatus, read_status
+from holdfast.response.operations import diagnose
+from holdfast.sandbox.cluster import LocalCluster
+from tests.support.backup.commands import attempt, run_json
+from tests.support.e2e.console import open_console
+from tests.support.e2e.fixtures import installation
+from tests.support.e2e.scenarios import NEWEST, frozen, process_of
+from tests.support.installations import version_id
+from tests.support.metrics import parsed
+from tests.support.monitoring import wait_until
+from tests.support.regions import regions
+
+__all__ = ["installation", "regions"]
+
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.timeout(900),
+    pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
+]
+
+
+async def wait_for_status(cluster: LocalCluster, condition: Callable[[ClusterStatus], object]) -> ClusterStatus:
+    return await wait_until(lambda: read_status(cluster), condition)
+
+
+def is_measured(status: ClusterStatus) -> bool:
+    return status.healthy and status.region is not None and status.region.lag_ms is not None
+
+
+def list_findings(status: ClusterStatus) -> set[tuple[str, Severity]]:
+    return {(finding.code, finding.severity) for node in status.nodes for finding in node.findings}
+
+
+async def test_both_regions_report_the_lag_and_an_interruption(
+    regions: tuple[LocalCluster, LocalCluster],
+) -> None:
+    home, standby = regions
+    await wait_for_status(home, is_measured)
+    relay = (await wait_for_status(standby, is_measured)).relay
+    assert relay is not None
+    assert "standby region of main" in (await attempt(standby, "status")).stdout
+    assert (await run_json(standby, "check", "failover"))["region"]["peer"] == "main"
+    assert [p for p in (await diagnose(standby)).problems if p.incident == "primary-outage"] == []
+    async with standby.http().get(f"{standby.api_url(relay)}/metrics") as response:
+        assert parsed(await response.text())["node_region_primary", "main"] == 0
+
+    async with open_console(standby, relay) as console:
+        await console.sign_in(standby.layout.read_secret("read-token"))
+        await console.wait_for_headline("This is a standby region")
+
+        async with frozen(process_of(home, "proxy")):
+            await wait_for_status(home, lambda s: ("region_not_streaming", Severity.WARNING) in list_findings(s))
+            status = await wait_for_status(standby, lambda s: not s.healthy and s.region and not s.region.streaming)
+            assert status.region is not None
+            assert status.region.last_commit_at is not None
+            assert (status.region.rpo_ms or 0) >= Timeouts().health_stall_timeout_ms
+        await wait_for_status(standby, is_measured)
