@@ -117,7 +117,7 @@ async def run_node(
     statistics, trials = StatisticsService(instance), _create_trial_service(agent, instance, configuration)
     responder = _create_responder(agent, instance, backups.service, warmer)
     services = (
-        *(responder, slots, statistics, trials, *backups),
+        *(responder, slots, statistics, trials, warmer, *backups),
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         advisor,
         (statement_monitor := statements.StatementMonitor(instance)),
@@ -127,7 +127,6 @@ async def run_node(
         CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
         FenceService(agent, instance),
-        warmer,
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
         configuration,
         RegionConfigCopier(agent, instance, token),
