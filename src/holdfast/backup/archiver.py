@@ -194,7 +194,7 @@ class Archiver:
 
     def _get_region(self) -> Region | None:
         o = self._agent.observation
-        return None if o is None or o.cluster_state is None else o.cluster_state.region
+        return None if o is None or o.cluster_state is None or o.state_problem else o.cluster_state.region
 
     def _is_relay(self) -> bool:
         o = self._agent.observation

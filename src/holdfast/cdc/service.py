@@ -19,6 +19,7 @@ from holdfast.cdc.types import SLOTS_PATH, SYNC_PATH, Slot, SlotRegistry, SyncRe
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.observation import Observation
+from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
 from holdfast.model.findings import HealthFinding
@@ -90,12 +91,18 @@ class SlotService:
             except (HoldfastError, OSError) as error:
                 log.debug("slots.poll_failed", error=str(error))
 
-    async def _store_registry(self) -> None:
+    def _find_standby_state(self) -> ClusterState | None:
+        """Return the cluster state of a standby region, unless it could be an old one that etcd has restored."""
         o = self._observe()
+        state = None if o is None or o.state_problem is not None else o.cluster_state
+        return state if state is not None and state.relay is not None else None
+
+    async def _store_registry(self) -> None:
+        o, state = self._observe(), self._find_standby_state()
         if self._agent.serves_writes():
             await self.require_primary().store_registry()
-        elif o is not None and o.cluster_state is not None and o.cluster_state.relay == o.node and o.remote is not None:
-            await self._mirror_registry(o.remote.region, o.cluster_state.epoch)
+        elif o is not None and state is not None and state.relay == o.node and o.remote is not None:
+            await self._mirror_registry(o.remote.region, state.epoch)
         else:
             self._mirrored = None
 
@@ -121,8 +128,7 @@ class SlotService:
             await primary.refresh()
             self._report(primary.list_findings())
             return
-        o = self._observe()
-        is_standby_region = o is not None and o.cluster_state is not None and o.cluster_state.relay is not None
+        is_standby_region = self._find_standby_state() is not None
         if self._primary is not None and (self._primary.epoch != agent.epoch or is_standby_region):
             self._primary = None
             self._report(())

@@ -113,6 +113,13 @@ async def insert(lab: Lab, node: ArchivingNode, number: int) -> int:
     return (await node.archiver.wait_until_archived(await node.server.read_flush_lsn())).archived_lsn
 
 
+async def back_up(source: Source, node: ArchivingNode) -> None:
+    await node.server.checkpoint()
+    backup = await source.repository.engine.backup(describe(node.server), BackupKind.FULL, ignore)
+    await node.archiver.wait_until_archived(backup.stop_lsn)
+    await source.repository.add_backup(backup)
+
+
 async def test_relay_replays_the_committed_history_and_then_streams_again(lab: Lab) -> None:
     async with open_archiving_cluster(lab) as home, open_silent_upstream() as silent:
         old = await home.start_agent(await lab.primary())
@@ -184,14 +191,7 @@ async def test_repository_excludes_a_discarded_higher_timeline_and_continues_aft
         node = await home.start_agent(server)
         await lab.execute("a", "CREATE TABLE t (n int)")
         source = Source(lab, server, await node.archiver.enable())
-
-        async def back_up() -> None:
-            await server.checkpoint()
-            backup = await source.repository.engine.backup(describe(server), BackupKind.FULL, ignore)
-            await node.archiver.wait_until_archived(backup.stop_lsn)
-            await source.repository.add_backup(backup)
-
-        await back_up()
+        await back_up(source, node)
         await lab.execute("a", "INSERT INTO t VALUES (1)")
         await lab.until_equal(server, remote)
         await promote(lab, remote, 3)
@@ -207,7 +207,7 @@ async def test_repository_excludes_a_discarded_higher_timeline_and_continues_aft
         await insert(lab, node, -1)
         for _ in range(8):
             await lab.execute("a", "SELECT pg_logical_emit_message(true, 'test', ''), pg_switch_wal()")
-        await back_up()
+        await back_up(source, node)
 
         home.leader, home.relay, home.region = None, "a", replace(region, term=1)
         home.remote = SimpleNamespace(leader="remote", epoch=3)
@@ -237,7 +237,7 @@ async def test_repository_excludes_a_discarded_higher_timeline_and_continues_aft
         await wait_until(lambda: "wal_archive_gap" in node.findings)
         with pytest.raises(BackupError, match="is missing from the archive"):
             await source.restore(RestoreTarget())
-        await back_up()
+        await back_up(source, node)
         await insert(lab, node, 5)
         await wait_until(lambda: not node.findings)
         assert await source.restore(RestoreTarget()) == [1, 2, 3, 4, 5]

@@ -101,6 +101,7 @@ class ArchivingNode:
         self.observation = SimpleNamespace(
             cluster_id="0a",
             cluster_state=SimpleNamespace(data_nodes=tuple(nodes), region=cluster.region, relay=cluster.relay),
+            state_problem=None,
             remote=None if cluster.relay is None else SimpleNamespace(region=SimpleNamespace(state=cluster.remote)),
             server=await self.server.poll(),
             peers={name: node for name, node in nodes.items() if node is not self},
