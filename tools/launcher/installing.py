@@ -121,8 +121,10 @@ def find_external_pip(python: str) -> "list[str]":
         # pip --python requires 22.3.
         if len(words) > 1 and words[0] == "pip" and tuple(int(n) for n in words[1].split(".")[:2]) >= (22, 3):
             return [*command, "--python", "{env}"]
-    for wheel in sorted(glob.glob("/usr/share/python-wheels/pip-*.whl"), reverse=True):
-        return ["{env}", wheel + "/pip"]
+    fetched = [os.path.join(env_root, PROGRAMS_DIR, "pip") for env_root in candidate_dirs() if is_trusted(env_root)]
+    for top in ("", *fetched):
+        for wheel in sorted(glob.glob(glob.escape(top) + "/usr/share/python-wheels/pip-*.whl"), reverse=True):
+            return ["{env}", wheel + "/pip"]
     zipapp = which("pip.pyz", os.R_OK)
     return ["{env}", zipapp] if zipapp else []
 

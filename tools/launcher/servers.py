@@ -22,13 +22,23 @@ from tools.launcher.environment import (
     print_status,
     python_path,
 )
-from tools.launcher.installing import InstallError, acquire_lock, capture_output, run_step, which
+from tools.launcher.installing import (
+    InstallError,
+    acquire_lock,
+    capture_output,
+    choose_env_root,
+    find_installers,
+    find_python,
+    run_step,
+    which,
+)
 
 PACKAGES = {  # Debian, Ubuntu
     "postgresql": ["postgresql"],
     "etcd": ["etcd-server"],
     "pgbackrest": ["pgbackrest"],
     "nginx": ["nginx"],
+    "pip": ["python3-pip-whl"],
     "valkey": ["redis-server", "redis-tools"],  # older releases have no Valkey; the first links to the second's program
 }
 CONDA_PACKAGES = {"valkey": "valkey-server", **{name: name for name in ("postgresql", "etcd", "seaweedfs", "nginx")}}
@@ -41,6 +51,27 @@ WRAPPER = """#!/bin/sh
 top=${{0%/bin/*}}
 LD_LIBRARY_PATH="{}${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}" exec "$top/{}" "$@"
 """
+
+
+def provide_pip() -> None:
+    """Download the distribution's pip if there is no installer, as with Debian's python3 package alone."""
+    python = find_python()[0]
+    if not python or find_installers(python) or os.environ.get("HOLDFAST_INSTALLER", "pip") != "pip":
+        return
+    if not (which("apt-get") and which("dpkg-deb")):
+        return
+    env_root = choose_env_root()
+    target, lock_fd = os.path.join(env_root, PROGRAMS_DIR, "pip"), acquire_lock(env_root)
+    try:
+        if not find_installers(python):  # a concurrent launcher may have fetched it
+            print_status("fetching pip with apt-get")
+            shutil.rmtree(target, ignore_errors=True)
+            fetch_from_debian("pip", target, lock_fd)
+    except InstallError as failure:
+        shutil.rmtree(target, ignore_errors=True)
+        print_status(f"note: {failure.step} failed: {' '.join(failure.output.split())[-200:]}")
+    finally:
+        os.close(lock_fd)
 
 
 def provide_servers(env: str) -> None:
@@ -147,14 +178,14 @@ def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
         os.symlink(os.path.join("usr", "bin"), os.path.join(target, "bin"))
     elif name == "postgresql":
         wrap_postgresql(target)
-    else:
+    elif name != "pip":
         wrap_programs(target, "usr/*bin/" + PACKAGES[name][0])
 
 
 def download(name: str, work: str, options: "list[str]", lock_fd: int) -> None:
     """Download a server's packages and the libraries that are not installed."""
     packages = PACKAGES[name]
-    if name != "etcd":
+    if name not in ("etcd", "pip"):
         plan = [*APT, *options, "--simulate", "--no-install-recommends", "install", *packages]
         output = run_step("choosing packages", plan, lock_fd, work)
         packages = postgresql_packages(output) if name == "postgresql" else packages + library_packages(output)
