@@ -67,7 +67,7 @@ def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
     if _is_existing_state_valid(inputs, list(known.values())):
         epoch = inputs.existing_state.epoch if inputs.existing_state else 0
         return RebuildRefusal((f"the cluster state of epoch {epoch} is valid: nothing to do",))
-    newest = max(counted.values(), key=_wal_sort_key)
+    newest = max((r for r in counted.values() if not _has_missed_rejoin(r, inputs, counted)), key=_wal_sort_key)
     known_epoch = max(
         [r.promised_epoch for r in known.values()]
         + [r.position.timeline for r in counted.values() if r.position is not None]
@@ -148,6 +148,16 @@ def _is_existing_state_valid(inputs: RebuildInput, known: Sequence[NodeReport]) 
     if inputs.existing_state is None or any(r.alarm is not None for r in known):
         return False
     return inputs.existing_state.epoch >= max((r.promised_epoch for r in known), default=0)
+
+
+def _has_missed_rejoin(report: NodeReport, inputs: RebuildInput, counted: Mapping[str, NodeReport]) -> bool:
+    """Return whether a node is on a timeline of this standby region that the others have left for a lower one."""
+    region, timeline = inputs.region, _wal_sort_key(report)[0]
+    if region is None or region.is_primary or region.round_up(timeline) != timeline:
+        return False
+    running = {r.position.timeline for r in counted.values() if r.position and r.status is ServerStatus.STANDBY}
+    foreign = running - {switch.timeline for switch in report.history}
+    return any(other < timeline and region.round_up(other) != other for other in foreign)
 
 
 def _wal_sort_key(report: NodeReport) -> tuple[int, int, bool]:

@@ -151,6 +151,16 @@ def test_report_of_later_epoch_does_not_lower_the_region_term() -> None:
     assert expect_plan(remembering(((8, 0), PRIMARY_REGION), ((4, 2), demoted))).cluster_state.region == demoted
 
 
+def test_node_that_missed_the_rejoin_does_not_become_the_relay() -> None:
+    membership = Membership((6, 4), ("n1", "n2", "n3"), (), replace(PRIMARY_REGION, term=3))
+    reports: dict[str, NodeReport | None] = {
+        m.node: node(m, position=at(timeline, 500 + (m == N2)), membership=membership)
+        for m, timeline in ((N1, 6), (N2, 3), (N3, 3))
+    }
+    new = expect_plan(reports).cluster_state
+    assert (new.relay, new.committed.epoch, new.epoch) == ("n2", 3, 8)
+
+
 def test_removed_region_is_not_paired_again() -> None:
     assert expect_plan(remembering(((4, 1), PRIMARY_REGION), ((4, 2), None))).cluster_state.region is None
 
