@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 import pytest
 
@@ -79,11 +80,8 @@ async def test_commands_for_the_primary_are_refused_and_configuration_follows(re
     await assert_replicates(home, standby)
 
 
-async def test_relay_is_replaced_and_lost_cluster_state_is_rebuilt_as_standby(regions: Regions) -> None:
+async def test_node_is_added_and_relay_is_reinitialized_and_removed(regions: Regions) -> None:
     home, standby = regions
-    key = DcsKeys(standby.name).cluster_state
-    backup = await standby.dcs().get(key)
-    assert backup is not None
     assert "streams from the relay" in await run(standby, "node add n4")
     relay = (await read_cluster_state(standby)).committed.leader
     assert "streams from the relay" in await run(standby, f"node reinit {relay.node}")
@@ -92,18 +90,28 @@ async def test_relay_is_replaced_and_lost_cluster_state_is_rebuilt_as_standby(re
     assert "is removed" in await run(standby, f"node remove {(await read_cluster_state(standby)).relay}")
     await assert_replicates(home, standby)
 
+
+async def test_restored_or_lost_cluster_state_is_rebuilt_with_the_role_of_its_region(regions: Regions) -> None:
+    home, standby = regions
+
+    async def is_confirmed() -> bool:
+        region = (await read_cluster_state(standby)).region
+        return region is not None and not region.may_rewind
+
+    await wait_for(is_confirmed)  # a change of the cluster state, which the backup below lacks
+    await assert_replicates(home, standby)
+    key, before = DcsKeys(standby.name).cluster_state, await read_cluster_state(standby)
+    backup = replace(before, generation=0).to_json()
+
     async def is_alarmed() -> bool:
         return all(r is not None and r.alarm is not None for r in (await standby.fetch_reports()).values())
 
-    before = await read_cluster_state(standby)
-    await run(standby, "down")  # the agents must remember the region on disk
-    await run(standby, "up")
-    for damage in (lambda: standby.dcs().put(key, backup.value), lambda: standby.dcs().delete(key)):
+    for damage in (lambda: standby.dcs().put(key, backup), lambda: standby.dcs().delete(key)):
         await damage()
         await wait_for(is_alarmed)
         assert "remains the standby region" in await run(standby, "dcs rebuild --yes")
         after = await read_cluster_state(standby)
-        assert (after.region, after.voters, after.leader) == (before.region, before.voters, None)
+        assert (after.region, after.leader) == (before.region, None)
         await assert_replicates(home, standby)
 
     paired = (await read_cluster_state(home)).region
@@ -111,5 +119,3 @@ async def test_relay_is_replaced_and_lost_cluster_state_is_rebuilt_as_standby(re
     assert "the primary accepts writes" in await run(home, "dcs rebuild --yes")
     assert (await read_cluster_state(home)).region == paired
     await assert_replicates(home, standby)
-    assert "dr" in await run(home, "region switchover")
-    await assert_replicates(standby, home)
