@@ -78,6 +78,7 @@ class ActionExecutor(Coordinator):
         self._start_count = 0
         self._promoting: tuple[int, int] | None = None
         """The epoch of the last promotion request, and ``_start_count`` at that time."""
+        self.is_remote_hold_pending: Callable[[], bool] = bool  # replaced by the HA loop
         self.rebuilding = False
         self.bootstrapping = False
         self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
@@ -290,8 +291,11 @@ class ActionExecutor(Coordinator):
 
         async def work() -> None:
             deadline_ms = monotonic_ms() + self._timeouts.switchover_drain_timeout_ms
-            while monotonic_ms() < deadline_ms:
-                if await self._server.count_active_transactions() == 0:
+            quiet_from_ms = 0
+            while (now_ms := monotonic_ms()) < deadline_ms:
+                if self.is_remote_hold_pending():  # statements from the other region are invisible while in transit
+                    quiet_from_ms = now_ms + self._timeouts.remote_hold_margin_ms
+                elif now_ms >= quiet_from_ms and await self._server.count_active_transactions() == 0:
                     break
                 await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
             await self._server.terminate_logical_walsenders()

@@ -73,12 +73,27 @@ class RegionMonitor:
 
     def observe(self, o: Observation) -> None:
         """Answer waiting polls, adjust the pollers to the cluster state, and publish the view for the proxies."""
-        self._observation, region, state = o, o.region, o.cluster_state
-        if region is None and self._peer_id is None:
+        self._observation = o
+        if o.region is None and self._peer_id is None:
             return
+        self._wake_waiting_polls()
+        self._update_pollers(o.region)
+        self._update_published()
+
+    def is_hold_pending(self) -> bool:
+        """Return whether the other region responds, but its proxies have not been told of this one's switchover."""
+        reports = () if self.view is None else self.view.reports.values()
+        return bool(reports) and not any(report.holds_clients for report in reports)
+
+    def _wake_waiting_polls(self) -> None:
         self._observed.set()
         self._observed = asyncio.Event()
-        self._update_pollers(region)
+
+    def _update_published(self) -> None:
+        """Publish a changed view without waiting for the HA loop, which may be starting the server."""
+        if (o := self._observation) is None:
+            return
+        state = o.cluster_state
         is_standby = state is not None and o.state_problem is None and state.phase is EpochPhase.STANDBY
         if state is None or self.view is None or not (is_standby and acts_for_relay(o, state)):
             self._published = None
@@ -97,13 +112,15 @@ class RegionMonitor:
                 self._pollers[url] = asyncio.create_task(self._run_poller(url))
 
     async def close(self) -> None:
+        self._observation = None  # no further publisher is started
         await cancel_and_wait(self._publisher, *self._pollers.values())
 
     async def _publish(self, remote: RemoteRegion) -> None:
         with contextlib.suppress(DcsUnavailableError):
             await self._dcs.put(self._keys.remote_region, remote.to_json())
-            self._published = remote
-            self._on_change()  # the view may have changed meanwhile
+            self._published, self._publisher = remote, None
+            self._wake_waiting_polls()
+            self._update_published()  # the view may have changed meanwhile
 
     async def _run_poller(self, url: str) -> None:
         report: RegionReport | None = None
@@ -134,6 +151,7 @@ class RegionMonitor:
         self._nodes[url] = report.node
         before, self.view = self.view, merge_report(self.view, report, monotonic_ms())
         if before is None or before.region != self.view.region or previous is None or previous.tag != report.tag:
+            self._update_published()
             self._on_change()
         return report
 
@@ -154,9 +172,9 @@ class RegionMonitor:
             blocker = f"{o.node} of region {state.cluster} cannot reach etcd: check `holdfast status` there"
         server = o.server
         region = RemoteRegion(state, nodes, proxies)
-        return RegionReport(
-            region, o.node, server.status, server.position, server.history, server.streaming, blocker, self.health
-        )
+        report = RegionReport(region, o.node, server.status, server.position, server.history, server.streaming, blocker)
+        holds_clients = self._published is not None and self._published.state.switchover_target is not None
+        return replace(report, health=self.health, holds_clients=holds_clients)
 
     async def wait_for_report(self, tag: str) -> RegionReport | None:
         """Return `build_report` once its tag differs from ``tag``, or after two heartbeat intervals."""

@@ -248,6 +248,8 @@ class Timeouts(Section):
     """Time that a heartbeat commit may wait for synchronous standbys before replication is reported as stalled."""
     switchover_quiet_period_ms: ClassVar[int] = 20
     """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
+    remote_hold_margin_ms: ClassVar[int] = 60
+    """Time for the other region's proxies to start holding, after its relay has confirmed a switchover."""
     max_stop_ms: ClassVar[int] = 300_000
     """Time after which a shutdown is ended by a kill although its checkpoint still makes progress."""
     short_checkpoint_ms: ClassVar[int] = 500

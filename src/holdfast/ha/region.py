@@ -86,7 +86,7 @@ def select_relay_upstream(
     if (
         remote is not None
         and (final_position := find_final_position(region, remote)) is not None
-        and not server.streaming
+        and not (server.streaming or has_reached(server.position, final_position))
     ):
         names = {name for name, r in remote.reports.items() if r.status is ServerStatus.STANDBY}
         names = {name for name in names if has_reached(remote.reports[name].position, final_position)}

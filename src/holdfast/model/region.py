@@ -65,11 +65,13 @@ class RegionReport(JsonRecord):
     promotion_blocker: str | None = None
     """In the relay's report, the reason why its region could not take over now."""
     health: RegionHealth | None = None
+    holds_clients: bool = False
+    """True if this agent has told its region's proxies of a switchover in the other region."""
 
     @property
     def tag(self) -> str:
         """The facts whose change ends a waiting poll at once."""
-        return ".".join(map(str, (*self.region.version, self.status.value, self.streaming)))
+        return ".".join(map(str, (*self.region.version, self.status.value, self.streaming, self.holds_clients)))
 
 
 @dataclass(frozen=True, slots=True)

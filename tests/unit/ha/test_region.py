@@ -276,6 +276,7 @@ def test_relay_bypasses_the_proxies_only_for_the_final_wal() -> None:
     behind, complete = remote_report(DEMOTED, "n2", position=at(1, 199)), remote_report(DEMOTED, "n3")
     assert select_upstream(view(behind), standby(1, 100)) is None
     assert select_upstream(view(behind, complete), standby(1, 100)) == "remote-n3:5432"
+    assert select_upstream(view(behind, complete), standby(FINAL.timeline, FINAL.lsn)) is None
     assert select_upstream(view(remote_report(FENCED, "n3")), standby(1, 100)) is None
 
 
