@@ -6,6 +6,8 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from shop_drills.types import ShopDrill
+
 from holdfast.drill.catalogue import CATALOGUE
 from holdfast.drill.region.scenarios import REGION_DRILLS
 from holdfast.drill.scenario import Drill
@@ -29,7 +31,7 @@ def format_row(drill: Drill) -> str:
     return f"| `{drill.name}` | {faults} | {failover} | {stall} | {drill.proves}{suffix} |\n"
 
 
-def format_standalone_table(drills: Iterable[StandaloneDrill]) -> str:
+def format_standalone_table(drills: Iterable[StandaloneDrill | ShopDrill]) -> str:
     rows = (f"| `{d.name}` | {d.fault} | {d.proves} |\n" for d in drills)
     return "\n| Drill | Faults | What it shows |\n|---|---|---|\n" + "".join(rows)
 

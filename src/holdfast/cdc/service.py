@@ -108,7 +108,7 @@ class SlotService:
 
     async def _mirror_registry(self, remote: RemoteRegion, epoch: int) -> None:
         """Record which slots the other region has, because it may be unreachable when this one is promoted."""
-        if (record := remote.find_node(remote.state.leader and remote.state.leader.node)) is None:
+        if remote.state.leader is None or (record := remote.find_node(remote.state.leader.node)) is None:
             return
         request, key = SyncRequest(REGION_SLOT_NODE), DcsKeys(self._agent.settings.cluster.name).logical_slots
         slots = SyncResponse.from_json(await self._client.exchange(record.api_url, SYNC_PATH, request.to_json())).slots

@@ -164,8 +164,14 @@ class RegionTracker:
             rpo_ms = now_ms - flushes[0][0]
             if streaming and self._flush_lag_ms is not None:
                 lag_ms = rpo_ms = max(self._flush_lag_ms, now_ms - flushes[1][0] if lag_bytes else 0)
-        figures = {"lag_bytes": lag_bytes, "lag_ms": lag_ms, "rpo_ms": rpo_ms}
-        return replace(health, streaming=streaming, last_commit_at=last_commit_at, **figures)
+        return replace(
+            health,
+            streaming=streaming,
+            last_commit_at=last_commit_at,
+            lag_bytes=lag_bytes,
+            lag_ms=lag_ms,
+            rpo_ms=rpo_ms,
+        )
 
     def _measure_standby(
         self, health: RegionHealth, o: Observation, sample: RegionSample, now_ms: int, now: datetime

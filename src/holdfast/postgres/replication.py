@@ -217,7 +217,7 @@ async def promote(instance: Instance, epoch: int) -> None:
         )
     if await asyncio.to_thread(expects_later_timeline, instance.layout.wal_dir, poll.end_lsn):
         # PostgreSQL would record that timeline as the parent of the new one. A start removes its history file.
-        await instance.stop("fast", instance.timeouts.stop_timeout_ms)
+        await instance.stop("fast", instance.timeouts.stop_timeout_ms, escalate=True)
         raise PostgresError("the standby was stopped because it was waiting for a timeline that it has not reached")
     if instance.change_trial is not None and not await instance.change_trial.prepare_promotion():
         return

@@ -170,7 +170,8 @@ async def promote_region(
     """Fence the other region, and promote the selected one. ``fencing_command`` is run with ``sh -c``."""
     own, region, other = await read_regions(cluster)
     health = own.health
-    fields = {"rpo_ms": health and health.rpo_ms, "lag_bytes": health and health.lag_bytes, "fencing": None}
+    fields: dict[str, object] = {name: getattr(health, name, None) for name in ("rpo_ms", "lag_bytes")}
+    fields["fencing"] = None
     if is_new := own.role is not RegionRole.PRIMARY:
         if other is not None and other.primary and not force:
             raise HoldfastError(

@@ -46,7 +46,8 @@ def describe_regions(own: RegionView, region: Region, other: RegionView | None) 
         | {"nodes": {name: view.describe_node(name) for name in view.state.data_nodes}}
         for view in views
     ]
-    unknown = {"name": region.peer, "role": "unreachable", "term": None, "primary": None, "relay": None, "nodes": {}}
+    unknown: dict[str, Any] = {"name": region.peer, "role": "unreachable", "nodes": {}}
+    unknown |= dict.fromkeys(("term", "primary", "relay"))
     health, next_step = select_region_health(view.health for view in views), choose_next_step(own, region, other)
     return {
         "healthy": next_step is None,

@@ -39,9 +39,10 @@ async def assert_replicates(home: LocalCluster, standby: LocalCluster) -> None:
     async with await connect(home.write_dsn) as connection:
         row = await (await connection.execute("SELECT pg_logical_emit_message(true, 't', 't') - '0/0'")).fetchone()
     assert row is not None
+    lsn = int(str(row[0]))
 
     async def is_replayed() -> bool:
-        return all(r is not None and (r.replay_lsn or 0) >= row[0] for r in (await standby.fetch_reports()).values())
+        return all(r is not None and (r.replay_lsn or 0) >= lsn for r in (await standby.fetch_reports()).values())
 
     await wait_for(is_replayed)
     await wait_until_healthy(standby)

@@ -1,4 +1,4 @@
-"""The status, metrics, diagnosis and console of two real regions, through an interruption of the stream."""
+"""The status, metrics, diagnosis, console and incidents of two real regions, through an outage and a promotion."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from holdfast.config.timeouts import Timeouts
+from holdfast.incident.operations import read_incident_log
 from holdfast.model.findings import Severity
 from holdfast.ops.status import ClusterStatus, read_status
+from holdfast.region.operations import promote_region
 from holdfast.response.operations import diagnose
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
@@ -41,7 +43,7 @@ def list_findings(status: ClusterStatus) -> set[tuple[str, Severity]]:
     return {(finding.code, finding.severity) for node in status.nodes for finding in node.findings}
 
 
-async def test_both_regions_report_the_lag_and_an_interruption(
+async def test_both_regions_report_lag_an_interruption_and_a_promotion(
     regions: tuple[LocalCluster, LocalCluster],
 ) -> None:
     home, standby = regions
@@ -65,3 +67,14 @@ async def test_both_regions_report_the_lag_and_an_interruption(
             assert status.region.last_commit_at is not None
             assert (status.region.rpo_ms or 0) >= Timeouts().health_stall_timeout_ms
         await wait_for_status(standby, is_measured)
+
+        await promote_region(standby, print, force=True)
+        await wait_for_status(home, lambda s: ("region_fenced", Severity.ALARM) in list_findings(s))
+        await console.page.goto(home.api_url("n1"))
+        await console.sign_in(home.layout.read_secret("read-token"))
+        await console.wait_for_headline("This region is fenced")
+    done = await attempt(home, "status")
+    assert (done.returncode, "FENCED region" in done.stdout) == (1, True)
+    log = await wait_until(lambda: read_incident_log(standby), lambda log: any(i.outage_ms for i in log.incidents))
+    assert [(i.history.former_region, i.losses.nothing_lost) for i in log.incidents] == [("main", False)]
+    await wait_for_status(standby, lambda s: s.healthy)

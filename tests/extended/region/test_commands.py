@@ -69,7 +69,8 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
         with pytest.raises(HoldfastError, match=r"cannot open a replication connection to proxy 127\.0\.0\.1:1"):
             await operations.add_region(home, standby, print)
     assert (await read_cluster_state(home)).region is None
-    assert await standby.dcs().get(DcsKeys("dr").config) is await standby.read_cluster_state() is None
+    assert await standby.dcs().get(DcsKeys("dr").config) is None
+    assert await standby.read_cluster_state() is None
 
     async def interrupt(*arguments: object) -> None:
         raise asyncio.CancelledError

@@ -376,7 +376,7 @@ def test_node_that_missed_the_rejoin_is_not_promoted_for_its_higher_timeline() -
         relay(cluster_state=REJOINED, server=standby(2, 500), peers=peers, remote=None), "promote", fencing="forced"
     )
     assert new is not None
-    assert (new.candidate, new.committed.quorum.members) == (N1, {N2})
+    assert (new.candidate, new.committed.quorum.members) == (N1, frozenset({N2}))
     o = observation(N3, cluster_state=REJOINED, server=standby(3, 150), suspected_since_ms=0)
     assert (
         get_change(

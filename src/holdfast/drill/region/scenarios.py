@@ -191,8 +191,9 @@ async def _follow_failovers(context: RegionContext) -> None:
     await fetch(home.write_dsn, "CREATE TABLE discarded (id int)")
     crash = "SIGKILL of", home.kill_postgres
     discard = "an unreplicated commit, then SIGKILL of", partial(_discard_commit, context)
-    power_loss = "power loss of", partial(asyncio.to_thread, home.power_off)
-    for number, fault in enumerate((crash, discard, power_loss, discard, crash), 1):
+    power_loss = "power loss of", lambda node: asyncio.to_thread(home.power_off, node)
+    faults: list[tuple[str, Callable[[str], Awaitable[object]]]] = [crash, discard, power_loss, discard, crash]
+    for number, fault in enumerate(faults, 1):
         former = await _fail_over(context, *fault)
         if fault is power_loss:
             await asyncio.to_thread(home.power_on, former)
