@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from shop_drills.types import ShopDrill
+from shop_drills.trial import ShopDrill
 
 from holdfast.drill.catalogue import CATALOGUE
 from holdfast.drill.region.scenarios import REGION_DRILLS
