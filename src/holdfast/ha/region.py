@@ -8,6 +8,7 @@ from typing import Final
 
 from holdfast.ha.actions import Action, PollPeers, UpdateRegion
 from holdfast.ha.observation import Observation
+from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import (
     NO_INCARNATION,
     REGION_COUNT,
@@ -291,10 +292,11 @@ def find_promotion_blocker(o: Observation, state: ClusterState) -> str | None:
         return f"region {state.cluster} is paused: run `holdfast resume` there"
     if candidate is None:
         return f"no promotable node of region {state.cluster} has data and responds: check `holdfast status` there"
-    if len(others) < needed:
+    if len(ZoneRule(o.policy, state.data_nodes).select(candidate.member.node, (n.member for n in others))) < needed:
         return (
             f"too few nodes of region {state.cluster} could confirm the commits of {candidate.member.node}: start "
-            "another node, or run `holdfast policy set durability=degrading` there"
+            "another node (in another zone, if there are several), or run `holdfast policy set durability=degrading` "
+            "there"
         )
     return None
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from holdfast.agent.region import merge_report
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.ha import actions as a
 from holdfast.ha import region as rules
 from holdfast.ha.election import coordinate, find_best_candidate
@@ -230,6 +230,13 @@ def test_switchover_is_not_completed_from_a_report_that_fencing_has_superseded()
     fenced = request(o, "fence", term=3)
     assert get_region(fenced).term == 3
     assert get_change(replace(o, cluster_state=fenced)) is None
+
+
+def test_strict_region_without_a_standby_in_another_zone_refuses_a_switchover() -> None:
+    zones = {"n1": {"zone": "a"}, "n2": {"zone": "a"}, "n3": {"zone": "b"}}
+    o = relay(policy=Policy.model_validate({"durability": "strict", "nodes": zones}))
+    assert rules.find_promotion_blocker(o, DR) is None
+    assert "too few nodes" in str(rules.find_promotion_blocker(replace(o, peers={"n2": followers()["n2"]}), DR))
 
 
 def test_paused_standby_region_refuses_a_switchover() -> None:
