@@ -62,6 +62,8 @@ class SlotManager:
         if state is None or o.server.status not in _RUNNING:
             return
         region = state.region
+        if region is not None and region.is_fenced:
+            return  # the server must stop at once, and needs its slots if the region is promoted again
         sends_wal = region is not None and (region.is_primary or region.final_position is not None)
         if (nodes := (*state.data_nodes, REGION_SLOT_NODE) if sends_wal else state.data_nodes) != self._slot_nodes:
             await self._create_slots(nodes)
