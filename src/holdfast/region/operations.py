@@ -44,7 +44,15 @@ async def read_regions(cluster: ClusterClient) -> tuple[RegionView, Region, Regi
     if (region := own.state.region) is None:
         raise HoldfastError(f"cluster {own.name} has no other region: create one with `holdfast region add`")
     other = await _observe(cluster, region.peer_urls)
-    return own, region, other if other is not None and other.state.cluster_id == region.peer_id else None
+    if other is None or other.state.cluster_id != region.peer_id:
+        return own, region, None
+    if (pairing := other.state.region) is not None and pairing.peer_id != own.state.cluster_id:
+        # A request would fence, move or separate that other pair.
+        raise HoldfastError(
+            f"{other.name} has removed this region, and is paired with another cluster named {pairing.peer}: "
+            "stop the services of the removed region, and select one of the pair"
+        )
+    return own, region, other
 
 
 async def add_region(
@@ -128,6 +136,8 @@ async def switch_regions(
         source, view = await asyncio.gather(*(_observe(cluster, v.urls.values()) for v in (old, new)))
         if source is not None and source.role is RegionRole.FENCED:
             raise HoldfastError(f"{old.name} is fenced, so commits may have been lost; {_STATUS_HINT}")
+        if view is not None and view.primary and view.term != old.term + (old.role is RegionRole.PRIMARY):
+            raise HoldfastError(f"{new.name} was promoted without the switchover, so commits may have been lost")
         # An abort is the second change after ``old``. An agent may report the first one late.
         has_ended = source and source.state.generation > old.state.generation + is_new
         if source and has_ended and source.primary and source.state.switchover_target is None:
@@ -289,10 +299,14 @@ async def remove_region(cluster: ClusterClient, progress: Progress, *, dry_run: 
     own, region, other = await read_regions(cluster)
     view, removed = (own, region.peer) if other is None or _is_source(own, other) else (other, own.name)
     steps = await _send(cluster, view, RegionRequest(RegionOperation.REMOVE, dry_run))
+    is_demoted = other is not None and any(v.role is not RegionRole.PRIMARY for v in (own, other))
+    warnings = () if is_demoted else (
+        f"if {removed} was replaced by a promotion, it can no longer learn that: it accepts writes whenever it runs",
+    )  # fmt: skip
     if dry_run:
-        return RegionResult(f"{removed} can be removed.", (), steps)
+        return RegionResult(f"{removed} can be removed.", warnings, steps)
     await _wait_for(cluster, view.urls.values(), lambda view: view.state.region is None, progress)
-    return RegionResult(f"{view.name} no longer has a standby region. Stop the services of {removed}.")
+    return RegionResult(f"{view.name} no longer has a standby region. Stop the services of {removed}.", warnings)
 
 
 def _list_urls(cluster: ClusterClient) -> tuple[str, ...]:
@@ -311,15 +325,16 @@ async def _observe(cluster: ClusterClient, urls: Iterable[str]) -> RegionView | 
 
     if not (answers := list(filter(None, await asyncio.gather(*map(ask, urls))))):
         return None
-    newest = max((region.region for _, region, _ in answers), key=lambda region: region.version)
-    return RegionView(newest.state, {r.node: r for _, _, r in answers}, {r.node: url for url, _, r in answers})
+    # The term cannot order the states of one region, because it ends with the pairing.
+    newest = max((report.region.state for _, report, _ in answers), key=lambda state: state.version)
+    return RegionView(newest, {r.node: r for _, _, r in answers}, {r.node: url for url, _, r in answers})
 
 
 async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest) -> tuple[str, ...]:
-    """Send a request to the primary's or the relay's agent, or else to another one. Return the lines of its answer."""
-    name = max(view.urls, key=lambda name: name == view.state.committed.leader.node)
+    """Send a request to an agent that reaches etcd, preferably the primary's or the relay's. Return its lines."""
+    needs_checkpoint, leader = request.operation is RegionOperation.SWITCHOVER, view.state.committed.leader.node
+    name = max(view.urls, key=lambda name: (needs_checkpoint or view.reports[name].dcs_connected, name == leader))
     agent = cluster.client_for(view.urls[name], cluster.auth_headers | build_requester_headers())
-    needs_checkpoint = request.operation is RegionOperation.SWITCHOVER
     timeout_ms = _TIMEOUTS.progress_timeout_ms if needs_checkpoint else _TIMEOUTS.request_timeout_ms
     try:
         for _ in range(_MAX_ATTEMPTS):

@@ -41,10 +41,17 @@ async def find_refusals(home: ClusterClient, state: ClusterState, standby: Clust
     for name, report in (await standby.fetch_required_reports(*standby.nodes)).items():
         if report is not None and report.system_identifier is not None:
             yield f"{name} of {standby.name} has {describe_data(report.system_identifier)}: {_EMPTY_HINT}"
+    reports = await home.fetch_required_reports(*(name for name in state.voters if name in home.topology.addresses))
+    versions = {name: report.version for name, report in reports.items() if report is not None}
     for response in await query_proxies(home):
+        if version := (response.status or {}).get("version"):
+            versions[f"proxy {response.proxy.name}"] = version
         for finding in (response.status or {}).get("findings", ()):
             if "proxy.agent_token_file" in finding:  # the proxy needs it to read the quorum LSN
                 yield f"proxy {response.proxy.name} cannot relay replication: {finding}"
+    if len(set(versions.values())) > 1:  # a version without regions could no longer read the cluster state
+        listed = ", ".join(f"{name}: {version}" for name, version in versions.items())
+        yield f"{home.name} runs several versions of Holdfast ({listed}): finish the upgrade"
     urls = [address.api_url for cluster in (home, standby) for address in cluster.topology.addresses.values()]
     proxies = [proxy.write_address for proxy in home.topology.proxies]
     if len({_is_loopback(url) for url in (*urls, *(f"//{address}" for address in proxies))}) > 1:
