@@ -163,7 +163,9 @@ class RegionTracker:
         if confirmed is not None and flushes[0][1] <= confirmed:
             rpo_ms = now_ms - flushes[0][0]
             if streaming and self._flush_lag_ms is not None:
-                lag_ms = rpo_ms = max(self._flush_lag_ms, now_ms - flushes[1][0] if lag_bytes else 0)
+                # The samples of a long interruption are sparse, so the next one can be much later than the WAL.
+                min_age_ms = rpo_ms - o.timeouts.health_stall_timeout_ms
+                lag_ms = rpo_ms = max(self._flush_lag_ms, max(now_ms - flushes[1][0], min_age_ms) if lag_bytes else 0)
         return replace(
             health,
             streaming=streaming,

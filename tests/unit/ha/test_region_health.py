@@ -87,6 +87,13 @@ def test_frozen_connection_raises_the_lag_and_then_stops_counting_as_streaming()
     assert node.findings == dict.fromkeys(("region_unreachable", "region_not_streaming"), Severity.WARNING)
 
 
+def test_rpo_is_not_understated_while_the_relay_catches_up_after_an_hour() -> None:
+    node = Node()
+    for lsn in range(1, 7201):
+        node.lead(lsn, 1 if lsn == 1 else None)
+    assert (node.lead(7201, 10).rpo_ms or 0) >= (7201 - 11) * 500 - 6000
+
+
 def test_failed_sample_does_not_discard_the_history() -> None:
     node = Node()
     node.lead(100, 100)
