@@ -81,7 +81,7 @@ class RegionLagMonitor:
 
     def _measure(self, sample: RegionSample) -> None:
         agent, o, now_ms = self._agent, self._agent.observation, monotonic_ms()
-        goal_state = agent.build_report().goal_state
+        goal_state = agent.build_report().goal_state if o is not None and describe_role(o, "") else ""
         if o is None or (health := describe_role(o, goal_state)) is None:
             self._agent.region.health = None
             agent.findings.replace("region", ())

@@ -45,6 +45,7 @@ class ArchiveFallback:
 
     def __init__(self, agent: ArchivingAgent, instance: Instance) -> None:
         self._agent, self._instance, self._timeouts = agent, instance, agent.settings.timeouts
+        self._settings = agent.settings.backup.peer
         self._work_dir = instance.state_dir.absolute() / "archive-fallback"
         self._repository: Repository | None = None
         self._installed: set[str] = set()
@@ -67,7 +68,7 @@ class ArchiveFallback:
 
     async def run(self) -> None:
         next_check_ms = 0
-        while self._agent.settings.backup.peer.repository is not None:
+        while self._settings.repository is not None:
             region, is_streaming, has_more = self._find_region(), self._is_streaming(), False
             self._progress_ms = monotonic_ms()
             if region is None or is_streaming:
@@ -85,7 +86,7 @@ class ArchiveFallback:
     def _find_region(self) -> Region | None:
         """Return the description of the regions if this node is the running relay and has a repository to read."""
         o = self._agent.observation
-        if o is None or o.cluster_state is None or o.state_problem or not self._agent.settings.backup.peer.repository:
+        if o is None or o.cluster_state is None or o.state_problem or self._settings.repository is None:
             return None
         is_relay = o.cluster_state.relay == o.node and o.server.status is ServerStatus.STANDBY
         return o.cluster_state.region if is_relay else None
@@ -100,8 +101,7 @@ class ArchiveFallback:
         """Check the archive and, unless the server streams, replay one batch. Return whether there may be more."""
         is_stale = self._report.error is not None and self._is_streaming()  # it may have been recreated
         if self._repository is None or is_stale or self._repository.record.cluster.cluster_id != region.peer_id:
-            settings = self._agent.settings.backup.peer
-            self._repository = await open_repository(settings, region.peer, region.peer_id, self._work_dir)
+            self._repository = await open_repository(self._settings, region.peer, region.peer_id, self._work_dir)
         archive = await self._read_archive(self._repository)
         archived_lsn = archive.mark.archived_lsn if archive.mark else None
         if self._is_streaming():
