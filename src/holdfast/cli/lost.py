@@ -132,6 +132,7 @@ def _select_reports_with_rows(node: str | None, epoch: int | None) -> tuple[list
 
     Raises `ConfigurationError` if there are none, or if they have different divergence points.
     """
+    from holdfast.forensics.lost.loss_proof import list_omissions
     from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 
     reports, unreachable = run_with_cluster(read_lost_reports)
@@ -142,7 +143,7 @@ def _select_reports_with_rows(node: str | None, epoch: int | None) -> tuple[list
     if len({a.divergence_lsn for a in matching}) == 1:
         if node is not None and sum(a.divergence_lsn == matching[0].divergence_lsn for a in with_rows) > 1:
             echo("other nodes list transactions of the same failover: omit --node to get each of them once", err=True)
-        return matching, list(dict.fromkeys(note for a in matching if a.salvage for note in a.salvage.notes))
+        return matching, list_omissions(matching, reports, unreachable)
     choices = ", ".join(f"--node {a.member.node} --epoch {a.epoch}" for a in with_rows) or "none"
     unknown = f" ({', '.join(unreachable)} did not respond)" if unreachable else ""
     problem = "more than one report" if matching else "no report"

@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict
+from itertools import takewhile
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
@@ -15,6 +16,7 @@ from holdfast.api.requests import build_requester_headers
 from holdfast.cdc.types import SLOTS_PATH, SlotsReport
 from holdfast.config.timeouts import RegionCommandTimeouts, Timeouts
 from holdfast.dcs.interface import ABSENT_REVISION
+from holdfast.forensics.lost.loss_proof import find_failed_analyses
 from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 from holdfast.model.archive import FallbackState
 from holdfast.model.cluster_state import Region
@@ -286,6 +288,8 @@ async def rejoin_region(cluster: ClusterClient, progress: Progress, *, dry_run: 
     lost = [t.committed_at for report in drop_duplicate_reports(reports) for t in report.client_transactions]
     warnings = [f"{name} does not respond; its transactions are not counted" for name in unreachable]
     warnings += [f"the WAL of {r.member.node} was not read completely: {r.read_error}" for r in reports if r.read_error]
+    recent = list(takewhile(lambda event: event.kind != "region.rejoin_requested", reversed(await cluster.events())))
+    warnings += find_failed_analyses(recent, reports, {event.epoch for event in recent})
     period = f", committed from {min(lost)} to {max(lost)}" if lost else ""
     message = (
         f"{own.name} is the standby region of {other.name}. Lost transactions found in its WAL: {len(lost)}{period}. "

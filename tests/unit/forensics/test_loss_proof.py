@@ -9,6 +9,7 @@ import pytest
 from holdfast.forensics.lost.loss_proof import (
     assess_losses,
     find_salvage_gaps,
+    list_omissions,
     remove_duplicates,
     was_synchronous,
 )
@@ -169,6 +170,24 @@ def test_change_of_region_is_never_proved_to_have_lost_nothing(
     assert len(found) == len(doubts), found
     assert all(part in text and "quorum" not in text for part, text in zip(doubts, found, strict=True)), found
     assert found[-1] in find_salvage_gaps(events, reports, [], 2, region)
+
+
+def test_failed_analysis_during_the_rejoin_of_a_region_is_reported() -> None:
+    events = [SERVING, FENCED, replace(n1_event("wal.analysis_failed", reason="disk full"), source="n2"), REJOINED]
+    failure = "the divergent WAL of n2 could not be listed: disk full"
+    assert failure in assess_losses(events, [], [], 2, region=STANDBY_REGION).doubts
+    assert failure not in find_salvage_gaps(events, [report(node="n2", timeline=3)], [], 3, STANDBY_REGION)
+
+
+def test_salvaged_rows_are_incomplete_if_any_transaction_of_the_failover_may_be_missing() -> None:
+    own = replace(report(CLIENT_WRITE), salvage=SalvageResult(is_complete=True))
+    longer = report(CLIENT_WRITE, replace(CLIENT_WRITE, xid=9, lsn=Lsn(150)), node="n2")
+    assert list_omissions([own], [own, report(CLIENT_WRITE, node="n2")], []) == []
+    assert list_omissions([own], [own, replace(longer, divergence_lsn=Lsn(90))], []) == []
+    assert list_omissions([own], [own, longer], []) == ["other lists of this failover have 1 more transaction"]
+    assert list_omissions([own], [own], ["n2"]) == ["n2 is unreachable, so its reports are missing"]
+    truncated = replace(own, read_error="WAL is missing")
+    assert list_omissions([truncated], [truncated], []) == ["the WAL of n1 was not read completely: WAL is missing"]
 
 
 def list_xids(*reports: LostTransactionReport) -> list[list[int]]:

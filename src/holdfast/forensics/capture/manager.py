@@ -23,6 +23,7 @@ from holdfast.forensics.capture.inventory import CaptureWalRange
 from holdfast.forensics.capture.repository import get_captures_dir, prepare_snapshots_dir
 from holdfast.forensics.capture.worker import CaptureJob, CaptureWorker, ProgressCallback, compute_directory_identity
 from holdfast.model.capture import CaptureManifest, CaptureRequest, CaptureTrigger
+from holdfast.model.cluster_state import NO_INCARNATION
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn, is_on_history
 from holdfast.postgres.crashes import is_crashed_primary
@@ -75,7 +76,7 @@ class CaptureCollector:
         control = await self._read_control()
         if request.trigger is CaptureTrigger.START and not await is_crashed_primary(instance):
             return None
-        incarnation = layout.read_incarnation() or "00000000"
+        incarnation = layout.read_incarnation() or NO_INCARNATION
         reason = f"capture before {request.trigger}"
         snapshot = b"" if request.essentials_only else serialize_snapshot(await self._take_snapshot(reason))
         job = CaptureJob(

@@ -17,7 +17,7 @@ import structlog
 
 from holdfast.forensics.lost.salvage.run import salvage
 from holdfast.forensics.redaction import redact_configuration
-from holdfast.model.cluster_state import Member
+from holdfast.model.cluster_state import NO_INCARNATION, Member
 from holdfast.model.errors import PostgresError, StoredStateError
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
@@ -73,7 +73,7 @@ async def build_lost_transaction_report(
     divergence = find_divergence_point(local_end, local_history, timeline, history)
     if (earlier := await asyncio.to_thread(_find_salvaged, instance.state_dir, divergence, local_end.lsn)) is not None:
         return earlier
-    incarnation = instance.layout.read_incarnation() or "00000000"
+    incarnation = instance.layout.read_incarnation() or NO_INCARNATION
     target = instance.state_dir / EVIDENCE_DIR / f"epoch-{timeline}-{incarnation}"
     progress("copying divergent WAL", None)
     control = await read_control(instance.installation, instance.layout.data_dir, instance.user)

@@ -10,6 +10,7 @@ from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.model.cluster_state import Quorum, Region
 from holdfast.model.event import Event
 from holdfast.model.findings import UNLOGGED_TABLES
+from holdfast.model.formatting import pluralize
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.lsn import Lsn
 
@@ -98,6 +99,21 @@ def remove_duplicates(reports: Sequence[LostTransactionReport]) -> list[LostTran
     return result
 
 
+def list_omissions(
+    selected: Sequence[LostTransactionReport], reports: Sequence[LostTransactionReport], unreachable: Sequence[str]
+) -> list[str]:
+    """Return what the rows of ``selected``, which are ``reports`` of one failover without duplicates, leave out."""
+    related = [a for a in reports if a.divergence_lsn == selected[0].divergence_lsn]
+    notes = [note for a in selected if a.salvage for note in a.salvage.notes]
+    notes += [f"the WAL of {a.member.node} was not read completely: {a.read_error}" for a in related if a.read_error]
+    included = {(a.get_timeline(t), t.lsn) for a in selected for t in a.client_transactions}
+    listed = {(a.get_timeline(t), t.lsn) for a in remove_duplicates(related) for t in a.client_transactions}
+    if count := len(listed - included):
+        notes.append(f"other lists of this failover have {pluralize(count, 'more transaction')}")
+    notes += [f"{node} is unreachable, so its reports are missing" for node in unreachable]
+    return list(dict.fromkeys(notes))
+
+
 def _rank(report: LostTransactionReport) -> tuple[bool, int, int]:
     salvage, count = report.salvage, len(report.client_transactions)
     if salvage is None:
@@ -163,7 +179,21 @@ def _list_epochs(
                 gaps.append(f"this region was fenced in epoch {event.epoch}, and its last primary {former} {reason}")
     if region is not None and region.is_fenced:
         gaps.append("this region is fenced, and lists its transactions only during `holdfast region rejoin`")
-    return sorted(get_quorums_by_epoch(events)), gaps
+    opened = get_quorums_by_epoch(events)
+    failed = {e.epoch for e in events if e.kind == "wal.analysis_failed"} - opened.keys()  # during a rejoin
+    return sorted(opened), [*gaps, *find_failed_analyses(events, reports, failed)]
+
+
+def find_failed_analyses(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], epochs: Collection[int]
+) -> list[str]:
+    """Describe each failure in ``epochs`` to list divergent WAL, unless a later attempt has succeeded."""
+    listed = {(report.member.node, n) for report in reports for n in (*report.superseding_epochs, report.epoch)}
+    return [
+        f"the divergent WAL of {e.source} could not be listed: {e.detail.get('reason')}"
+        for e in events
+        if e.kind == "wal.analysis_failed" and e.epoch in epochs and (e.source, e.epoch) not in listed
+    ]
 
 
 def find_durability_exceptions(events: Sequence[Event], epochs: Collection[int]) -> list[str]:
@@ -181,12 +211,7 @@ def find_unexamined_wal(
         _find_examined_epochs(events, reports) | _find_switchovers(events) | find_skipped_epochs(events),
     )
     leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
-    listed = {(report.member.node, number) for report in reports for number in report.superseding_epochs}
-    result = [
-        f"the divergent WAL of {e.source} could not be listed: {e.detail.get('reason')}"
-        for e in events
-        if e.kind == "wal.analysis_failed" and e.epoch in epochs and (e.source, e.epoch) not in listed
-    ]
+    result = find_failed_analyses(events, reports, epochs)
     for number in (n for n in epochs if n not in examined):
         former = leaders.get(max((served for served in leaders if served < number), default=0))
         quorum = quorums_by_epoch.get(number)
