@@ -32,7 +32,7 @@ from holdfast.model.capture import (
     OmittedItem,
     file_from_json,
 )
-from holdfast.model.cluster_state import EpochPhase
+from holdfast.model.cluster_state import EpochPhase, Region
 from holdfast.model.errors import StoredStateError
 from holdfast.model.node_report import HealthState, ReplicaReport
 from holdfast.model.server_view import ServerStatus, ServerView
@@ -203,6 +203,11 @@ def test_member_is_needed_while_too_few_other_standbys_stream(streaming: tuple[o
     leader = peer(N1, status=ServerStatus.PRIMARY, replicas=replicas)
     o = observation(N2, server=ServerView(ServerStatus.STOPPED), peers={"n1": leader})
     assert is_needed_by_cluster(o) is is_needed
+
+
+def test_member_of_a_rejoining_region_is_not_needed() -> None:
+    region = Region(1, 4, "dr", "dr-id", (), may_rewind=True)
+    assert not is_needed_by_cluster(observation(N2, cluster_state=make_state().demote_region(region)))
 
 
 def test_member_is_needed_during_failover_but_other_incarnation_is_not() -> None:

@@ -204,6 +204,8 @@ def _get_local_failure(o: Observation) -> HealthState | None:
 def is_needed_by_cluster(o: Observation) -> bool:
     """Return True if an election is in progress or the primary needs this node to reach its commit quorum."""
     cluster_state = o.cluster_state
+    if o.region is not None and o.region.may_rewind:
+        return False  # the other region has the primary, and does not wait for one that rejoins
     if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING or cluster_state.leader is None:
         return True
     peer = o.peers.get(cluster_state.leader.node)
