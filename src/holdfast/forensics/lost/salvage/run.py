@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
-from itertools import groupby
+from itertools import groupby, starmap
 from pathlib import Path
 from typing import NamedTuple, TextIO
 from urllib.parse import quote
@@ -40,6 +40,8 @@ from holdfast.postgres.wal.waldump import MAX_TRACKED_WRITES, DivergentWalParser
 _log = structlog.get_logger(__name__)
 _ROWS_DIR = "rows"
 _MAX_NAME_BYTES = 200
+_BATCH_TRANSACTIONS = 50
+"""Transactions that are written per call of a thread, which on a busy host takes longer than the writing."""
 MAX_ROWS_BYTES = 1024**3
 """Output limit, so that salvage cannot fill the disk and prevent the node from rejoining."""
 _STATISTICS_CATALOGS = ("pg_catalog.pg_statistic", "pg_catalog.pg_statistic_ext_data")
@@ -215,6 +217,7 @@ class _SalvageJob:
     ) -> None:
         locations = [c.after for entry in transactions for c in entry.changes if c.after is not None]
         tuples = _StepTuples(before_images, await self.reader.read(locations))
+        batch: list[tuple[LostTransaction, list[RowChange], set[str]]] = []
         for entry in transactions:
             catalog: set[str] = set()
             changes: list[RowChange] = []
@@ -226,7 +229,10 @@ class _SalvageJob:
                     catalog.add(name)
                 images = (image.to_row_change(table) for image in self._find_images(tuples, entry, change))
                 changes += [image for image in images if image is not None]
-            await asyncio.to_thread(self._write_files, entry.transaction, changes, catalog - set(_STATISTICS_CATALOGS))
+            batch.append((entry.transaction, changes, catalog - set(_STATISTICS_CATALOGS)))
+            if len(batch) == _BATCH_TRANSACTIONS or entry is transactions[-1]:
+                await asyncio.to_thread(list, starmap(self._write_files, batch))
+                batch = []
 
     def _find_images(
         self, tuples: _StepTuples, entry: steps.TransactionChanges, change: steps.TupleChange
