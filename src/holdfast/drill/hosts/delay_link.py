@@ -112,7 +112,7 @@ class LinkDelayProcess:
         descriptors = [end for link in links for end in (link.host, link.switch)]
         arguments = [str(jitter_ms), str(fixed_ms), str(seed), *map(str, descriptors)]
         command = [sys.executable, "-m", "holdfast.drill.hosts.delay_link", *arguments]
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=descriptors)
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=descriptors, start_new_session=True)
 
     def set_jitter(self, jitter_ms: float) -> None:
         assert self._process.stdin is not None

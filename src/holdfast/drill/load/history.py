@@ -118,7 +118,14 @@ class ClientHistory:
         return len(self._writer)
 
     def __iter__(self) -> Iterator[WriteAttempt]:
-        for i in range(len(self._writer)):
+        return self._iter_from(0)
+
+    def iter_since(self, at_ms: float) -> Iterator[WriteAttempt]:
+        """Yield the attempts that ended at or after `at_ms`. They must have been recorded in time order."""
+        return self._iter_from(bisect.bisect_left(self._end_ms, at_ms))
+
+    def _iter_from(self, first: int) -> Iterator[WriteAttempt]:
+        for i in range(first, len(self._writer)):
             yield WriteAttempt(
                 self._writer[i],
                 self._sequence[i],

@@ -174,7 +174,7 @@ class RegionContext:
 
     def list_acknowledgments(self, cluster: NamespaceCluster, since_ms: float) -> list[float]:
         """Return the times at which the servers of a region have acknowledged writes, in order."""
-        regions, recent = self.expectation.regions, (a for a in self.load.history if a.end_ms >= since_ms)
+        regions, recent = self.expectation.regions, self.load.history.iter_since(since_ms)
         return [a.end_ms for a in recent if a.server and regions[a.server.address] == cluster.name]
 
     def measure_stall_ms(self, since_ms: float) -> float:
@@ -230,7 +230,7 @@ class RegionContext:
 
             first_ms = load.now_ms()
             await sample_until(first_ms + _LAG_MEASUREMENT_S * 1000)
-            writes = [a for a in load.history if a.server and a.end_ms >= first_ms]
+            writes = [a for a in load.history.iter_since(first_ms) if a.server]
             deadline_ms = load.now_ms() + _TIMEOUTS.replay_timeout_s * 1000
             while math.inf in (lags_ms := checks.compute_lags_ms(writes, samples)) and load.now_ms() < deadline_ms:
                 await sample_until(load.now_ms() + 500)

@@ -58,7 +58,7 @@ async def _lose_region(context: RegionContext) -> None:
         raise FaultInjectionError("the region was promoted without running the fencing command")
     fenced_ms = marker.stat().st_mtime * 1000
     context.expectation.writable[remote.name] = (fenced_ms, math.inf)
-    context.record("promotion_ms", await context.wait_for_writes(remote, 0) - fenced_ms)
+    context.record("promotion_ms", await context.wait_for_writes(remote, fenced_ms) - fenced_ms)
     await context.report_events(fenced_ms)
     context.report(f"the hosts of region {home.name} boot, and clients try to write on each of them")
     context.link.set_connected(True)
@@ -97,9 +97,9 @@ async def _force_promotion(context: RegionContext) -> None:
     context.report("the link between the regions is cut again")
     context.link.set_connected(False)
     context.expectation.is_forced = True
-    context.expectation.writable[remote.name] = (load.now_ms(), math.inf)
+    context.expectation.writable[remote.name] = (cut_ms := load.now_ms(), math.inf)
     await _promote(context, "--force")
-    await context.wait_for_writes(remote, 0)
+    await context.wait_for_writes(remote, cut_ms)
     await _fail_over(context, "SIGKILL of", home.kill_postgres)
     await context.wait_for(f"region {home.name} to be healthy", lambda: home.wait_until_healthy(0))
     await context.add_writers(home)
