@@ -62,6 +62,8 @@ async def restore(source: LocalCluster, *target: str) -> list[int]:
     assert done.returncode == 0, done.stdout + done.stderr
     cluster = LocalCluster.open(directory)
     try:
+        done = await asyncio.to_thread(holdfast, "up", "--dir", directory)
+        assert done.returncode == 0, done.stdout + done.stderr
         assert (await read_cluster_state(cluster)).region is None
         dsn = cluster.superuser_dsn(await current_leader(cluster), "app")
         return [number for (number,) in await fetch(dsn, "SELECT id FROM orders ORDER BY 1")]
@@ -86,7 +88,7 @@ async def test_move_there_and_back_loses_logical_slots_but_no_archived_wal(regio
         await wait_for_report(home, node, is_finished)
     await wait_on_all_nodes(home, "NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'logical')")
     await wait_until_healthy(home)
-    assert "primary region" in (await attempt(home, "backup", "create")).stderr
+    assert "use region dr" in (await attempt(home, "backup", "create")).stderr
 
     await execute(standby, "INSERT INTO orders VALUES (2)")
     await run_json(standby, "backup", "create")

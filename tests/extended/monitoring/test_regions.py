@@ -70,7 +70,7 @@ async def test_both_regions_report_lag_an_interruption_and_a_promotion(
 
         await promote_region(standby, print, force=True)
         await wait_for_status(home, lambda s: ("region_fenced", Severity.ALARM) in list_findings(s))
-        await console.page.goto(home.api_url("n1"))
+    async with open_console(home, "n1") as console:
         await console.sign_in(home.layout.read_secret("read-token"))
         await console.wait_for_headline("This region is fenced")
     done = await attempt(home, "status")
