@@ -144,7 +144,7 @@ async def switch_regions(
         has_ended = source and source.state.generation > old.state.generation + is_new
         if source and has_ended and source.primary and source.state.switchover_target is None:
             raise HoldfastError(f"the switchover was aborted, and {old.name} remains primary: see `holdfast events`")
-        return [] if view is not None and view.primary else [f"waiting for the promotion of {new.name}"]
+        return [] if view is not None and view.is_writable else [f"waiting for the promotion of {new.name}"]
 
     await _wait(describe, progress)
     message = f"{new.name} is the primary region. No commit was lost."
@@ -201,8 +201,8 @@ async def promote_region(
         await _send(cluster, own, RegionRequest(RegionOperation.PROMOTE, fencing=fencing))
     elif other is not None and other.term > own.term:
         raise HoldfastError(f"{own.name} has been replaced by {other.name}; {_STATUS_HINT}")
-    if not (dry_run or own.primary):
-        await _wait_for(cluster, own.urls.values(), lambda view: view.primary is not None, progress)
+    if not (dry_run or own.is_writable):
+        await _wait_for(cluster, own.urls.values(), lambda view: view.is_writable, progress)
     if not is_new:
         return RegionResult(f"{own.name} is already the primary region.")
     promotion_ms = round((time.monotonic() - started_s) * 1000)

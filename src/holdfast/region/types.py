@@ -58,6 +58,11 @@ class RegionView:
         return report.node if report is not None and report.status is ServerStatus.PRIMARY else None
 
     @property
+    def is_writable(self) -> bool:
+        """True once the primary has lifted its barrier."""
+        return self.primary is not None and self.reports[self.primary].observed_state == "writable"
+
+    @property
     def is_streaming(self) -> bool:
         return (relay := self.reports.get(self.state.relay or "")) is not None and relay.streaming
 
