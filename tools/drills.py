@@ -6,13 +6,12 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from shop_drills.trial import ShopDrill
-
 from holdfast.drill.catalogue import CATALOGUE
 from holdfast.drill.region.scenarios import REGION_DRILLS
 from holdfast.drill.scenario import Drill
 from holdfast.drill.standalone import StandaloneDrill
 from shop_drills.catalogue import load_drills
+from shop_drills.trial import ShopDrill
 
 PAGE = Path(__file__).parents[1] / "docs" / "internals" / "drills.md"
 HEADER = (

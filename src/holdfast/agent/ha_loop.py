@@ -76,9 +76,8 @@ class Agent:
         self._id_generator = dependencies.id_generator
         self._observer = Observer(name, timeouts, settings.thresholds)
         self._dcs_cache = DcsCache(dcs, keys, self._wake.set, lambda: self._probe.probe_now())
-        self._peers = PeerMonitor(
-            name, timeouts, dependencies.peer_client, lambda: self._dcs_cache.nodes, self._wake.set
-        )
+        peer_client = dependencies.peer_client
+        self._peers = PeerMonitor(name, timeouts, peer_client, lambda: self._dcs_cache.nodes, self._wake.set)
         self._probe = PrimaryProbe(dependencies.sql_probe, timeouts)
         self._health_monitor = HealthMonitor(server, timeouts, self.serves_writes, lambda: self.epoch)
         self.event_log = event_log
@@ -104,7 +103,6 @@ class Agent:
         )
         self._isolation = NodeIsolation(settings, dependencies.access_control, dcs, event_log, self._wake.set)
         self._watchdog = Watchdog(settings.fencing, settings.node.state_dir, lambda: self._runs_primary)
-        self._runs_primary = False
         self._lease_grant = LeaseGrant(name, self._dcs_cache, timeouts)
         self._last_observation: Observation | None = None
         self._decision: NodeDecision | None = None
@@ -114,7 +112,7 @@ class Agent:
         self._reported_alarm: object = None
         self._directory_unverified = False
         """True while the operator may have replaced the data directory since its incarnation was compared."""
-        self._ever_started = False
+        self._ever_started = self._runs_primary = False
         self.retries_first_start = False  # instead of exiting, if the settings or the host prevent it
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import replace
-from datetime import UTC, datetime
 
 import structlog
 
 from holdfast.agent.ha_loop import Agent
 from holdfast.ha.region_health import RegionCondition, RegionSample, RegionTracker, describe_role
 from holdfast.model.errors import PostgresError
+from holdfast.model.formatting import format_utc
 from holdfast.model.node_report import NodeReport
 from holdfast.model.region import REGION_SLOT_NODE
 from holdfast.model.region_health import RegionHealth, RegionRole
@@ -23,12 +24,13 @@ from holdfast.system.clock import monotonic_ms
 log = structlog.get_logger(__name__)
 
 _QUERY = """
-SELECT pg_last_xact_replay_timestamp(),
+SELECT (1000 * extract(epoch FROM pg_last_xact_replay_timestamp()))::bigint,
        CASE WHEN NOT pg_is_in_recovery() THEN (pg_current_wal_flush_lsn() - '0/0')::bigint END,
        (flush_lsn - '0/0')::bigint, ceil(1000 * extract(epoch FROM flush_lag))::bigint,
        (wal_status IN ('unreserved', 'lost')) IS TRUE
   FROM (SELECT) one LEFT JOIN pg_replication_slots ON slot_name = %s LEFT JOIN pg_stat_replication ON pid = active_pid
 """
+_HEARTBEAT_QUERY = "SELECT (1000 * extract(epoch FROM max(at)))::bigint FROM holdfast.heartbeat"
 
 
 async def sample_region(instance: Instance) -> RegionSample:
@@ -36,9 +38,9 @@ async def sample_region(instance: Instance) -> RegionSample:
     session = instance.get_session("activity", settings=NO_LOCK_WAIT)
     (row,) = await session.fetch(_QUERY, (get_slot_name(REGION_SLOT_NODE),))
     sample = RegionSample(*row)
-    if sample.flush_lsn is None and sample.last_commit_at is None:  # no commit has been replayed since the start
+    if sample.flush_lsn is None and sample.last_commit_ms is None:  # no commit has been replayed since the start
         await session.fetch(OWNERSHIP_CHECKS["heartbeat"])
-        return RegionSample(*(await session.fetch("SELECT max(at) FROM holdfast.heartbeat"))[0])
+        return RegionSample(*(await session.fetch(_HEARTBEAT_QUERY))[0])
     return sample
 
 
@@ -89,14 +91,14 @@ class RegionLagMonitor:
         if not _is_same_term(health, self._agent.region.health):
             self._tracker = RegionTracker()
         if goal_state != RegionCondition.DIVERGED:  # its last commit is not one of the primary's
-            health = self._tracker.measure(health, o, sample, now_ms, datetime.now(UTC))
+            health = self._tracker.measure(health, o, sample, now_ms, round(time.time() * 1000))
         self._agent.region.health, self._measured_ms = health, now_ms
         agent.findings.replace(
             "region", self._tracker.check(health, o, goal_state, now_ms, agent.region.errors.values())
         )
-        if self._was_standby and sample.flush_lsn is not None and sample.last_commit_at is not None:
+        if self._was_standby and sample.flush_lsn is not None and sample.last_commit_ms is not None:
             # PostgreSQL keeps this time after a promotion. The outage of the incident is measured from it.
-            agent.event_log.record("region.last_commit", agent.epoch, committed_at=sample.last_commit_at.isoformat())
+            agent.event_log.record("region.last_commit", agent.epoch, committed_at=format_utc(sample.last_commit_ms))
         self._was_standby = health.role is RegionRole.STANDBY or (self._was_standby and sample.flush_lsn is None)
 
 

@@ -16,7 +16,6 @@ from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Member, Quorum
 from holdfast.model.findings import Severity
-from holdfast.model.json_record import build_json_dict
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import NodeReport
 from holdfast.model.region_health import RegionHealth, RegionRole, select_region_health
@@ -81,7 +80,7 @@ class ClusterForecast:
     """Set in a standby or fenced region, where ``on_primary_loss`` describes the promotion of the region."""
 
     def to_dict(self) -> dict[str, Any]:
-        return asdict(self, dict_factory=build_json_dict)
+        return asdict(self)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
-from datetime import datetime
 from enum import StrEnum
 from typing import Final
 
@@ -83,9 +82,9 @@ _ALARMS: Final = frozenset({_C.FENCED, _C.DIVERGED, _C.PROMOTION_PENDING, _C.UNP
 
 @dataclass(frozen=True, slots=True)
 class RegionSample:
-    """One reading of a server. Only ``last_commit_at``, its last replayed commit, applies to a standby."""
+    """One reading of a server. Only ``last_commit_ms``, its last replayed commit, applies to a standby."""
 
-    last_commit_at: datetime | None = None
+    last_commit_ms: int | None = None
     flush_lsn: int | None = None
     relay_flush_lsn: int | None = None
     """None unless the relay streams."""
@@ -117,15 +116,15 @@ class RegionTracker:
         self._since_ms: dict[RegionCondition, int] = {}
 
     def measure(
-        self, health: RegionHealth, o: Observation, sample: RegionSample, now_ms: int, now: datetime
+        self, health: RegionHealth, o: Observation, sample: RegionSample, now_ms: int, wall_ms: int
     ) -> RegionHealth:
         """Add a sample, and return ``health`` with the figures that this node can know."""
         if health.role is RegionRole.PRIMARY and sample.flush_lsn is not None:
-            return self._measure_primary(health, o, sample, sample.flush_lsn, now_ms, now)
+            return self._measure_primary(health, o, sample, sample.flush_lsn, now_ms, wall_ms)
         if o.server.status is ServerStatus.STANDBY:  # another primary advances the standby region meanwhile
             self._flushes, self._confirmed_lsn = [], None
         if health.role is RegionRole.STANDBY and o.server.status is ServerStatus.STANDBY:
-            return self._measure_standby(health, o, sample, now_ms, now)
+            return self._measure_standby(health, o, sample, now_ms, wall_ms)
         return health
 
     def _measure_silence_ms(self, position: object, now_ms: int) -> int:
@@ -134,17 +133,17 @@ class RegionTracker:
         return now_ms - self._progress[1]
 
     def _measure_primary(
-        self, health: RegionHealth, o: Observation, sample: RegionSample, flush_lsn: int, now_ms: int, now: datetime
+        self, health: RegionHealth, o: Observation, sample: RegionSample, flush_lsn: int, now_ms: int, wall_ms: int
     ) -> RegionHealth:
         # The slot is no evidence of receipt, because a new one starts at the last checkpoint.
         reports, own = o.remote.reports.values() if o.remote else (), o.server.position
         followers = [
-            (r.position.lsn, r.health and r.health.last_commit_at)
+            (r.position.lsn, r.health and r.health.last_commit_ms)
             for r in reports
             if r.status is ServerStatus.STANDBY and r.position and own
             if is_on_history(r.position, own.timeline, o.server.history)
         ]
-        last_commit_at = max((at for _, at in followers if at), default=None)
+        last_commit_ms = max((at for _, at in followers if at), default=None)
         relay_lsn = sample.relay_flush_lsn if followers or not reports else None  # otherwise it is being cloned
         if reports or relay_lsn is not None:
             self._confirmed_lsn = max(filter(None, (relay_lsn, *(lsn for lsn, _ in followers))), default=None)
@@ -159,7 +158,7 @@ class RegionTracker:
         self._is_slot_lost = not streaming and (self._is_slot_lost or sample.is_slot_exceeded)
         if sample.relay_flush_lag_ms is not None or not streaming:
             self._flush_lag_ms = sample.relay_flush_lag_ms
-        lag_ms, rpo_ms = None, _compute_age_ms(last_commit_at, now)
+        lag_ms, rpo_ms = None, _compute_age_ms(last_commit_ms, wall_ms)
         if confirmed is not None and flushes[0][1] <= confirmed:
             rpo_ms = now_ms - flushes[0][0]
             if streaming and self._flush_lag_ms is not None:
@@ -169,14 +168,14 @@ class RegionTracker:
         return replace(
             health,
             streaming=streaming,
-            last_commit_at=last_commit_at,
+            last_commit_ms=last_commit_ms,
             lag_bytes=lag_bytes,
             lag_ms=lag_ms,
             rpo_ms=rpo_ms,
         )
 
     def _measure_standby(
-        self, health: RegionHealth, o: Observation, sample: RegionSample, now_ms: int, now: datetime
+        self, health: RegionHealth, o: Observation, sample: RegionSample, now_ms: int, wall_ms: int
     ) -> RegionHealth:
         relay = o.cluster_state.relay if o.cluster_state else None
         peer = o.peers.get(relay or "")
@@ -184,7 +183,7 @@ class RegionTracker:
         # The heartbeats of an idle primary advance the position too, and a frozen connection still shows as streaming.
         silence_ms = self._measure_silence_ms(o.server.position, now_ms)
         streaming = is_connected and silence_ms < o.timeouts.health_stall_timeout_ms
-        health = replace(health, streaming=streaming, last_commit_at=sample.last_commit_at)
+        health = replace(health, streaming=streaming, last_commit_ms=sample.last_commit_ms)
         leader = o.remote.region.state.leader if o.remote else None
         report = o.remote.reports.get(leader.node) if o.remote and leader else None
         if report is not None and (measured := report.health) is not None:
@@ -192,9 +191,9 @@ class RegionTracker:
                 return replace(health, lag_bytes=measured.lag_bytes, lag_ms=measured.lag_ms, rpo_ms=measured.rpo_ms)
             if measured.streaming is False:
                 health = replace(health, lag_bytes=measured.lag_bytes)
-        age_ms = _compute_age_ms(sample.last_commit_at, now)
+        age_ms = _compute_age_ms(sample.last_commit_ms, wall_ms)
         # The silence is a lower bound that does not depend on the other region's clock.
-        return replace(health, rpo_ms=None if sample.last_commit_at is None else max(age_ms or 0, silence_ms) or None)
+        return replace(health, rpo_ms=None if sample.last_commit_ms is None else max(age_ms or 0, silence_ms) or None)
 
     def check(
         self, health: RegionHealth, o: Observation, goal_state: str, now_ms: int, errors: Collection[str] = ()
@@ -230,6 +229,6 @@ class RegionTracker:
                 yield HealthFinding(condition.value, severity, message, detail, hint)
 
 
-def _compute_age_ms(commit_at: datetime | None, now: datetime) -> int | None:
+def _compute_age_ms(commit_ms: int | None, wall_ms: int) -> int | None:
     """Return the age of a commit, or None if it is unknown or the clocks contradict each other."""
-    return None if commit_at is None or commit_at >= now else round(1000 * (now - commit_at).total_seconds()) or 1
+    return None if commit_ms is None or commit_ms > wall_ms else wall_ms - commit_ms or 1

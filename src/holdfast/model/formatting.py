@@ -23,6 +23,22 @@ def format_period(seconds: float) -> str:
     return f"{seconds // unit_s:.0f} {unit}"
 
 
+def format_utc(unix_ms: int) -> str:
+    """Return text such as ``2026-03-01 12:00:00.000+00:00``, for the pure modules, which may not import datetime."""
+    days, ms = divmod(unix_ms, 86_400_000)
+    year, month = 1970, 1
+    while days >= (length := _count_days(year, month)):
+        days, year, month = days - length, year + month // 12, month % 12 + 1
+    return (
+        f"{year}-{month:02}-{days + 1:02} {ms // 3_600_000:02}:{ms // 60_000 % 60:02}:{ms % 60_000 / 1000:06.3f}+00:00"
+    )
+
+
+def _count_days(year: int, month: int) -> int:
+    is_leap = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
+    return 28 + is_leap if month == 2 else 30 if month in (4, 6, 9, 11) else 31
+
+
 def format_count(count: int) -> str:
     return f"{count:,}"
 

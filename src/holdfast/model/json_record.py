@@ -3,7 +3,6 @@
 import json
 import re
 from collections.abc import Callable
-from datetime import datetime
 from functools import cache
 from typing import Any, Self
 
@@ -13,11 +12,6 @@ from holdfast.model.errors import StoredStateError
 
 get_adapter: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
 """Cached pydantic adapter of a dataclass."""
-
-
-def build_json_dict(fields: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return the fields with times in ISO 8601 format. It is a ``dict_factory`` for `dataclasses.asdict`."""
-    return {name: value.isoformat() if isinstance(value, datetime) else value for name, value in fields}
 
 
 class JsonRecord:

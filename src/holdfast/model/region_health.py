@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import datetime
 from enum import StrEnum
 
-from holdfast.model.formatting import format_bytes, format_duration
+from holdfast.model.formatting import format_bytes, format_duration, format_utc
 
 
 class RegionRole(StrEnum):
@@ -35,8 +34,8 @@ class RegionHealth:
     """While the relay streams, the time from a flush on the primary until it has the relay's confirmation."""
     rpo_ms: int | None = None
     """The period whose commits would be lost with the primary region now. It is ``lag_ms`` while that is known."""
-    last_commit_at: datetime | None = None
-    """Time of the last commit that the standby region has replayed, on the primary's clock."""
+    last_commit_ms: int | None = None
+    """Unix time of the last commit that the standby region has replayed, on the primary's clock."""
 
     def __str__(self) -> str:
         other = "standby" if self.role is RegionRole.PRIMARY else "primary"
@@ -53,11 +52,11 @@ class RegionHealth:
         return f"lag {', '.join(parts) or 'unknown'}"
 
     def describe_rpo(self) -> str:
-        """Return text such as ``RPO 12.40 s, last replicated commit at 2026-03-01 12:00:00+00:00``."""
+        """Return text such as ``RPO 12.40 s, last replicated commit at 2026-03-01 12:00:00.000+00:00``."""
         text = f"RPO {'unknown' if self.rpo_ms is None else format_duration(self.rpo_ms)}"
-        if self.last_commit_at is None or self.lag_ms is not None:
+        if self.last_commit_ms is None or self.lag_ms is not None:
             return text
-        return f"{text}, last replicated commit at {self.last_commit_at.isoformat(' ', 'milliseconds')}"
+        return f"{text}, last replicated commit at {format_utc(self.last_commit_ms)}"
 
 
 def select_region_health(measurements: Iterable[RegionHealth | None]) -> RegionHealth | None:

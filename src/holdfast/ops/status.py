@@ -34,7 +34,6 @@ from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Me
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.json_record import build_json_dict
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
 from holdfast.model.region_health import RegionHealth, RegionRole
@@ -154,7 +153,7 @@ class ClusterStatus:
     """In a standby region, the node that streams from the other region."""
 
     def to_dict(self) -> dict[str, Any]:
-        return asdict(self, dict_factory=build_json_dict)
+        return asdict(self)
 
 
 class _DcsContents(NamedTuple):

@@ -64,7 +64,7 @@ async def test_both_regions_report_lag_an_interruption_and_a_promotion(
             await wait_for_status(home, lambda s: ("region_not_streaming", Severity.WARNING) in list_findings(s))
             status = await wait_for_status(standby, lambda s: not s.healthy and s.region and not s.region.streaming)
             assert status.region is not None
-            assert status.region.last_commit_at is not None
+            assert status.region.last_commit_ms is not None
             assert (status.region.rpo_ms or 0) >= Timeouts().health_stall_timeout_ms
         await wait_for_status(standby, is_measured)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.ha.failover_forecast import ClusterSnapshot, build_forecast
@@ -16,6 +18,7 @@ from holdfast.ha.outage_diagnosis import find_cluster_blocker
 from holdfast.ha.region_health import RegionSample, RegionTracker, describe_role
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, Region
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.formatting import format_utc
 from holdfast.model.region import NOT_PAIRED, RegionReport, RemoteRegion, RemoteView
 from holdfast.model.region_health import RegionHealth, RegionRole
 from holdfast.model.server_view import ServerStatus
@@ -24,7 +27,7 @@ from holdfast.response.rules import ClusterFacts, NodeFacts, find_problems
 from holdfast.response.types import NodeEvidence
 from tests.support.ha.builders import N1, N2, N3, at, make_state, observation, primary, report, standby
 
-START = datetime(2030, 1, 1, tzinfo=UTC)
+START = round(1000 * datetime(2030, 1, 1, tzinfo=UTC).timestamp())
 HOME = make_state().with_region(Region(1, 1, "dr", "id", ()))
 DR_REGION = Region(0, 1, "main", "id", ())
 DR = make_state().demote_region(DR_REGION)
@@ -51,7 +54,7 @@ class Node:
         self.now_ms += 500
         health = describe_role(o, goal_state)
         assert health is not None
-        health = self.tracker.measure(health, o, sample, self.now_ms, START + timedelta(milliseconds=self.now_ms))
+        health = self.tracker.measure(health, o, sample, self.now_ms, START + self.now_ms)
         self.findings = {
             f.code: f.severity for f in self.tracker.check(health, o, goal_state, self.now_ms, self.errors)
         }
@@ -68,7 +71,7 @@ class Node:
         self, lsn: int, commit_s: float | None, remote: RemoteView | None, upstream: str | None = "proxy:1", **more: Any
     ) -> RegionHealth:
         o = observation(N1, **{"cluster_state": DR, "server": standby(1, lsn, upstream), "remote": remote, **more})
-        return self.step(o, RegionSample(None if commit_s is None else START + timedelta(seconds=commit_s)))
+        return self.step(o, RegionSample(None if commit_s is None else START + round(1000 * commit_s)))
 
 
 def test_lag_does_not_grow_with_the_heartbeat_interval_or_an_idle_primary() -> None:
@@ -118,7 +121,7 @@ def test_primary_reports_unknown_without_a_position_of_the_standby_region(
 
 
 def test_new_primary_takes_the_rpo_from_the_standby_regions_last_commit() -> None:
-    theirs = RegionHealth(RegionRole.STANDBY, "main", 1, True, last_commit_at=START - timedelta(hours=1))
+    theirs = RegionHealth(RegionRole.STANDBY, "main", 1, True, last_commit_ms=START - 3_600_000)
     health = Node().lead(900, None, see(DR, ServerStatus.STANDBY, 100, health=theirs))
     assert (health.lag_bytes, health.rpo_ms) == (800, 3_600_500)
 
@@ -192,7 +195,7 @@ def test_fenced_or_diverged_node_raises_one_alarm_at_once(goal_state: str) -> No
 
 
 def take_snapshot(state: ClusterState, **relay: Any) -> ClusterSnapshot:
-    health = replace(STREAMING, role=RegionRole.STANDBY, peer="main", last_commit_at=START)
+    health = replace(STREAMING, role=RegionRole.STANDBY, peer="main", last_commit_ms=START)
     reports = {m.node: report(m, region=health) for m in (N2, N3)}
     return ClusterSnapshot(state, {"n1": report(N1, position=at(1, 200), **relay), **reports}, DEFAULT_POLICY)
 
@@ -217,3 +220,9 @@ def test_diagnosis_of_a_standby_region_names_its_findings_instead_of_a_missing_p
     assert find_problems(facts) == ()
     findings = [("n1", HealthFinding("region_diverged", Severity.ALARM, "diverged"))]
     assert [problem.cause for problem in find_problems(replace(facts, findings=findings))] == ["region_diverged"]
+
+
+@given(st.integers(0, 2**43))
+def test_time_is_formatted_as_by_the_standard_library(unix_ms: int) -> None:
+    at = datetime.fromtimestamp(unix_ms // 1000, UTC).replace(microsecond=unix_ms % 1000 * 1000)
+    assert format_utc(unix_ms) == at.isoformat(" ", "milliseconds")

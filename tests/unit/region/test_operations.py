@@ -30,7 +30,7 @@ class FakeCluster:
     def __init__(self, own: ClusterState, other: ClusterState | None) -> None:
         self.topology = SimpleNamespace(addresses=NODES)
         self.auth_headers: dict[str, str] = {}
-        self.states = {f"own/{name}": own for name in NODES} | {f"http://{name}": other for name in NODES}
+        self.states = {f"{url}{name}": state for url, state in (("own/", own), ("http://", other)) for name in NODES}
         self.without_etcd: set[str] = set()
         self.requests: list[tuple[str, str]] = []
 

@@ -97,10 +97,10 @@ class ReplicationSessions:
     def reroute(self) -> None:
         """End the connections to a former primary, and to one whose shutdown their walsenders would delay."""
         for session in self:
-            if session.continue_handover():
+            if session.continue_through_demotion():
                 continue
             reason = self.endpoint.get_drop_reason(session.server)
-            if reason is None and (self.endpoint.routing.is_switchover_pending() or session.is_handing_over):
+            if reason is None and (self.endpoint.routing.is_switchover_pending() or session.is_demoting):
                 reason = "a switchover has started"
             if reason is not None:
                 text = f"terminating replication connection because {reason}"
@@ -142,7 +142,7 @@ class ReplicationSession:
         self.server, self.login, self.process_id, self.cancel_key = server, login, process_id, cancel_key
         self.queue = OutputQueue()
         self.has_ended = False
-        self.is_handing_over = False
+        self.is_demoting = False
         """True if the client is the other region's relay, and waits for the last WAL of a region switchover."""
         self._decoder = FrameDecoder(frozenset((m.COPY_DATA, m.QUERY)))
         self._start_lsn = 0
@@ -162,18 +162,18 @@ class ReplicationSession:
         self._task = asyncio.create_task(self._run())
         return self._task
 
-    def continue_handover(self) -> bool:
+    def continue_through_demotion(self) -> bool:
         """Return whether a region switchover keeps this connection open; deliver the rest once the quorum has it."""
         routing, epoch = self._endpoint.routing, self.server.target.epoch
         state, name = routing.cluster_state, self.login.parameters.get("application_name")
         if state is None or state.epoch != epoch or name != REGION_APPLICATION_NAME:
             return False
         if state.is_region_switchover:
-            if not self.is_handing_over:
-                self.is_handing_over, self.queue.is_reply_requested = True, False
+            if not self.is_demoting:
+                self.is_demoting, self.queue.is_reply_requested = True, False
                 self._update_reading()
             return True
-        if not (self.is_handing_over and routing.is_handing_over):
+        if not (self.is_demoting and routing.is_demoting):
             return False
         self.server.drop()
         self._deliver(self.queue.release_all())
@@ -210,7 +210,7 @@ class ReplicationSession:
         self.terminate(None)
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
-        if self.is_handing_over:
+        if self.is_demoting:
             return
         text = f"terminating replication connection because the connection to {server.target.node} was lost"
         report = self.queue.fatal_error or m.fatal("08006", text, detail=reason, hint=_RESUME_HINT)
@@ -252,7 +252,7 @@ class ReplicationSession:
 
     def _update_reading(self) -> None:
         is_full = self._is_client_backlogged or self.queue.held_bytes >= REPLICATION_HELD_BYTES_MAX
-        if self.is_handing_over and (is_full or self.queue.is_reply_requested):
+        if self.is_demoting and (is_full or self.queue.is_reply_requested):
             self.server.drop()  # the shutdown would wait for a confirmation of the held WAL (WalSndDone in walsender.c)
         self.server.pause_reading(is_full)
         self._client.pause_reading(self._is_server_backlogged or bool(self._start_lsn))
@@ -272,7 +272,7 @@ class ReplicationSession:
                 if not (self.queue.held_bytes or self._start_lsn):
                     self._has_work.clear()
         except QuorumLsnError as error:
-            if self.is_handing_over:
+            if self.is_demoting:
                 await asyncio.Future()  # the server is stopping, and the cluster state decides
             text = "terminating replication connection because the quorum LSN is unknown"
             self._fail(m.fatal("08006", text, detail=str(error), hint=error.hint))

@@ -74,7 +74,7 @@ class Routing(Versioned):
         self._live_nodes: set[str] = set()
         self._revision = 0
         self._remote: RemoteRegion | None = None
-        self._handover_term = 0
+        self._switchover_term = 0
         """The newest term that is known to have begun with a switchover."""
         self._changed = asyncio.Event()
         self.cluster_state: ClusterState | None = None
@@ -168,7 +168,7 @@ class Routing(Versioned):
             log.error("cluster_state.epoch_regressed", epoch=new.epoch, seen=old.epoch)
             return
         self.cluster_state = new
-        self._record_handover(new)
+        self._record_demotion(new)
         if old is None or (old.epoch, old.phase, old.switchover_target) != (
             new.epoch,
             new.phase,
@@ -181,11 +181,11 @@ class Routing(Versioned):
         old = self._remote
         if old is None or old.state.cluster_id != new.state.cluster_id or new.version[:2] >= old.version[:2]:
             self._remote = new
-            self._record_handover(new.state)
+            self._record_demotion(new.state)
 
-    def _record_handover(self, state: ClusterState) -> None:
+    def _record_demotion(self, state: ClusterState) -> None:
         if state.region is not None and state.region.final_position is not None and state.phase is EpochPhase.STANDBY:
-            self._handover_term = max(self._handover_term, state.region.term)
+            self._switchover_term = max(self._switchover_term, state.region.term)
 
     def _apply_delete(self, key: str) -> None:
         if key == self._keys.cluster_state:
@@ -229,7 +229,7 @@ class Routing(Versioned):
 
     def may_have_lost_commits(self, old: ServerTarget, new: ServerTarget) -> bool:
         """Return whether a region may have been promoted without a switchover between these two primaries."""
-        return new.term != old.term and not old.term + 1 == new.term == self._handover_term
+        return new.term != old.term and not old.term + 1 == new.term == self._switchover_term
 
     def is_foreign_epoch(self, epoch: int) -> bool:
         """Return whether ``epoch`` belongs to the standby region and is too high to be in the primary's history."""
@@ -248,14 +248,14 @@ class Routing(Versioned):
         After a switchover to the other region that is its relay, whose epoch is not known yet.
         """
         state, remote = self.primary_state, self._remote
-        if remote is not None and self.is_handing_over:
+        if remote is not None and self.is_demoting:
             return self._build_primary_target(remote.state, remote.state.committed.leader)
         if state is None or state.phase is not EpochPhase.PROMOTING:
             return None
         return self._build_primary_target(state, state.candidate) if state.committed.epoch > 0 else None
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_demoting(self) -> bool:
         """True from this region's demotion in a switchover until the other one begins its promotion."""
         region = None if self.cluster_state is None else self.cluster_state.region
         return region is not None and region.final_position is not None and self.primary_state is None

@@ -15,7 +15,7 @@ function describeRegion(r) {
   const peer = `${r.role === "primary" ? "Standby" : "Primary"} region ${r.peer}${r.peer_reachable ? "" : " (unreachable)"}`;
   if (r.role === "fenced") return peer;
   const lag = `${r.streaming === false ? "not streaming, " : ""}lag ${known(r.lag_bytes, bytes)}`;
-  const commit = r.lag_ms === null && r.last_commit_at ? `, last replicated commit at ${timestamp(Date.parse(r.last_commit_at))}` : "";
+  const commit = r.lag_ms === null && r.last_commit_ms ? `, last replicated commit at ${timestamp(r.last_commit_ms)}` : "";
   return `${peer}: ${lag}, RPO ${known(r.rpo_ms, duration)}${commit}`;
 }
 
