@@ -98,7 +98,10 @@ class RegionLagMonitor:
         )
         if self._was_standby and sample.flush_lsn is not None and sample.last_commit_ms is not None:
             # PostgreSQL keeps this time after a promotion. The outage of the incident is measured from it.
-            agent.event_log.record("region.last_commit", agent.epoch, committed_at=format_utc(sample.last_commit_ms))
+            at_ms = sample.last_commit_ms
+            agent.event_log.record(
+                "region.last_commit", agent.epoch, committed_ms=at_ms, committed_at=format_utc(at_ms)
+            )
         self._was_standby = health.role is RegionRole.STANDBY or (self._was_standby and sample.flush_lsn is None)
 
 

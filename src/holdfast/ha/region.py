@@ -203,8 +203,9 @@ def should_become_relay(o: Observation, state: ClusterState) -> bool:
     is_silent = get_fresh_report(o, state.relay) is None or state.relay not in state.voters
     if is_silent and any(node.streaming for node in nodes):
         return False  # only its agent is down, and its server still holds the slot in the other region
-    if not nodes:
-        return is_silent and acts_for_relay(o, state)
+    if not nodes:  # only a clone needs a relay now, and agents that analyze WAL respond slowly
+        is_gone = state.relay not in state.voters or o.now_ms - o.suspected_since_ms >= o.timeouts.rejoin_timeout_ms
+        return is_silent and is_gone and acts_for_relay(o, state)
     best = max(nodes, key=lambda node: (o.policy.is_promotable(node.member.node), node.position, node.member))
     return best.member == o.member
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from enum import StrEnum
 from typing import Final
 
@@ -78,8 +77,8 @@ def measure_outage(history: FailoverHistory, events: Sequence[Event], longest_ho
         return None
     if history.former_region is not None:
         commits = (e for e in events if e.kind == "region.last_commit" and e.epoch == history.epoch)
-        at = next((e.detail.get("committed_at") for e in commits), None)
-        began_ms = min(0, round(1000 * datetime.fromisoformat(str(at)).timestamp() - history.began_at_ms)) if at else 0
+        at = next((e.detail.get("committed_ms") for e in commits), None)
+        began_ms = min(0, round(at - history.began_at_ms)) if isinstance(at, int) else 0
         ms = serving_ms - began_ms
         return Outage(ms, OutageBasis.OTHER_REGION, began_ms, serving_ms, ms if at else None)
     reports = [e for e in events if e.kind == "writes.resumed" and e.epoch == history.epoch]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 import pytest
 
 from holdfast.incident.analysis import build_incidents, describe_against_objectives
@@ -13,9 +11,7 @@ from holdfast.model.event import Event
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover
 
 OBJECTIVES = ServiceObjectives(rto_ms=5000, rpo_ms=0)
-LAST_COMMIT = event(
-    900, "n1", "region.last_commit", 6, committed_at=datetime.fromtimestamp(T0 / 1000 - 60, UTC).isoformat()
-)
+LAST_COMMIT = event(900, "n1", "region.last_commit", 6, committed_ms=round(T0) - 60_000, committed_at="12:00")
 
 
 def promote(fencing: str, at: int = 0) -> list[Event]:

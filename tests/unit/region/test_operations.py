@@ -45,7 +45,8 @@ class FakeCluster:
 
         async def fetch_report(*_: object) -> NodeReport:
             status = (await get()).status
-            return replace(report(N1, status=status, dcs_connected=url not in self.without_etcd), node=url[-2:])
+            own = report(N1, status=status, dcs_connected=url not in self.without_etcd)
+            return replace(own, node=url[-2:], observed_state="writable" if status == "primary" else "attached")
 
         async def submit(path: str, body: dict[str, Any], timeout_ms: int) -> SimpleNamespace:
             self.requests.append((url, body["operation"]))

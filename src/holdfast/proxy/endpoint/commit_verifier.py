@@ -95,7 +95,8 @@ class CommitVerifier:
         """
         flags |= server.commit_flags
         is_cancelled, is_hidden = server.cancelled_s >= sent_s, bool(flags & HIDES_WARNINGS)
-        is_slow = time.monotonic() - max(sent_s, self._replicated_s) >= SLOW_COMMIT_S
+        network_s = min(self._routing.remote_round_trips_s) if server.target.is_remote else 0.0
+        is_slow = time.monotonic() - max(sent_s + network_s, self._replicated_s) >= SLOW_COMMIT_S
         if not (is_cancelled or is_hidden or is_slow):
             return None
         cluster_state = self._routing.primary_state

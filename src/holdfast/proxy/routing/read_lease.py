@@ -153,6 +153,8 @@ class ReadLease:
                 if mismatch := describe_version_mismatch(primary.api_url, response.status, response.headers):
                     self._log_limit.write(log.error, "agent.incompatible", error=mismatch)
                 body = await response.json()
+            if primary.is_remote:
+                self._routing.remote_round_trips_s.append(self.deadline.now_s() - started_s)
             if body["epoch"] == primary.epoch and self._routing.find_change_of_primary(primary) is None:
                 self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * int(body["fresh_for_ms"]) / 1000)
         except (aiohttp.ClientError, TimeoutError, OSError, KeyError, TypeError, ValueError) as error:

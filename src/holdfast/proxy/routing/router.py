@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -30,6 +31,8 @@ from holdfast.proxy.routing.route_cache import Versioned
 from holdfast.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
+
+_ROUND_TRIP_SAMPLES = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +78,8 @@ class Routing(Versioned):
         self._revision = 0
         self._remote: RemoteRegion | None = None
         self._switchover_term = 0
+        self.remote_round_trips_s: deque[float] = deque([0.0], maxlen=_ROUND_TRIP_SAMPLES)
+        """Durations of recent requests to the other region. The 0 stands for them until there are enough."""
         """The newest term that is known to have begun with a switchover."""
         self._changed = asyncio.Event()
         self.cluster_state: ClusterState | None = None
