@@ -462,7 +462,8 @@ async def _build_conninfo(instance: Instance, source: Upstream, application_name
     tls = instance.configuration.tls
     await asyncio.to_thread(tls.install)
     extra = {"options": build_options(major=instance.installation.major), **build_verification_options(tls.ca_file)}
-    return build_upstream_conninfo(source, application_name, passfile, dbname="postgres", **extra)
+    # Without the empty password, libpq would prefer a PGPASSWORD in the agent's environment to the password file.
+    return build_upstream_conninfo(source, application_name, passfile, dbname="postgres", password="", **extra)
 
 
 def _report_progress(progress: ProgressCallback, step: str, line: str) -> None:

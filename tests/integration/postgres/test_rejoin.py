@@ -175,7 +175,9 @@ async def test_no_rewind_required_is_error_for_diverged_wal(lab: Lab) -> None:
     """pg_rewind trusts the source's control file, which shows the old timeline until the first checkpoint."""
     old, _ = await diverged_pair(lab)
     end = await old.find_end_of_wal()
-    source = await rejoin.inspect_source(old.instance, lab.upstream("b"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PGPASSWORD", "of another role")  # an agent inherits the environment of the operator's shell
+        source = await rejoin.inspect_source(old.instance, lab.upstream("b"))
     outcome = ProgramResult(0, "", "pg_rewind: no rewind required")
     with pytest.raises(PostgresError, match="clone is needed"):
         await rejoin.verify_rewound(old.instance, outcome, source, end)
