@@ -12,6 +12,7 @@ from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.config.timeouts import RegionCommandTimeouts
+from holdfast.model.errors import HoldfastError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -68,6 +69,8 @@ async def _add(
             await client.close()
     if standby is not None or not isinstance(home, LocalCluster):
         raise click.UsageError("Name the new region's configuration file with --standby, and omit --name.")
+    if not home.layout.second_region.exists() and (state := await home.read_cluster_state()) and state.region:
+        raise HoldfastError(f"cannot add a region: {home.name} is already paired with {state.region.peer}")
     async with open_standby_region(home, name) as local:
         result = await add_region(home, local, progress, dry_run=True)
         if not dry_run:

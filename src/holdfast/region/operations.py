@@ -30,6 +30,7 @@ from holdfast.model.server_view import ServerStatus
 from holdfast.ops.cluster_config import read_config
 from holdfast.procedure.types import Progress
 from holdfast.region.preflight import find_refusals
+from holdfast.region.rules import find_unlisted_clones
 from holdfast.region.types import RegionResult, RegionView
 from holdfast.system.commands import run_command
 
@@ -290,6 +291,7 @@ async def rejoin_region(cluster: ClusterClient, progress: Progress, *, dry_run: 
     warnings += [f"the WAL of {r.member.node} was not read completely: {r.read_error}" for r in reports if r.read_error]
     recent = list(takewhile(lambda event: event.kind != "region.rejoin_requested", reversed(await cluster.events())))
     warnings += find_failed_analyses(recent, reports, {event.epoch for event in recent})
+    warnings += find_unlisted_clones(recent, {report.member.node for report in reports})
     period = f", committed from {min(lost)} to {max(lost)}" if lost else ""
     message = (
         f"{own.name} is the standby region of {other.name}. Lost transactions found in its WAL: {len(lost)}{period}. "

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from holdfast.model.cluster_state import Region
+from holdfast.model.event import Event
 from holdfast.model.json_record import get_adapter
 from holdfast.model.region_health import RegionHealth, RegionRole, select_region_health
 from holdfast.region.types import RegionView
@@ -36,6 +38,17 @@ def choose_next_step(own: RegionView, region: Region, other: RegionView | None) 
     if not all(name in standby.reports and standby.reports[name].streaming for name in standby.state.data_nodes):
         return f"A node of {standby.name} does not stream. See `holdfast status` on it."
     return None
+
+
+def find_unlisted_clones(events: Iterable[Event], listed_nodes: Collection[str]) -> list[str]:
+    """Return a warning for each node whose rewind failed before it had listed its lost transactions."""
+    reasons = {event.source: event.detail.get("reason") for event in events if event.kind == "rewind.failed"}
+    return [
+        f"{node} was cloned without listing its lost transactions, so they are not counted ({reason}); "
+        "its capture may contain them"
+        for node, reason in sorted(reasons.items())
+        if node not in listed_nodes
+    ]
 
 
 def describe_regions(own: RegionView, region: Region, other: RegionView | None) -> dict[str, Any]:

@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from holdfast.model.cluster_state import EpochPhase, Region
+from holdfast.model.event import Event
 from holdfast.model.server_view import ServerStatus
-from holdfast.region.rules import describe_regions, format_regions
+from holdfast.region.rules import describe_regions, find_unlisted_clones, format_regions
 from holdfast.region.types import RegionView
 from tests.support.ha.builders import N1, N2, N3, make_state, report
 
@@ -45,3 +46,10 @@ def test_status_ends_with_the_next_step(own: RegionView, other: RegionView | Non
     assert expected in format_regions(document).splitlines()[-1]
     assert document["healthy"] == expected.startswith("Both")
     assert [entry["name"] for entry in document["regions"]] == [own.name, own.state.region.peer]
+
+
+def test_failed_rewind_is_reported_unless_the_node_has_a_list() -> None:
+    events = [Event(0, node, "rewind.failed", 3, detail={"reason": "refused"}) for node in ("n1", "n2")]
+    (warning,) = find_unlisted_clones([*events, Event(0, "n3", "rewind.done", 3)], {"n2"})
+    assert warning.startswith("n1 was cloned without listing")
+    assert "refused" in warning
