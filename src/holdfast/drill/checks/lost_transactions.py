@@ -221,7 +221,8 @@ class LossVerifier:
         return {t.key: t for client in self._workload.ledger_clients for t in client.transactions if t.xid}
 
     def _attempted_payloads(self, history: ClientHistory) -> dict[WriteId, str]:
-        ids = ((a.writer, a.sequence) for a in history if a.outcome is not WriteOutcome.ERROR)
+        # The proxy answers 40001 for a commit that the new primary lacks, even if the former one has it in its WAL.
+        ids = ((a.writer, a.sequence) for a in history if a.outcome is not WriteOutcome.ERROR or a.sqlstate == "40001")
         return {key: self._workload.expected_payload(*key) for key in ids}
 
     async def _commit_prepared(self, connection: Connection) -> None:
