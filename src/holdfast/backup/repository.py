@@ -147,7 +147,7 @@ async def open_repository(settings: BackupSettings, name: str, cluster_id: str, 
     if record is None:
         raise BackupError(
             f"the repository has no backups of this cluster: {store.url}/{_RECORD_NAME} does not exist. "
-            "Check that backup.repository is mounted and is the same on every node"
+            "Check that backup.repository is mounted and is the same on every node, or take a first backup"
         )
     return await _attach(settings, store, record, work_dir)
 

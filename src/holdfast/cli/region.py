@@ -137,6 +137,7 @@ def rejoin(**options: Any) -> None:
 
 @region.command()
 @_change_options
+@click.option("--force", is_flag=True, help="Remove a region that does not respond.")
 def remove(**options: Any) -> None:
     """End the pairing. The primary region continues alone; the other region's data is kept."""
     from holdfast.region.operations import remove_region

@@ -79,7 +79,10 @@ async def add_region(
         if refusals:
             raise HoldfastError("\n- ".join(("cannot add the region, and nothing was changed:", *refusals)))
         request = RegionRequest(RegionOperation.ADD, dry_run, standby.name, str(uuid.uuid4()), urls)
-        lines = () if region is not None else await _send(home, view, request)
+        if region is not None and not dry_run:  # the agents would take the new cluster state for an outdated one
+            await _send(home, view, RegionRequest(RegionOperation.REMOVE))
+            await _wait_for(home, view.urls.values(), lambda view: view.state.region is None, progress)
+        lines = () if region is not None and dry_run else await _send(home, view, request)
         if dry_run:
             steps = f"copy the configuration and the policy to {standby.name}", f"clone the nodes of {standby.name}"
             return RegionResult(f"{standby.name} can become the standby region.", warnings, (*lines, *steps))
@@ -207,8 +210,9 @@ async def promote_region(
     if not is_new:
         return RegionResult(f"{own.name} is already the primary region.")
     promotion_ms = round((time.monotonic() - started_s) * 1000)
+    start = "the request" if fencing == "forced" else "fencing"
     message = (
-        f"{own.name} is the primary region, {promotion_ms} ms after fencing. Send the clients to its proxies. "
+        f"{own.name} is the primary region, {promotion_ms} ms after {start}. Send the clients to its proxies. "
         f"When {region.peer} returns, see `holdfast region status`."
     )
     warnings = (f"{region.peer} was not fenced: keep all clients away from it",) if fencing == "forced" else ()
@@ -285,11 +289,12 @@ async def rejoin_region(cluster: ClusterClient, progress: Progress, *, dry_run: 
         return RegionResult(f"{own.name} {'can rejoin' if is_needed else 'needs no request'}.", (), steps)
     await _wait_until_streaming(cluster, progress)
     reports, unreachable = await read_lost_reports(cluster)
-    reports = [report for report in reports if report.epoch >= other.state.committed.epoch]
+    recent = list(takewhile(lambda event: event.kind != "region.rejoin_requested", reversed(await cluster.events())))
+    evidence = [event.detail.get("evidence") for event in recent if event.kind == "wal.analyzed"]
+    reports = [r for r in reports if r.epoch >= other.state.committed.epoch or r.evidence_dir in evidence]
     lost = [t.committed_at for report in drop_duplicate_reports(reports) for t in report.client_transactions]
     warnings = [f"{name} does not respond; its transactions are not counted" for name in unreachable]
     warnings += [f"the WAL of {r.member.node} was not read completely: {r.read_error}" for r in reports if r.read_error]
-    recent = list(takewhile(lambda event: event.kind != "region.rejoin_requested", reversed(await cluster.events())))
     warnings += find_failed_analyses(recent, reports, {event.epoch for event in recent})
     warnings += find_unlisted_clones(recent, {report.member.node for report in reports})
     period = f", committed from {min(lost)} to {max(lost)}" if lost else ""
@@ -300,15 +305,22 @@ async def rejoin_region(cluster: ClusterClient, progress: Progress, *, dry_run: 
     return RegionResult(message, tuple(warnings), fields={"lost_transactions": len(lost)})
 
 
-async def remove_region(cluster: ClusterClient, progress: Progress, *, dry_run: bool = False) -> RegionResult:
+async def remove_region(
+    cluster: ClusterClient, progress: Progress, *, force: bool = False, dry_run: bool = False
+) -> RegionResult:
     """End the pairing. The primary region continues alone, and the other region's data is left as it is."""
     own, region, other = await read_regions(cluster)
     view, removed = (own, region.peer) if other is None or _is_source(own, other) else (other, own.name)
-    steps = await _send(cluster, view, RegionRequest(RegionOperation.REMOVE, dry_run))
     is_demoted = other is not None and any(v.role is not RegionRole.PRIMARY for v in (own, other))
     warnings = () if is_demoted else (
         f"if {removed} was replaced by a promotion, it can no longer learn that: it accepts writes whenever it runs",
     )  # fmt: skip
+    if warnings and not (force or dry_run):
+        raise HoldfastError(
+            f"cannot remove {removed}: it has not confirmed that it is the standby region. If it was replaced by a "
+            "promotion, it would accept writes when it returns. Give --force once it can never serve clients again"
+        )
+    steps = await _send(cluster, view, RegionRequest(RegionOperation.REMOVE, dry_run))
     if dry_run:
         return RegionResult(f"{removed} can be removed.", warnings, steps)
     await _wait_for(cluster, view.urls.values(), lambda view: view.state.region is None, progress)

@@ -106,6 +106,13 @@ async def test_removal_warns_of_a_region_that_may_not_be_fenced(other: ClusterSt
     assert bool(result.warnings) is is_warned
 
 
+async def test_removal_of_an_unreachable_region_needs_force() -> None:
+    cluster = connect(HOME, None)
+    with pytest.raises(HoldfastError, match="Give --force"):
+        await operations.remove_region(cluster, ignore)
+    assert cluster.requests == []
+
+
 async def test_addition_is_refused_during_an_upgrade_of_holdfast(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preflight, "read_procedure", AsyncMock(return_value=None))
     monkeypatch.setattr(preflight, "query_proxies", AsyncMock(return_value=[]))
