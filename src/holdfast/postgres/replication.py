@@ -31,7 +31,7 @@ from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT, REWIND_SLOT
 from holdfast.postgres.wal.spare_segments import remove_spare_segments
-from holdfast.postgres.wal.timelines import expects_later_timeline, read_history, write_placeholders
+from holdfast.postgres.wal.timelines import find_unreached_timeline, read_history, write_placeholders
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.003
@@ -215,10 +215,10 @@ async def promote(instance: Instance, epoch: int) -> None:
         raise PostgresError(
             f"cannot promote: synchronous_standby_names is {poll.synchronous_names!r}, which is not the barrier"
         )
-    if await asyncio.to_thread(expects_later_timeline, instance.layout.wal_dir, poll.end_lsn):
+    if timeline := await asyncio.to_thread(find_unreached_timeline, instance.layout.wal_dir, poll.end_lsn):
         # PostgreSQL would record that timeline as the parent of the new one. A start removes its history file.
         await instance.stop("fast", instance.timeouts.stop_timeout_ms, escalate=True)
-        raise PostgresError("the standby was stopped because it was waiting for a timeline that it has not reached")
+        raise PostgresError(f"the standby was stopped: timeline {timeline} already exists, but it has not reached it")
     if instance.change_trial is not None and not await instance.change_trial.prepare_promotion():
         return
     if instance.before_promotion is not None:

@@ -254,6 +254,10 @@ async def test_promote_rejects_primary_and_existing_timeline(lab: Lab) -> None:
     (lab.data_dir("b") / "pg_wal" / "00000009.history").write_text("1\t0/3000000\tx\n")
     with pytest.raises(PostgresError, match="timeline 9 already exists"):
         await standby.promote(9)
+    await standby.start(standby=True)
+    await lab.until(standby, lambda view: view.status is ServerStatus.STANDBY)
+    await standby.promote(9)
+    assert (await lab.until(standby, lambda view: view.status is ServerStatus.PRIMARY)).history[-1].timeline == 1
 
 
 async def test_poll_reports_each_lifecycle_state(lab: Lab) -> None:

@@ -133,7 +133,8 @@ def build_report(node: str, xids: list[int], salvage: SalvageResult | None) -> L
     [
         (COMPLETE, [1], PARTIAL, []),
         (COMPLETE, [1, 3], PARTIAL, ["n2"]),
-        (PARTIAL, [1], PARTIAL, ["n1", "n2"]),
+        (PARTIAL, [1], PARTIAL, ["n1"]),  # n2 only repeats a transaction of n1
+        (PARTIAL, [1, 3], PARTIAL, ["n1", "n2"]),
         (PARTIAL, [1], COMPLETE, ["n1"]),
         (PARTIAL, [1], None, ["n1"]),
         (None, [1], COMPLETE, ["n1"]),

@@ -88,10 +88,12 @@ def write_placeholders(wal_dir: Path, epoch: int, owner: OsUser | None, *, archi
     return missing
 
 
-def expects_later_timeline(wal_dir: Path, end_lsn: Lsn | None) -> bool:
-    """Return whether a standby has fetched the history file of a timeline that begins after its end of WAL."""
-    history = next(filter(None, (read_history(wal_dir, t) for t in reversed(list_timelines(wal_dir)))), None)
-    return history is not None and end_lsn is not None and history[-1].switch_lsn > end_lsn
+def find_unreached_timeline(wal_dir: Path, end_lsn: Lsn | None) -> int | None:
+    """Return the newest timeline whose history file a standby has, if it begins after the standby's end of WAL."""
+    for timeline in reversed(list_timelines(wal_dir)):
+        if history := read_history(wal_dir, timeline):
+            return timeline if end_lsn is not None and history[-1].switch_lsn > end_lsn else None
+    return None
 
 
 def read_newest_history(wal_dir: Path) -> tuple[int, str]:
