@@ -97,10 +97,12 @@ def _is_outdated(postmaster: psutil.Process, version: tuple[int, int], installat
     program = installation.bin_dir / "postgres"
     with contextlib.suppress(OSError, psutil.Error, IndexError):  # for example, during the installation of a package
         started = Path(postmaster.cmdline()[0])
-        if started.is_absolute() and started.parent.resolve() != installation.bin_dir.resolve():
+        with program.open("rb") as file:
+            is_wrapper = file.read(2) == b"#!"  # a script runs the server from another directory
+        if started.is_absolute() and started.parent.resolve() != installation.bin_dir.resolve() and not is_wrapper:
             return started.resolve() != program.resolve()
         status = program.stat()
-        if started.is_absolute() and _get_first_inode(postmaster) != status.st_ino:
+        if started.is_absolute() and _get_first_inode(postmaster) != (started.stat() if is_wrapper else status).st_ino:
             return True  # also a rebuilt package of the same version
         return _read_version(installation.bin_dir, status.st_ctime_ns) not in (version, None)
     return False

@@ -22,6 +22,8 @@ def test_network_faults_have_expected_effect_on_connections() -> None:
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}"}
     trial = [sys.executable, str(Path(__file__).parents[2] / "support" / "drill" / "network_probe.py")]
     done = subprocess.run(trial, env=environment, capture_output=True, text=True, timeout=150, check=False)
+    if "network namespaces require" in done.stderr:
+        pytest.skip("needs the packages iproute2 and util-linux")
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert result["probes"] == {

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import ssl
+from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -73,14 +76,26 @@ async def test_trial_start_rejects_what_would_break_connections_or_the_next_star
         await check(ssl_min_protocol_version="TLSv1", ssl_max_protocol_version="TLSv1.1")
     with pytest.raises(ConfigurationError, match="the standbys could not connect"):
         await check(ssl_max_protocol_version="TLSv1.2", ssl_ciphers="PSK")
-    with pytest.raises(ConfigurationError, match="the proxies could not connect"):
-        await check(ssl_max_protocol_version="TLSv1.2", ssl_ciphers="ECDHE-ECDSA-AES128-SHA:ECDHE-RSA-AES128-SHA")
+    # Debian's Python offers all of OpenSSL's default ciphers, as libpq does. Other builds omit these.
+    ciphers = ("ECDHE-ECDSA-AES128-SHA", "ECDHE-RSA-AES128-SHA")
+    is_offered = any(cipher["name"] in ciphers for cipher in ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).get_ciphers())
+    with nullcontext() if is_offered else pytest.raises(ConfigurationError, match="the proxies could not connect"):
+        await check(ssl_max_protocol_version="TLSv1.2", ssl_ciphers=":".join(ciphers))
     await check(ssl_min_protocol_version="TLSv1.3", statement_timeout="1", idle_session_timeout="1")
     await server.stop("fast", 60_000)
     monkeypatch.setattr(config_check, "_read_huge_pages_mib", lambda: 2)  # the host may have enough
     with pytest.raises(ConfigurationError, match="MB of huge pages, but the host has 2 MB"):
         await check(huge_pages="true")
     await check(huge_pages="try")
+
+
+async def test_server_behind_a_wrapper_script_needs_no_restart(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    instance = (await lab.primary()).instance
+    wrapper = lab.root / "postgres"
+    wrapper.write_text(f'#!/bin/sh\nexec {instance.installation.get_program_path("postgres")} "$@"\n')
+    wrapper.chmod(0o755)
+    monkeypatch.setattr(instance, "installation", replace(instance.installation, bin_dir=lab.root))
+    assert (await add_server_status(instance, NodeConfigStatus(ClusterConfig()))).pending_restart == ()
 
 
 async def test_status_names_pending_restarts_and_overridden_values(lab: Lab) -> None:

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 
+import psutil
 import pytest
 
 from holdfast.model.cluster_state import NO_QUORUM, Member
@@ -115,12 +116,15 @@ async def test_options_that_override_managed_settings_require_a_restart(lab: Lab
 
 async def test_server_started_under_the_name_postmaster_is_adopted_and_killed(lab: Lab) -> None:
     primary = await lab.primary("a")
+    running = psutil.Process(primary.pid)  # the installation may consist of wrappers that select libraries
+    program, loaded = running.exe(), {os.path.dirname(m.path) for m in running.memory_maps() if ".so" in m.path}
+    libraries = {"LD_LIBRARY_PATH": ":".join(sorted(loaded))}
     await primary.stop("fast", 60_000)
     link = lab.root / "postmaster"
-    link.symlink_to(lab.installation.get_program_path("postgres"))
+    link.symlink_to(program)
     command = [str(link), "-D", str(lab.data_dir("a"))]
     process = await asyncio.create_subprocess_exec(
-        *command, stderr=subprocess.DEVNULL, **build_user_arguments(resolve_os_user(None))
+        *command, stderr=subprocess.DEVNULL, env=os.environ | libraries, **build_user_arguments(resolve_os_user(None))
     )
     try:
         async with asyncio.timeout(DEADLINE_S):
