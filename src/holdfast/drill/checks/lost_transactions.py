@@ -280,7 +280,10 @@ class LossVerifier:
             if database:
                 dsn = self._cluster.superuser_dsn(self._primary, database)
                 async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
-                    await connection.execute("".join(script_lines).replace(_UNDECIDED, "COMMIT;").encode())
+                    # In one query, the first transaction would include the preamble, and its ROLLBACK would undo it.
+                    preamble, begin, rest = "".join(script_lines).partition("\nBEGIN;\n")
+                    await connection.execute(preamble.encode())
+                    await connection.execute((begin + rest).replace(_UNDECIDED, "COMMIT;").encode())
             database, script_lines = parse_connect(line), []
 
     async def _read_table(self, connection: Connection, table: str) -> dict[tuple[str | None, ...], RowValues]:
