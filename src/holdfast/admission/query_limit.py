@@ -165,7 +165,7 @@ class QueryLimit:
         self._cheap_streak = self._cheap_streak + 1 if duration_ms < self.cheap_ms else 0
 
     def is_obsolete(self, now_ms: float) -> bool:
-        """Return whether the query no longer fills its limit, or has become cheap."""
+        """Return whether the limit can be removed because it has not been reached lately or the query's cost fell."""
         if now_ms - self.needed_ms >= UNNEEDED_MS:
             return True
         if self.rule is ThrottleRule.DEADLOCKS:
