@@ -22,7 +22,6 @@ from holdfast.agent.durability_monitor import DurabilityMonitor
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.health_checker import HealthChecker
 from holdfast.agent.http_api import AgentApi
-from holdfast.agent.lag_monitor import RegionLagMonitor
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
@@ -32,6 +31,7 @@ from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.region import build_region_route
 from holdfast.agent.region_config import RegionConfigCopier
+from holdfast.agent.region_lag_monitor import RegionLagMonitor
 from holdfast.agent.role_lookup import build_role_route
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.witness import Witness

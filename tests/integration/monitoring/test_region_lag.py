@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from holdfast.agent.lag_monitor import sample_region
+from holdfast.agent.region_lag_monitor import sample_region
 from holdfast.ha.region_health import RegionSample
 from holdfast.postgres.server import Server
 from tests.support.postgres.lab import DEADLINE_S, Lab
@@ -25,7 +25,7 @@ async def test_samples_show_the_relays_progress_and_its_last_commit(lab: Lab, mo
             while not condition(await sample_region(server.instance)):
                 await primary.write_heartbeat(1)
 
-    monkeypatch.setattr("holdfast.agent.lag_monitor.REGION_SLOT_NODE", "b")
+    monkeypatch.setattr("holdfast.agent.region_lag_monitor.REGION_SLOT_NODE", "b")
     standby, _ = await lab.standby("b")
     await wait_for(primary, lambda s: s.relay_flush_lsn and s.relay_flush_lag_ms is not None)
     await wait_for(standby, lambda s: s.last_commit_ms and s.flush_lsn is None)
