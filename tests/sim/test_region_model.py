@@ -1,14 +1,14 @@
-"""The model of two regions in docs/internals/protocol_model.py: no violation, and one for each omitted rule."""
+"""The model of two regions in docs/internals/region_model.py: no violation, and one for each omitted rule."""
 
 from __future__ import annotations
 
-import runpy
+import subprocess
+import sys
 
 import pytest
 
 from tests.support.project_files import ROOT
 
-_MODEL = runpy.run_path(str(ROOT / "docs/internals/protocol_model.py"))
 _RULES_BY_VIOLATION = {
     "two regions acknowledge commits": (
         "newer-term operator-only fence-first fence-recorded fence-standby fence-stopped ask-first ask-all"
@@ -31,22 +31,29 @@ _LARGE_SCOPES = (
 )
 
 
-@pytest.mark.parametrize("mode", ["--regions", "--forced"])
+def run_model(*arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-B", str(ROOT / "docs/internals/region_model.py"), *arguments]
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+
+
+@pytest.mark.parametrize("mode", ["", "--forced"])
 @pytest.mark.parametrize(
     "scope", ["--moves 1 --faults 0", *(pytest.param(scope, marks=pytest.mark.extended) for scope in _LARGE_SCOPES)]
 )
-def test_regions_have_no_violation(mode: str, scope: str, capsys: pytest.CaptureFixture[str]) -> None:
-    status = _MODEL["main"]([mode, *scope.split()])
-    output = capsys.readouterr().out
-    assert status == 0, output
-    assert "limit reached" not in output
+def test_regions_have_no_violation(mode: str, scope: str) -> None:
+    result = run_model(*mode.split(), *scope.split())
+    assert result.returncode == 0, result.stdout
+    assert "limit reached" not in result.stdout
 
 
-@pytest.mark.parametrize("rule", _MODEL["REGION_RULES"])
-def test_omitted_region_rule_causes_its_violation(rule: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_rule_has_an_expected_violation() -> None:
+    assert {line.split()[0] for line in run_model("--list").stdout.splitlines()} == set(_VIOLATIONS)
+
+
+@pytest.mark.parametrize("rule", _VIOLATIONS)
+def test_omitted_region_rule_causes_its_violation(rule: str) -> None:
     # The smallest scope that has a counterexample keeps the search short.
     moves, faults = 1 + (rule == "newer-term"), int(rule in ("final-quorum", "most-wal", "rejoined-only"))
-    status = _MODEL["main"](["--break", rule, f"--moves={moves}", f"--faults={faults}"])
-    output = capsys.readouterr().out
-    assert status == 1, output
-    assert _VIOLATIONS[rule] in output.splitlines()[0], output
+    result = run_model("--break", rule, f"--moves={moves}", f"--faults={faults}")
+    assert result.returncode == 1, result.stdout
+    assert _VIOLATIONS[rule] in result.stdout.splitlines()[0], result.stdout
