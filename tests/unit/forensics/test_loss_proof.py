@@ -233,6 +233,15 @@ def test_commit_prepared_supersedes_prepare_on_standby() -> None:
     assert list_xids(old, standby) == [[7], []]
 
 
+def test_report_with_commit_prepared_keeps_the_earlier_transactions_in_either_order() -> None:
+    salvaged, last = SalvageResult(is_complete=True, rows=2), replace(CLIENT_WRITE, xid=8, lsn=Lsn(150))
+    old = replace(report(CLIENT_WRITE, last), salvage=salvaged, end_lsn=Lsn(160))
+    prepared = replace(last, lsn=Lsn(140), prepared_gid="p")
+    standby = replace(report(CLIENT_WRITE, prepared, node="n2"), salvage=salvaged, end_lsn=Lsn(150))
+    assert list_xids(standby, old) == [[], [7, 8]]
+    assert list_xids(old, standby) == [[7, 8], []]
+
+
 def test_reports_that_end_on_different_timelines_share_their_common_transactions() -> None:
     """n1 failed in epoch 2 with one unreplicated commit, whose XID and LSN n2 used again in epoch 4."""
     shared, last = replace(CLIENT_WRITE, timeline=2), replace(CLIENT_WRITE, xid=8, lsn=Lsn(150))

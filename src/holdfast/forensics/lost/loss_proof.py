@@ -114,11 +114,12 @@ def list_omissions(
     return list(dict.fromkeys(notes))
 
 
-def _rank(report: LostTransactionReport) -> tuple[bool, int, int]:
-    salvage, count = report.salvage, len(report.client_transactions)
+def _rank(report: LostTransactionReport) -> tuple[bool, int, int, Lsn]:
+    # Between equal salvages the longer WAL wins, because it can have the outcome of a prepared transaction.
+    salvage, extent = report.salvage, (len(report.client_transactions), report.end_lsn)
     if salvage is None:
-        return False, -1, count
-    return salvage.is_complete, salvage.rows - salvage.incomplete_rows, count
+        return False, -1, *extent
+    return salvage.is_complete, salvage.rows - salvage.incomplete_rows, *extent
 
 
 def assess_losses(
