@@ -180,6 +180,8 @@ async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
     monkeypatch.setattr(bootstrap, "_skip_system_oids", lambda instance: asyncio.sleep(0))
     monkeypatch.setattr(lab, "_template", None)
     primary = await lab.primary("a")
+    # Versions that assigned system OIDs did not install this extension, so an operator's copy has normal OIDs.
+    await lab.execute("a", "DROP EXTENSION pg_stat_statements; CREATE EXTENSION pg_stat_statements")
     rows = await lab.execute("a", "TABLE holdfast.epochs")
     await lab.execute("a", "CREATE PUBLICATION everything FOR ALL TABLES")
     with pytest.raises(PostgresError, match='publication "everything"'):
