@@ -90,6 +90,8 @@ class LeaseKeeper:
         self._duration_ms = timeouts.leader_lease_ms
         """Duration of a renewal in the DCS."""
         self._wake = asyncio.Event()
+        self._extending = asyncio.Lock()
+        """Of two concurrent renewals one loses the compare-and-swap, and `acquire` would return without a lease."""
         self._current_holder: tuple[Member, int] | None = None
         self._expires_at_ms: int | None = None
         self._inherited_lease: tuple[int, str] | None = None
@@ -129,7 +131,8 @@ class LeaseKeeper:
 
     async def acquire(self, holder: LeaseHolder) -> None:
         """Try to take the lease before returning, and keep it from then on."""
-        await self._extend(holder)
+        async with self._extending:
+            await self._extend(holder)
         self.set_desired_holder(holder)
 
     async def prolong(self) -> bool:
@@ -159,7 +162,9 @@ class LeaseKeeper:
                     await self._release_watchdog()
                 continue
             before_ms = self._expires_at_ms
-            await self._extend(self._desired_holder)
+            async with self._extending:
+                if self._desired_holder is not None:
+                    await self._extend(self._desired_holder)
             if before_ms is None and self._expires_at_ms is not None:
                 self._on_change()
 
