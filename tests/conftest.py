@@ -9,7 +9,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest import mock
@@ -44,6 +44,7 @@ _DEFAULT_TIERS = (*_FAST_TIERS, "integration", "e2e")
 _SHARED_CLUSTER = "e2e/shared/"
 _WITHOUT_PROXY = ("tests/integration/postgres/", "tests/integration/forensics/", "tests/integration/dcs/")
 """Tests that mostly wait for servers. They run first, while the proxy is being compiled."""
+_AGENT_LOG_LINES = 40
 _SHARD = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
 
 
@@ -152,3 +153,15 @@ def open_path() -> Iterator[Path]:
     path.chmod(0o755)
     yield path
     shutil.rmtree(path)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Attach the end of each agent's log to a failed test of a local cluster, whose directory is removed afterwards."""
+    report = yield
+    root = getattr(item, "funcargs", {}).get("running")
+    if report.failed and isinstance(root, Path):
+        for log in sorted(root.glob("*/log/agent.log")):
+            lines = log.read_text(errors="replace").splitlines()[-_AGENT_LOG_LINES:]
+            report.sections.append((str(log.relative_to(root)), "\n".join(lines)))
+    return report
