@@ -168,8 +168,13 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
     cluster: LocalCluster,
 ) -> None:
     def suggested(events: tuple[Event, ...]) -> list[Event]:
-        return [e for e in events if e.kind == "index.suggested"]
+        return [e for e in events[seen:] if e.kind == "index.suggested"]
 
+    def find_suggestion(key: str) -> Any:
+        (item,) = [item for item in run_index_json(cluster, "list")["suggestions"] if item["id"] == key]
+        return item
+
+    seen = len(await cluster.events())  # other tests leave suggestions in the shared cluster
     async with await connect(make_conninfo(cluster.write_dsn, application_name="reports")) as reports:
         await reports.execute("CREATE TABLE sold (id int, customer int, filler text)")
         await reports.execute("INSERT INTO sold SELECT i, i % 20000, repeat('x', 60) FROM generate_series(1, 100000) i")
@@ -184,7 +189,7 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
             await send_request(cluster, "/policy", {"classes": {"background": None}})
     assert "4711" not in str(event)
     key = str(event.detail["statement_id"])
-    (item,) = run_index_json(cluster, "list")["suggestions"]
+    item = find_suggestion(key)
     assert (item["id"], item["cancel_count"], item["status"], item["index"]["columns"]) == (
         key, 2, "missing", ["customer"],
     )  # fmt: skip
@@ -192,7 +197,7 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
     assert f"{key}  missing" in shown
     assert "app: public.sold (customer), " in shown
     assert run_index_json(cluster, "build", key)["name"] == "holdfast_sold_customer"
-    assert run_index_json(cluster, "list")["suggestions"][0]["status"] == "exists"
+    assert find_suggestion(key)["status"] == "exists"
     assert "already exists" in run_index(cluster, "build", key).stderr
     assert run_index_json(cluster, "drop-invalid") == {"dropped": []}
 
