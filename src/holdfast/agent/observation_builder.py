@@ -104,6 +104,8 @@ class Observer:
     _electable_since_ms: int | None = None
     _suspected_since_ms: int | None = None
     _last_failover_ms: int | None = None
+    _is_paused: bool = False
+    _pause_ended_ms: int | None = None
     _last_streamed_ms: dict[Member, int] = field(default_factory=dict)
 
     def on_rewound(self) -> None:
@@ -173,6 +175,7 @@ class Observer:
             phase_since_ms=self._phase_since_ms,
             progress_ms=self._progress_ms,
             last_failover_ms=self._last_failover_ms,
+            pause_ended_ms=self._pause_ended_ms,
             peers=poll.peers,
             health_status=self._assess_leader_health(poll, member),
             last_streamed_ms=self._last_streamed_ms,
@@ -261,6 +264,9 @@ class Observer:
             self._settled_lsn = poll.server.position.lsn if poll.server.position else None
 
     def _track_phase(self, poll: PollResult) -> None:
+        if self._is_paused and not poll.policy.paused:
+            self._pause_ended_ms = poll.now_ms
+        self._is_paused = poll.policy.paused
         cluster_state = poll.cluster_state
         phase = (cluster_state.epoch, cluster_state.phase) if cluster_state is not None else None
         if phase != self._phase:

@@ -164,7 +164,7 @@ class Timeouts(Section):
     max_phase_backoff_ms: int = Field(60_000, ge=1000, le=600_000)
     """Upper limit of the doubled election and promotion timeouts."""
     failover_cooldown_ms: int = Field(3000, ge=0, le=600_000)
-    """Minimum time between two failovers decided by vote, so that two unhealthy nodes do not alternate."""
+    """Time after a failover, or after the end of a pause, in which votes start no failover."""
     standby_removal_timeout_ms: int = Field(5000, ge=500, le=600_000)
     """Time without streaming after which a standby is removed from `synchronous_standby_names`."""
     read_lease_ms: int = Field(1000, ge=200, le=60_000)

@@ -332,7 +332,11 @@ def is_leader_suspected(o: Observation, state: ClusterState) -> bool:
         return False
     if subject == o.member and health_status.state is HealthState.DEAD:
         return True  # the primary's own agent needs no vote
-    if o.last_failover_ms is not None and o.now_ms - o.last_failover_ms < o.timeouts.failover_cooldown_ms:
+    # Votes lag behind a primary that the operator restarted just before the end of a pause.
+    if any(
+        since_ms is not None and o.now_ms - since_ms < o.timeouts.failover_cooldown_ms
+        for since_ms in (o.last_failover_ms, o.pause_ended_ms)
+    ):
         return False
     oldest_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms - o.timeouts.peer_timeout_ms
     votes = 0

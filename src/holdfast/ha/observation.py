@@ -115,6 +115,7 @@ class Observation:
     candidate_ready_since_ms: int | None = None
     """Time since which the election has had enough participants."""
     last_failover_ms: int | None = None
+    pause_ended_ms: int | None = None
     suspected_since_ms: int | None = None
     """Time since which enough voters have reported a failure in this phase."""
     peers: Mapping[str, PeerState] = field(default_factory=dict)

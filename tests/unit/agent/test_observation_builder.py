@@ -219,3 +219,10 @@ def test_wait_for_switchover_target_begins_when_walsenders_have_exited() -> None
     for now_ms, is_exiting, expected_ms in ((0, True, 0), (1000, True, 1000), (2000, False, 1000)):
         view = ServerView(ServerStatus.STOPPED, is_exiting=is_exiting)
         assert observer.observe(poll(view, NOW_MS + now_ms)).stopped_ms == NOW_MS + expected_ms
+
+
+def test_end_of_a_pause_is_recorded_once() -> None:
+    observer, running = Observer("n1", TIMEOUTS), poll(leading(str(BOTH), 100))
+    paused = replace(running, policy=running.policy.model_copy(update={"paused": True}))
+    polls = [replace(each, now_ms=NOW_MS + i) for i, each in enumerate((running, paused, running, running))]
+    assert [observer.observe(each).pause_ended_ms for each in polls] == [None, None, NOW_MS + 2, NOW_MS + 2]

@@ -159,6 +159,13 @@ def test_no_election_during_failover_cooldown() -> None:
     assert rule_and_actions(o)[0] == "epoch.idle"
 
 
+def test_votes_count_only_after_the_cooldown_that_follows_a_pause() -> None:
+    o = suspecting("n3")
+    assert rule_and_actions(replace(o, pause_ended_ms=NOW_MS - 100))[0] == "epoch.idle"
+    expired = replace(o, pause_ended_ms=NOW_MS - o.timeouts.failover_cooldown_ms)
+    assert rule_and_actions(expired)[0] == "epoch.leader-failed"
+
+
 def test_leader_failure_during_switchover_starts_election() -> None:
     """Failure detection, not coordination, is responsible for ignoring the planned shutdown."""
     o = replace(suspecting("n3"), cluster_state=replace(make_state(), switchover_target="n2"), progress_ms=NOW_MS - 100)
