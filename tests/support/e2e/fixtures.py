@@ -92,6 +92,9 @@ async def cluster(running: Path) -> AsyncIterator[LocalCluster]:
     opened = LocalCluster.open(running)
     try:
         await wait_until_healthy(opened)
+        async with asyncio.timeout(TIMEOUT_S):  # an agent that the previous test froze is still reconnecting
+            while not all(r and r.dcs_connected for r in (await opened.fetch_reports()).values()):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
         yield opened
     finally:
         await opened.close()
