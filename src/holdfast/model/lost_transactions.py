@@ -14,6 +14,9 @@ RECOVERY_SCRIPT = "lost.sql"
 """Script in the evidence directory that restores the lost rows."""
 IN_DOUBT_COMMENT = "-- COMMIT if the transaction was to be committed"
 """Line that ends a prepared transaction of unknown outcome in that script."""
+STATISTICS_CATALOGS = ("pg_catalog.pg_statistic", "pg_catalog.pg_statistic_ext_data")
+_STATISTICS_RELATIONS = (*STATISTICS_CATALOGS, "pg_toast.pg_toast_2619", "pg_toast.pg_toast_3429")
+"""The catalogs that ANALYZE writes and their TOAST tables, which are named after the catalogs' fixed OIDs."""
 INTERNAL_SCHEMA = "postgres.holdfast."
 """Prefix of Holdfast's own relations. Their heartbeat rows are lost at every divergence and are not reported."""
 
@@ -52,8 +55,8 @@ class LostTransaction:
 
     @property
     def is_internal(self) -> bool:
-        """True if it wrote no tuples, or only Holdfast's own."""
-        if not self.relations:
+        """True if it wrote no tuples, only Holdfast's own, or only planner statistics, as autovacuum does."""
+        if all(name.partition(".")[2] in _STATISTICS_RELATIONS for name in self.relations):
             return not self.is_partial
         return all(name.startswith(INTERNAL_SCHEMA) for name in self.relations)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import stat
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -349,6 +350,20 @@ async def test_rows_of_diverged_standby_are_restored_once(
     assert drop_duplicate_reports([partial, complete]) == drop_duplicate_reports([complete, partial]) == [complete]
     await run_script(lab, "b", (Path(complete.evidence_dir) / RECOVERY_SCRIPT).read_text())
     assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [(1, "uno"), (3, "three"), (4, "four")]
+
+
+async def test_analyze_alone_is_not_a_client_transaction(lab: Lab) -> None:
+    """Autovacuum commits such a transaction at any time. The text is long enough for the statistics to be toasted."""
+    words = "SELECT string_agg(md5(i || ' ' || j), '') FROM generate_series(1, 20) j"
+    rows = f"INSERT INTO t SELECT i, ({words}) FROM generate_series(10, 200) i"
+    shared = f"{SMALL}; {rows}; CREATE STATISTICS s ON id, words FROM t"
+    lost = await lose_transactions(
+        lab, shared=shared, lost="ANALYZE t; BEGIN; DELETE FROM t WHERE id = 1; ANALYZE t; COMMIT"
+    )
+    analyze, deletion = [t for t in lost.transactions if "postgres.pg_catalog.pg_statistic" in t.relations]
+    assert "postgres.pg_toast.pg_toast_2619" in analyze.relations
+    assert lost.client_transactions == (deletion,)
+    assert not replace(analyze, is_partial=True).is_internal
 
 
 async def test_script_suggests_commit_prepared_for_in_doubt_transaction(lab: Lab) -> None:

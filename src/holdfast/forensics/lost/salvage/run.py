@@ -26,7 +26,13 @@ from holdfast.forensics.lost.salvage.tables import TupleReader, VisibleTuple
 from holdfast.forensics.lost.types import RowChange, TableDefinition
 from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.model.formatting import pluralize
-from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransaction, LostTransactionReport, SalvageResult
+from holdfast.model.lost_transactions import (
+    RECOVERY_SCRIPT,
+    STATISTICS_CATALOGS,
+    LostTransaction,
+    LostTransactionReport,
+    SalvageResult,
+)
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import quote_literal
 from holdfast.postgres.crashes import is_crashed_primary
@@ -44,7 +50,6 @@ _BATCH_TRANSACTIONS = 50
 """Transactions that are written per call of a thread, which on a busy host takes longer than the writing."""
 MAX_ROWS_BYTES = 1024**3
 """Output limit, so that salvage cannot fill the disk and prevent the node from rejoining."""
-_STATISTICS_CATALOGS = ("pg_catalog.pg_statistic", "pg_catalog.pg_statistic_ext_data")
 ProgressCallback = Callable[[str, float | None], None]
 
 
@@ -229,7 +234,7 @@ class _SalvageJob:
                     catalog.add(name)
                 images = (image.to_row_change(table) for image in self._find_images(tuples, entry, change))
                 changes += [image for image in images if image is not None]
-            batch.append((entry.transaction, changes, catalog - set(_STATISTICS_CATALOGS)))
+            batch.append((entry.transaction, changes, catalog - set(STATISTICS_CATALOGS)))
             if len(batch) == _BATCH_TRANSACTIONS or entry is transactions[-1]:
                 await asyncio.to_thread(list, starmap(self._write_files, batch))
                 batch = []
