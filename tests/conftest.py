@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import re
@@ -117,6 +118,22 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
             return (_SHARED_CLUSTER if _SHARED_CLUSTER in nodeid else nodeid.split("::", 1)[0]) + _find_shard(nodeid)
 
     return ByFileAndShard(config, log)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)  # the wait must not count against the test's timeout
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Keep the other workers idle during a test marked ``exclusive``."""
+    if not hasattr(item.config, "workerinput"):
+        return (yield)
+    directory = Path(item.config.option.basetemp).parent  # common to all workers
+    with (directory / "running.lock").open("w") as running:
+        with (directory / "waiting.lock").open("w") as waiting:  # keeps later tests from overtaking an exclusive one
+            fcntl.flock(waiting, fcntl.LOCK_EX)
+            fcntl.flock(running, fcntl.LOCK_EX if item.get_closest_marker("exclusive") else fcntl.LOCK_SH)
+        try:
+            return (yield)
+        finally:
+            fcntl.flock(running, fcntl.LOCK_UN)  # a forked child may still have the file open
 
 
 def _find_shard(nodeid: str) -> str:

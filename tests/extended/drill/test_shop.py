@@ -20,6 +20,7 @@ from shop_drills.trial import Trial
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1500)]
 
 
+@pytest.mark.exclusive
 @pytest.mark.parametrize("name", load_drills())
 async def test_protection_meets_the_criterion_that_the_control_misses(name: str, tmp_path: Path) -> None:
     result = await select_series(name).execute(StandaloneOptions(print, 1, tmp_path))
