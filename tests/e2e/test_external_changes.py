@@ -88,6 +88,7 @@ async def test_primary_restarted_in_a_pause_is_adopted_and_standbys_take_its_par
         await wait_for_report(cluster, node, lambda report: "parameter_raised" in [f.code for f in report.findings])
         assert await fetch(cluster.superuser_dsn(node, "app"), "SHOW max_connections") == "320"
         assert await fetch(cluster.superuser_dsn(node, "app"), "SELECT count(*) FROM after_restart") == 0
+        await execute(cluster, node, "ALTER SYSTEM SET max_connections = 320")  # later tests start it with pg_ctl
 
 
 @pytest.mark.extended
@@ -104,7 +105,6 @@ async def test_asynchronous_primary_restarted_in_a_pause_keeps_its_lease(
         await fetch(policy_cluster.write_dsn, "CREATE TABLE under_lease ()")
 
 
-# The later tests need this one: it copies the raised max_connections to a standby, which pg_ctl can then start.
 async def test_externally_promoted_standby_is_not_elected_over_acknowledged_commits(
     cluster: LocalCluster, installation: Installation
 ) -> None:
