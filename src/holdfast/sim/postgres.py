@@ -342,6 +342,8 @@ class SimulatedPostgres:
         desired = (self.upstream.host if self.upstream else None, self.application_name)
         if self.walreceiver is not None and (self.walreceiver.upstream.host, self.walreceiver.name) == desired:
             return
+        if self.walreceiver is not None and self.directory is not None:
+            self.directory.flushed_count = len(self.directory.wal)  # a walreceiver flushes when it exits (WalRcvDie)
         self.stop_walreceiver()
         if self.upstream is not None:
             self.walreceiver = SimulatedWalReceiver(self, self.servers[self.upstream.host], self.application_name)
