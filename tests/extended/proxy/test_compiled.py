@@ -31,7 +31,7 @@ TESTS = (
         "tests/unit/proxy/test_streams.py",
         "tests/unit/proxy/test_tls.py",
     ),
-    *(f"{_FAST}[session-]", f"{_FAST}[transaction-tracked]"),  # a subset of the parameters
+    *(f"{_FAST}[session]", f"{_FAST}[transaction-tracked]"),  # a subset of the parameters
 )
 
 needs_compiler = pytest.mark.skipif(
