@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from holdfast.ha import election, state_table
@@ -26,6 +28,11 @@ def test_regions_violate_no_invariant_and_recover(seeds: range, unplanned: bool)
         except InvariantViolation as error:
             pytest.fail("\n".join((f"seed {seed}: {error}", *map(str, simulation.env.trace[-100:]))))
         promotions += sum(entry.message.startswith("region.promoted") for entry in simulation.env.trace)
+        for prefix in "mn":  # the node names of the two regions
+            changes = [e for e in simulation.env.trace if "relay_changed" in e.message and e.source.startswith(prefix)]
+            for earlier, later in pairwise(changes):
+                grace_ms = simulation.env.timeouts.leader_restart_grace_ms
+                assert later.at_ms - earlier.at_ms >= grace_ms, f"seed {seed}: a new relay was replaced at once"
     assert promotions > len(seeds) // 2, "the faults prevent too many changes of role for a meaningful test"
 
 

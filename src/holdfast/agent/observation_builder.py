@@ -95,7 +95,7 @@ class Observer:
     _newest_state_version: ClusterStateVersion = (0, 0)
     _membership: Membership | None = None
     _retiring_since_ms: int | None = None
-    _phase: tuple[int, EpochPhase] | None = None
+    _phase: tuple[int, EpochPhase, str | None] | None = None
     _phase_since_ms: int = 0
     _progress_ms: int = 0
     _progress_key: object = None
@@ -268,7 +268,8 @@ class Observer:
             self._pause_ended_ms = poll.now_ms
         self._is_paused = poll.policy.paused
         cluster_state = poll.cluster_state
-        phase = (cluster_state.epoch, cluster_state.phase) if cluster_state is not None else None
+        # A change of relay opens no epoch, but the new relay must not inherit the suspicion of the old one.
+        phase = None if cluster_state is None else (cluster_state.epoch, cluster_state.phase, cluster_state.relay)
         if phase != self._phase:
             if cluster_state is not None and self._phase is not None and cluster_state.phase is EpochPhase.SERVING:
                 self._last_failover_ms = poll.now_ms
