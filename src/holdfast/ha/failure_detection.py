@@ -148,7 +148,11 @@ def _is_reported_stopped(case: DetectionInput) -> bool:
 def _check_not_started(case: DetectionInput) -> str | None:
     """Match while the whole cluster starts. The primary's agent and then its server each get `hang_timeout_ms`."""
     s, limit_ms = case.evidence, case.timeouts.hang_timeout_ms
-    if max(s.agent.seen_primary_ms or 0, s.sql.responded_ms or 0) >= s.since_ms:
+    if (s.agent.seen_primary_ms or 0) >= s.since_ms:
+        return None
+    # A server that has just started answers while its agent's last report still says that it is stopped.
+    is_report_outdated = _is_reported_stopped(case) and not _was_refused_last(s.sql.refused_ms, s.sql.responded_ms)
+    if (s.sql.responded_ms or 0) >= s.since_ms and not is_report_outdated:
         return None
     agent_delay_ms = 0 if s.is_candidate else min(limit_ms, max(0, (s.agent.refused_ms or 0) - s.since_ms))
     if _is_reported_stopped(case) and s.now_ms - s.since_ms < agent_delay_ms + limit_ms:

@@ -347,6 +347,13 @@ def test_rule_ids_are_unique_and_tables_end_with_healthy() -> None:
     assert (PEER_RULES[-1].state, LOCAL_RULES[-1].state) == (HealthState.HEALTHY, HealthState.HEALTHY)
 
 
+def test_primary_that_answers_before_its_agent_reports_the_start_is_not_dead() -> None:
+    outdated = replace(peer(N1, NOW_MS - 160, status=ServerStatus.STOPPED), seen_primary_ms=None)
+    started = SqlProbeState(refused_ms=NOW_MS - 500, responded_ms=NOW_MS - 15)
+    assert assess(outdated, started, since_ms=NOW_MS - 1500).rule == "health.not-started"
+    assert assess(outdated, replace(started, refused_ms=NOW_MS), since_ms=NOW_MS - 1500).rule == "health.process-gone"
+
+
 def test_primary_whose_agent_starts_last_is_given_time() -> None:
     limit_ms, refused = TIMEOUTS.hang_timeout_ms, SqlProbeState(refused_ms=NOW_MS)
     not_listening = PeerState(refused_ms=NOW_MS)
