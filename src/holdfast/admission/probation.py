@@ -13,6 +13,8 @@ from holdfast.admission.ramp import DEGRADED_FACTOR, MIN_CONCURRENCY, SLACK_MS
 
 STEP_MIN_MS: Final = 500
 """Minimum duration of a step, because a crash may occur shortly after the statement completes."""
+SUSPENSION_MS: Final = 5000
+"""Time without executions after one has lost its backend, in which the agent's evidence can arrive through the DCS."""
 
 
 @dataclass(slots=True)
@@ -28,10 +30,18 @@ class Probation:
     """Consecutive normal completions in this step."""
     solo_duration_ms: float | None = None
     """Duration of the fastest execution that ran alone."""
+    suspended_until_ms: float | None = None
 
     @property
     def has_capacity(self) -> bool:
-        return self.in_flight < self.limit
+        return self.suspended_until_ms is None and self.in_flight < self.limit
+
+    def suspend(self, now_ms: float) -> None:
+        self.suspended_until_ms = now_ms + SUSPENSION_MS
+
+    def resume_if_due(self, now_ms: float) -> None:
+        if self.suspended_until_ms is not None and now_ms >= self.suspended_until_ms:
+            self.suspended_until_ms = None
 
     def admit(self) -> None:
         self.in_flight += 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -33,14 +34,15 @@ class ProbationMemoryLimiter:
     """The current quarantine records by DCS key."""
 
     async def run(self) -> None:
-        while True:
-            sizes_bytes = await self.monitor.wait_for_large_backends()
-            try:
-                await self._enforce(sizes_bytes)
-            except (PostgresError, DcsUnavailableError, StoredStateError) as error:
-                log.warning("quarantine.memory_limit_failed", error=str(error))
+        async with asyncio.TaskGroup() as refusals:  # a slow DCS must not delay the termination of the client's retry
+            while True:
+                sizes_bytes = await self.monitor.wait_for_large_backends()
+                try:
+                    await self._enforce(sizes_bytes, refusals)
+                except PostgresError as error:
+                    log.warning("quarantine.memory_limit_failed", error=str(error))
 
-    async def _enforce(self, sizes_bytes: Mapping[int, int]) -> None:
+    async def _enforce(self, sizes_bytes: Mapping[int, int], refusals: asyncio.TaskGroup) -> None:
         agent, largest_bytes = self.agent, max(sizes_bytes.values())
         now_ms, duration_ms = time.time() * 1000, 1000 * agent.policy.quarantine_duration_s
         limited = {
@@ -51,7 +53,6 @@ class ProbationMemoryLimiter:
         if not limited or not agent.policy.quarantines_queries:
             return
         ((max_text_bytes,),) = await self.instance.get_session("activity").fetch(_TEXT_SIZE_QUERY)
-        terminated = {}
         for session in await list_client_sessions(self.instance):
             size_bytes = sizes_bytes.get(pid := session.id[0], 0)
             for key, query in limited.items():
@@ -61,11 +62,16 @@ class ProbationMemoryLimiter:
                     and is_execution_of(query, session.query.encode(), max_text_bytes)
                     and await stop_statement(self.instance, session.id, terminate=True)
                 ):
-                    terminated[key] = f"backend {pid} was terminated at {size_bytes // MIB} MiB of private memory"
-        for key, evidence in terminated.items():  # last, so that a slow DCS delays no termination
-            await self._refuse(key, evidence)
+                    evidence = f"backend {pid} was terminated at {size_bytes // MIB} MiB of private memory"
+                    refusals.create_task(self._refuse(key, evidence))
 
     async def _refuse(self, key: str, evidence: str) -> None:
+        try:
+            await self._store_refusal(key, evidence)
+        except (DcsUnavailableError, StoredStateError) as error:
+            log.warning("quarantine.refusal_failed", evidence=evidence, error=str(error))
+
+    async def _store_refusal(self, key: str, evidence: str) -> None:
         agent = self.agent
         while (entry := await agent.dcs.get(key)) is not None:
             stored = QuarantinedQuery.from_json(entry.value)

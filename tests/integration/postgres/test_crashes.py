@@ -5,11 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from unittest import mock
 
 import psutil
+import psycopg
 import pytest
 
+from holdfast.agent.probation_memory import ProbationMemoryLimiter
+from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.sql.fingerprint import fingerprint
+from holdfast.system.tasks import cancel_and_wait
 from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres.lab import DEADLINE_S, Lab
 
@@ -59,3 +65,22 @@ async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(
     await asyncio.gather(running, return_exceptions=True)
     expected = (backend.pid, "quarantine.memory") if allocates and not is_game_day else None
     assert (crash and (crash.pid, crash.rule)) == expected
+
+
+async def test_memory_limit_terminates_retry_while_the_dcs_does_not_respond(lab: Lab) -> None:
+    server = await lab.primary("a")
+    sql = b"SELECT length(repeat('x', 100000000 + 0 * pg_backend_pid())), pg_sleep(600)"
+    query = QuarantinedQuery(
+        *fingerprint(sql), (1,), QuarantineState.PROBATION, "quarantine.memory", 1, 1, 4e12, memory_bytes=256 << 20
+    )
+    agent = mock.Mock(policy=DEFAULT_POLICY)
+    agent.dcs.get = lambda key: asyncio.Event().wait()
+    limiter = ProbationMemoryLimiter(agent, server.instance, server.crashes, {"key": query})
+    tasks = asyncio.create_task(server.crashes.wait_for_evidence()), asyncio.create_task(limiter.run())
+    try:
+        for _ in range(2):
+            async with asyncio.timeout(DEADLINE_S):
+                with pytest.raises(psycopg.errors.AdminShutdown):
+                    await (await lab.connect("a")).execute(sql)
+    finally:
+        await cancel_and_wait(*tasks)

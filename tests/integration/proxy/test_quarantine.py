@@ -176,6 +176,32 @@ async def test_second_crash_during_probation_bans_query(pair: Pair) -> None:
     await client.close()
 
 
+@pytest.mark.parametrize("is_refused", [True, pytest.param(False, marks=pytest.mark.extended)])
+async def test_retry_after_termination_on_probation_waits_for_the_agents_evidence(
+    cluster: Cluster, shared_primary: Server, is_refused: bool
+) -> None:
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start()
+    policy = DEFAULT_POLICY.with_changes({"classes": {"normal": {"queue_timeout_ms": 30_000}}})
+    await cluster.dcs.put(KEYS.policy, policy.to_json())
+    await until(lambda: proxy.routing.policy == policy)
+    await add_to_quarantine(cluster)
+    async with await cluster.connect() as first, await cluster.connect() as second:
+        running = asyncio.create_task(first.execute(CRASH_QUERY))
+        pid = await find_backend(shared_primary, CRASH_QUERY)
+        await asyncio.to_thread(shared_primary.query, f"select pg_terminate_backend({pid})")
+        await expect_connection_error(running)
+        retry = asyncio.create_task(second.execute(QUICK))
+        await until(lambda: entries(cluster)[ID]["waiting"] == 1 or retry.done())
+        assert not retry.done()
+        if is_refused:
+            await add_to_quarantine(cluster, QuarantineState.REFUSED)
+            with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
+                await retry
+        else:
+            await retry
+
+
 async def until_changed(cluster: Cluster, state: QuarantineState) -> QuarantinedQuery:
     await until(partial(_has, cluster, state))
     known = await record(cluster)

@@ -258,6 +258,8 @@ class Quarantine(OptionalFeature):
         # One byte more than a fingerprint reads, so that it still sees that the text was longer.
         statement = _LostStatement(target, pid, running[0][: READ_BYTES_MAX + 1], running[1], _now_ms())
         self._lost_statements.append(statement)
+        if self.is_enabled and (entry := self._entries.get(fingerprint(statement.sql).id)) is not None:
+            entry.probation.suspend(statement.lost_ms)
         report, _ = self._unmatched_reports.get(target.node, (None, 0))
         if report is not None and statement.matches(report):
             self._quarantine(statement, report)
@@ -324,7 +326,7 @@ class Quarantine(OptionalFeature):
         self._record_event(kind, query.epochs[-1], rule, detail)
 
     async def run(self) -> None:
-        """Expire records and interrupted statements until cancelled. This does not depend on the DCS."""
+        """Expire records, suspensions and interrupted statements until cancelled. This does not depend on the DCS."""
         while True:
             await asyncio.sleep(EXPIRY_INTERVAL_S)
             oldest_ms = _now_ms() - MATCH_WINDOW_MS
@@ -333,6 +335,9 @@ class Quarantine(OptionalFeature):
             self._unmatched_reports = {
                 node: unmatched for node, unmatched in self._unmatched_reports.items() if unmatched[1] >= oldest_ms
             }
+            for entry in self._entries.values():
+                entry.probation.resume_if_due(_now_ms())
+                self._admit_waiters(entry)
             for query in list(self._queries.values()):
                 if self._keep_unless_expired(query) is None:
                     self._apply_change(query.id, self._keep_unless_expired)
