@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,9 +24,10 @@ from holdfast.model.cluster_state import (
 )
 from holdfast.postgres.server import Server
 from holdfast.proxy.endpoint import commit_verifier
+from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.ports import free_port
 from tests.support.postgres.lab import PARAMETERS, Lab
-from tests.support.proxy.cluster import KEYS, Cluster, fetch, member
+from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until
 from tests.support.proxy.servers import PASSWORD
 
 pytestmark = pytest.mark.live
@@ -258,6 +260,21 @@ async def test_verification_does_not_fail_reads_opt_outs_or_replicated_commits(s
     await setup.agent.cleanup()
     async with await setup.connect() as connection:
         await connection.execute("INSERT INTO t SELECT 1 FROM pg_sleep(0.1)")
+
+
+async def test_withheld_commit_begins_an_outage_at_its_arrival_and_ends_one_at_its_delivery(setup: Setup) -> None:
+    assert setup.cluster.proxy is not None
+    endpoint = setup.cluster.proxy.endpoints[EndpointKind.WRITE]
+    async with await setup.connect(user="quiet") as connection:
+        await connection.execute("SET log_min_messages = panic")
+        sent_s, withheld = time.monotonic(), asyncio.create_task(connection.execute(INSERT))
+        await setup.cancel_on_server()
+        await until(lambda: bool(endpoint.commit_verifier._pending))
+        arrived_s = time.monotonic()
+        await setup.lab.make("b", standby := setup.lab.server("b"))
+        await setup.lab.join(standby, "a", setup.standby)
+        await withheld
+    assert sent_s < endpoint.commit_tracker.last_commit_s < arrived_s < endpoint.commit_tracker.first_commit_s
 
 
 async def test_sessions_that_lower_synchronous_commit_are_reported(setup: Setup) -> None:

@@ -252,3 +252,12 @@ def test_writes_without_server_identity_are_ignored() -> None:
 def test_split_brain_fails_check() -> None:
     attempts = [acknowledged_by(NEW, 1, 20, 30), acknowledged_by(OLD, 2, 31, 35), acknowledged_by(NEW, 3, 2980, 2990)]
     assert not check(attempts, [row(1), row(2), row(3)]).is_clean
+
+
+@pytest.mark.parametrize(("sent_ms", "stall_ms"), [(990, 1900), (1995, 1000)], ids=["before the fault", "after it"])
+def test_late_response_of_replaced_primary_does_not_divide_the_stall(sent_ms: float, stall_ms: float) -> None:
+    attempts = [
+        WriteAttempt(0, 1, WriteOutcome.ACKNOWLEDGED, sent_ms, 2000, server=ServerIdentity("n1", 1)),
+        WriteAttempt(1, 1, WriteOutcome.ACKNOWLEDGED, 995, 2900, server=ServerIdentity("n2", 2)),
+    ]
+    assert check(attempts, []).rto_ms == stall_ms

@@ -102,7 +102,8 @@ def check_history(
     later = sum(a.start_ms > fault_at_ms + injection_ms + IN_FLIGHT_GRACE_MS for a in failed)
     missing = which(WriteOutcome.ACKNOWLEDGED, present=False)
     lost_async = tuple(k for k in missing if first_async_writer is not None and k[0] >= first_async_writer)
-    acknowledged_at_ms = history.acknowledged_at_ms(before_writer=first_async_writer)
+    synchronous = [a for a in attempts.values() if first_async_writer is None or a.writer < first_async_writer]
+    acknowledged_at_ms = _list_progress_ms(synchronous, fault_at_ms + injection_ms)
     rto_ms, recovered = longest_gap_ms(acknowledged_at_ms, fault_at_ms, stopped_at_ms)
     return HistoryCheckResult(
         acknowledged=history.acknowledged,
@@ -123,9 +124,22 @@ def check_history(
         availability=compute_availability(acknowledged_at_ms, stopped_at_ms),
         recovered=recovered,
         stale_reads=find_stale_reads(history, lost_ids=frozenset(missing if may_lose else ())),
-        split_brain_writes=find_split_brain_writes(
-            a for a in attempts.values() if first_async_writer is None or a.writer < first_async_writer
-        ),
+        split_brain_writes=find_split_brain_writes(synchronous),
+    )
+
+
+def _list_progress_ms(attempts: Iterable[WriteAttempt], injected_ms: float) -> list[float]:
+    """Return the sorted times of the acknowledgments that show that a primary was working.
+
+    A proxy can deliver the last responses of a replaced primary long after the fault. They would divide the stall.
+    """
+    acknowledged = [a for a in attempts if a.outcome is WriteOutcome.ACKNOWLEDGED]
+    timelines = {a.server.timeline for a in acknowledged if a.server}
+    replaced = min(timelines) if len(timelines) > 1 else None
+    return sorted(
+        a.end_ms
+        for a in acknowledged
+        if not (a.server and a.server.timeline == replaced and a.start_ms <= injected_ms < a.end_ms)
     )
 
 

@@ -194,7 +194,6 @@ class LossRecovery:
             outcome = TransactionOutcome.UNKNOWN
         elif outcome is TransactionOutcome.COMMITTED and success_response is not None:
             apply_synthesized(session, pending)
-            session.endpoint.commit_tracker.record_commit(time.monotonic())
         session.replies.has_written = False
 
         def announce() -> None:

@@ -86,7 +86,7 @@ class Session(FastPath):
 
     __slots__ = (
         *("_admission_control", "_commit_tracking", "_placement", "_preflight", "_recovery", "_stale_results"),
-        *("_state_check", "_fatal_error", "_is_forwarding"),
+        *("_state_check", "_fatal_error", "_is_forwarding", "_withheld_s"),
         *("_replacement_bytes", "_verifying_server", "_wait_started_s", "_wait_task", "_withheld_data"),
         *("cancel_key", "is_discarding", "process_id", "replay"),
     )
@@ -113,6 +113,7 @@ class Session(FastPath):
         self._is_forwarding = False  # the rest of a partly received message goes to the server
         self._replacement_bytes = b""  # sent instead of the current client message
         self._withheld_data = b""  # from a server that may no longer be the primary
+        self._withheld_s = 0.0  # monotonic time at which it arrived
         self._verifying_server: ServerConnection | None = None  # its response is withheld until its commit is verified
         self._fatal_error: m.ErrorReport | None = None  # sent on `MessageAction.END`
 
@@ -1015,6 +1016,7 @@ class Session(FastPath):
                 self.endpoint.must_withhold(server) or (not is_verified and self._verify_commit(server, data))
             ):
                 self._withheld_data += data
+                self._withheld_s = self._withheld_s or time.monotonic()
                 server.pause_reading(True)
                 return
             self._forward_response(data)
@@ -1113,13 +1115,17 @@ class Session(FastPath):
     def _record_commit(self, replies: ResponseTracker) -> None:
         """Record the commit token and the commit of a write, if the last response contained them."""
         tracker = self.endpoint.commit_tracker
+        withheld_s, self._withheld_s = self._withheld_s, 0.0
         if replies.token_row is not None and self.server is not None:
             replies.has_written |= tracker.record_token_row(self.server.target.epoch, replies.token_row, self.sent_s)
         replies.token_row = None
         if replies.has_written and replies.completed_count and replies.queue.status == m.IDLE:
             replies.has_written = False
             if not replies.has_failed:
-                tracker.record_commit(time.monotonic())
+                # A response that was withheld during a failure does not show that the server was still working.
+                now_s = time.monotonic()
+                tracker.first_commit_s = tracker.first_commit_s or now_s
+                tracker.record_commit(max(withheld_s or now_s, tracker.last_commit_s))
 
     def _track_response(self, data: bytes) -> None:
         replies, is_pending = self.replies, self.response_queue.head is not None
@@ -1196,7 +1202,7 @@ class Session(FastPath):
     def detach_lost_server(self) -> ServerConnection | None:
         """Drop the server connection and its withheld data, and return it; return None if there is none."""
         server, self.server = self.server, None
-        self._withheld_data = b""
+        self._withheld_data, self._withheld_s = b"", 0.0
         if server is not None:
             server.drop()
         return server
