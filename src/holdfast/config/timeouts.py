@@ -456,6 +456,8 @@ class ProxyTimeouts(BaseModel):
     """Timeout of one such request, and so the longest delay that a frozen agent adds to an ordinary commit."""
     quorum_lsn_interval_ms: int = Field(3, ge=0, le=1000)
     """Shortest interval between requests for the quorum LSN; bounds the load on the primary's agent."""
+    relay_quorum_lsn_interval_ms: int = Field(20, ge=0, le=1000)
+    """The same for the other region's relay, where each delivery also costs a flush on every node."""
     quorum_lsn_timeout_ms: int = Field(2000, ge=1000, le=60_000)
     """Timeout of one such request, which includes `QUORUM_WAIT_MS`."""
     replication_keepalive_interval_ms: int = Field(1000, ge=10, le=60_000)

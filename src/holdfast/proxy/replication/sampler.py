@@ -60,9 +60,9 @@ class QuorumLsnSampler:
                 self._last = self._requests, await self._fetch()
             return self._last[1]
 
-    async def pace(self) -> None:
-        """Wait until the next request is due, which bounds the load on the agent."""
-        due_s = self._requested_s + _TIMEOUTS.quorum_lsn_interval_ms / 1000
+    async def pace(self, interval_ms: int) -> None:
+        """Wait until ``interval_ms`` after the last request, which bounds the load on the agent."""
+        due_s = self._requested_s + interval_ms / 1000
         await asyncio.sleep(max(_MIN_PAUSE_S, due_s - time.monotonic()))
 
     async def close(self) -> None:

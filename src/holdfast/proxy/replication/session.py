@@ -156,6 +156,10 @@ class ReplicationSession:
     def waiting_since_s(self) -> float | None:
         return self.queue.held_since_s
 
+    @property
+    def _is_relay(self) -> bool:
+        return self.login.parameters.get("application_name") == REGION_APPLICATION_NAME
+
     def start(self) -> asyncio.Task[None]:
         """Begin to relay, and return the task that runs until the session ends."""
         self.server.attach(self)
@@ -165,8 +169,8 @@ class ReplicationSession:
     def continue_through_demotion(self) -> bool:
         """Return whether a region switchover keeps this connection open; deliver the rest once the quorum has it."""
         routing, epoch = self._endpoint.routing, self.server.target.epoch
-        state, name = routing.cluster_state, self.login.parameters.get("application_name")
-        if state is None or state.epoch != epoch or name != REGION_APPLICATION_NAME:
+        state = routing.cluster_state
+        if state is None or state.epoch != epoch or not self._is_relay:
             return False
         if state.is_region_switchover:
             if not self.is_demoting:
@@ -259,10 +263,11 @@ class ReplicationSession:
 
     async def _run(self) -> None:
         keepalives = asyncio.create_task(self._send_keepalives())
+        interval_ms = _TIMEOUTS.relay_quorum_lsn_interval_ms if self._is_relay else _TIMEOUTS.quorum_lsn_interval_ms
         try:
             while True:
                 await self._has_work.wait()
-                await self._sampler.pace()
+                await self._sampler.pace(interval_ms)
                 self.queue.seal()
                 start_lsn = self._start_lsn
                 progress = await self._sample()
