@@ -261,16 +261,23 @@ class ReplicationSession:
         self.server.pause_reading(is_full)
         self._client.pause_reading(self._is_server_backlogged or bool(self._start_lsn))
 
+    def _choose_interval_ms(self, backlog_bytes: int) -> int:
+        """Return the interval between samples. A long one must neither limit throughput nor delay a switchover."""
+        if self._is_relay and not self.is_demoting and backlog_bytes < REPLICATION_HELD_BYTES_MAX // 8:
+            return _TIMEOUTS.relay_quorum_lsn_interval_ms
+        return _TIMEOUTS.quorum_lsn_interval_ms
+
     async def _run(self) -> None:
         keepalives = asyncio.create_task(self._send_keepalives())
-        interval_ms = _TIMEOUTS.relay_quorum_lsn_interval_ms if self._is_relay else _TIMEOUTS.quorum_lsn_interval_ms
+        backlog_bytes = 0
         try:
             while True:
                 await self._has_work.wait()
-                await self._sampler.pace(interval_ms)
+                await self._sampler.pace(self._choose_interval_ms(backlog_bytes))
                 self.queue.seal()
                 start_lsn = self._start_lsn
                 progress = await self._sample()
+                backlog_bytes = self.queue.held_bytes
                 self._deliver(self.queue.release(progress))
                 if start_lsn:
                     self._check_start(progress.flush_lsn)
