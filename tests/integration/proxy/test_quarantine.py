@@ -55,11 +55,17 @@ async def record(cluster: Cluster) -> QuarantinedQuery | None:
 
 
 async def add_to_quarantine(
-    cluster: Cluster, state: QuarantineState = QuarantineState.PROBATION, sessions: int = 1, sql: str = CRASH_QUERY
+    cluster: Cluster,
+    state: QuarantineState = QuarantineState.PROBATION,
+    sessions: int = 1,
+    sql: str = CRASH_QUERY,
+    memory_bytes: int | None = None,
 ) -> QuarantinedQuery:
     """Write a quarantine record to the DCS, as another proxy would."""
     key = fingerprint(sql.encode()).id
-    quarantined = QuarantinedQuery(key, "select …", (1,), state, "quarantine.crashed", sessions, 1, 4e12)
+    quarantined = QuarantinedQuery(
+        key, "select …", (1,), state, "quarantine.crashed", sessions, 1, 4e12, memory_bytes=memory_bytes
+    )
     await cluster.dcs.put(KEYS.quarantined_query(key), quarantined.to_json())
     await until(lambda: (key in entries(cluster)) is quarantined.is_restricted)
     return quarantined
@@ -185,7 +191,7 @@ async def test_retry_after_termination_on_probation_waits_for_the_agents_evidenc
     policy = DEFAULT_POLICY.with_changes({"classes": {"normal": {"queue_timeout_ms": 30_000}}})
     await cluster.dcs.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
-    await add_to_quarantine(cluster)
+    await add_to_quarantine(cluster, memory_bytes=256 << 20)
     async with await cluster.connect() as first, await cluster.connect() as second:
         running = asyncio.create_task(first.execute(CRASH_QUERY))
         pid = await find_backend(shared_primary, CRASH_QUERY)

@@ -258,8 +258,9 @@ class Quarantine(OptionalFeature):
         # One byte more than a fingerprint reads, so that it still sees that the text was longer.
         statement = _LostStatement(target, pid, running[0][: READ_BYTES_MAX + 1], running[1], _now_ms())
         self._lost_statements.append(statement)
-        if self.is_enabled and (entry := self._entries.get(fingerprint(statement.sql).id)) is not None:
-            entry.probation.suspend(statement.lost_ms)
+        for key, entry in self._entries.items():  # an agent may have terminated the backend at its memory limit
+            if entry.query.memory_bytes and entry.probation.in_flight and fingerprint(statement.sql).id == key:
+                entry.probation.suspend(statement.lost_ms)
         report, _ = self._unmatched_reports.get(target.node, (None, 0))
         if report is not None and statement.matches(report):
             self._quarantine(statement, report)
@@ -383,7 +384,7 @@ def _build_probation_error(query: QuarantinedQuery) -> m.ErrorReport:
     retry_ms = round(RETRY_MS * (0.5 + random.random()))
     return m.error(
         SQLSTATE_QUARANTINED,
-        f"statement {query.id} is on probation after a server crash and has reached its concurrency limit",
+        f"statement {query.id} is on probation after a server crash and cannot be admitted now",
         detail=f"query={query.id} state=probation retry_after_ms={retry_ms}",
         hint=f"Nothing was executed. Try again in {retry_ms} ms, or lift the restriction with "
         f"`holdfast quarantine release {query.id}`.",
