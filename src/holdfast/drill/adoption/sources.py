@@ -207,11 +207,14 @@ class PatroniCluster(SourceCluster):
         # The servers' user may be unable to read the interpreter that runs Holdfast.
         python = (self.hosts.user and shutil.which("python3", path=os.defpath)) or sys.executable
         home = self.hosts.root / "patroni"
-        install = (home / "bin" / "pip", "install", "--no-compile", "patroni[etcd3]>=4,<5", "psycopg[binary]")
+        # The launcher sets the variable, but the setup.py of a dependency imports from its own directory.
+        pip = ("env", "-u", "PYTHONSAFEPATH", home / "bin" / "pip")
+        install = (*pip, "install", "--no-compile", "patroni[etcd3]>=4,<5", "psycopg[binary]")
         for command in ((python, "-m", "venv", home), install):
             if await (await self.hosts.spawn("pip.log", command)).wait() != 0:
-                detail = (self.hosts.root / "pip.log").read_text().strip().rpartition("\n")[2]
-                raise FaultInjectionError(f"could not install Patroni ({detail}): install it and set {PATRONI_ENV_VAR}")
+                detail = (self.hosts.root / "pip.log").read_text().strip().splitlines()[-30:]
+                hint = f"Install it and set {PATRONI_ENV_VAR}."
+                raise FaultInjectionError("\n".join(("could not install Patroni:", *detail, hint)))
         return home / "bin" / "patroni"
 
     def _build_configuration(self, node: str) -> dict[str, object]:
