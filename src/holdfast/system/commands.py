@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 _MAX_OUTPUT_BYTES = 4096
+LAUNCHER_SAFE_PATH = "holdfast"
+"""Value of ``PYTHONSAFEPATH`` that shows that the launcher set it, not the operator."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +20,14 @@ class CommandResult:
 
     ok: bool
     message: str
+
+
+def get_operator_environment() -> dict[str, str]:
+    """Return this process's environment without the launcher's ``PYTHONSAFEPATH``.
+
+    That variable would keep an operator's Python script from importing the modules in its own directory.
+    """
+    return dict(os.environ.items() - {("PYTHONSAFEPATH", LAUNCHER_SAFE_PATH)})
 
 
 async def run_command(command: Sequence[str], env: Mapping[str, str], timeout_s: float, kill_ms: int) -> CommandResult:
@@ -50,7 +60,7 @@ async def _start(command: Sequence[str], env: Mapping[str, str], kill_ms: int) -
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
-            env={**os.environ, **env},
+            env={**get_operator_environment(), **env},
             start_new_session=True,
         )
     )

@@ -16,6 +16,7 @@ from holdfast.drill.adoption.hosts import NODES, Hosts, open_hosts
 from holdfast.drill.adoption.scenario import ADOPTION_DRILLS, run_adoption_drill
 from holdfast.drill.adoption.sources import HandBuiltCluster
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
+from holdfast.system.commands import LAUNCHER_SAFE_PATH
 from tests.support.installations import any_bin_dir
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
@@ -28,7 +29,8 @@ def _newest_postgres(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", ADOPTION_DRILLS)
-async def test_adoption_failover_and_release_lose_no_write(name: str) -> None:
+async def test_adoption_failover_and_release_lose_no_write(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONSAFEPATH", LAUNCHER_SAFE_PATH)
     result = await run_adoption_drill(ADOPTION_DRILLS[name], print)
     assert result.problems == []
     assert result.acknowledged > 0

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.system.commands import LAUNCHER_SAFE_PATH
 from tests.support.launcher.fixtures import REPOSITORY, Clone
 
 
@@ -52,6 +53,7 @@ def test_command_receives_launcher_path_as_typed(clone: Clone) -> None:
     (clone.root / "holdfast").chmod(0o755)
     typed = subprocess.run(["./holdfast", "status"], cwd=clone.root, env=clone.environ, capture_output=True, check=True)
     assert json.loads(typed.stdout)["environ"]["HOLDFAST_COMMAND"] == "./holdfast"
+    assert json.loads(typed.stdout)["environ"]["PYTHONSAFEPATH"] == LAUNCHER_SAFE_PATH
 
 
 def test_test_command_runs_pytest_in_repository_root(clone: Clone) -> None:

@@ -6,12 +6,13 @@ import asyncio
 import contextlib
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from holdfast.system.commands import run_command
+from holdfast.system.commands import LAUNCHER_SAFE_PATH, run_command
 
 KILL_MS = 60_000
 
@@ -25,6 +26,17 @@ async def test_result_has_exit_status_and_last_output() -> None:
 async def test_missing_executable_is_reported() -> None:
     outcome = await run_command(["/nonexistent/fence"], {}, 10, KILL_MS)
     assert (outcome.ok, outcome.message) == (False, "could not be run: No such file or directory")
+
+
+@pytest.mark.parametrize(("safe_path", "can_import"), [(LAUNCHER_SAFE_PATH, True), ("1", False)])
+async def test_script_inherits_only_the_operators_safe_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, safe_path: str, can_import: bool
+) -> None:
+    monkeypatch.setenv("PYTHONSAFEPATH", safe_path)
+    (tmp_path / "power_switch.py").touch()
+    (tmp_path / "fence.py").write_text("import power_switch")
+    outcome = await run_command([sys.executable, str(tmp_path / "fence.py")], {}, 60, KILL_MS)
+    assert outcome.ok is can_import, outcome.message
 
 
 class ProcessFifo:
