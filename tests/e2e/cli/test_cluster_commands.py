@@ -459,7 +459,7 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
         where = (*running.config, "--node", "n2", "--epoch", "901")
         shown = run_json("lost", "show", *running.config)
         assert shown["nothing_lost"] is False
-        assert "n2 may have acknowledged 1 transactions that are not in epoch 901" in shown["doubts"]
+        assert "n2 may have acknowledged 1 transaction that is not in epoch 901" in shown["doubts"]
         listed = shown["reports"][-1]
         assert (listed["node"], listed["proved_unacknowledged"], listed["rows"]["rows"]) == ("n2", False, 1)
         summary = holdfast("lost", "show", *running.config).stdout

@@ -153,7 +153,7 @@ FENCED = Event(2, "n2", "region.fenced", 1, None, {"peer": "dr"})
             [SERVING, FENCED, n1_event("clone.started")],
             [report(CLIENT_WRITE, node="n2"), report(CLIENT_WRITE, node="n3")],
             STANDBY_REGION,
-            ["n2 may have acknowledged 1 transactions", "the other region", "n1 was rewound or cloned"],
+            ["n2 may have acknowledged 1 transaction that is", "the other region", "n1 was rewound or cloned"],
         ),
         (
             [replace(FENCED, kind="region.promoted", epoch=2, detail={"peer": "home", "fencing": "forced"})],

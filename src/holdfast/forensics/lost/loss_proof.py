@@ -145,7 +145,8 @@ def assess_losses(
         if report.read_error:
             doubts.append(f"the WAL of {node} was not read to its end: {report.read_error}")
         if count := len(report.client_transactions):
-            doubt = f"{node} may have acknowledged {count} transactions that are not in epoch {report.epoch}"
+            missing = "1 transaction that is" if count == 1 else f"{count} transactions that are"
+            doubt = f"{node} may have acknowledged {missing} not in epoch {report.epoch}"
             if region_gaps and report.epoch not in epochs:
                 doubt += ": the other region continued without them, so assume that their clients saw them succeed"
             doubts.append(f"{doubt}, {_QUORUM_CAVEAT}" if was_synchronous(report, events) else doubt)
