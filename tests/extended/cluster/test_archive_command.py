@@ -71,8 +71,10 @@ async def test_new_primary_archives_segments_that_its_predecessor_could_not(clus
     away.rename(archive)
     last = await finish_segment(cluster, new)
     await wait_for_files(*(archive / name for name in (*names, last)))
-    events = await wait_for_events(cluster, lambda events: any(e.kind == "archive.skipped" for e in events))
-    assert names[0] in [event.detail["file"] for event in events if event.kind == "archive.skipped"]
+    events = await wait_for_events(  # an older segment that the archive has too may be skipped first
+        cluster, lambda events: any(e.kind == "archive.skipped" and e.detail["file"] == names[0] for e in events)
+    )
+    assert all((archive / str(event.detail["file"])).exists() for event in events if event.kind == "archive.skipped")
     assert not [event for event in events if event.kind == "archive.incomplete"]
     await wait_until_healthy(cluster)
     for node in cluster.nodes:  # every node releases the WAL again
