@@ -14,8 +14,8 @@ from holdfast.sim.scenario import format_trace
 
 ONLY_LEADER_SAW_NEWER_STATE = (
     "at 4000 back-up-dcs",
-    "at 4100 partition n2 dcs for 1500",
-    "at 4100 partition n3 dcs for 1500",
+    "at 4100 kill-agent n2 for 1500",  # after a partition, the agent may still receive the newer state
+    "at 4100 kill-agent n3 for 1500",
     "at 4200 policy durability=strict",
     "at 4700 policy durability=asynchronous",
     "at 5400 restore-dcs",
