@@ -24,7 +24,7 @@ from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_
 from tests.support.e2e.scenarios import frozen, process_of, wait_for_report
 from tests.support.regions import region_pair
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(400)]
 Regions = tuple[LocalCluster, LocalCluster]
 
 

@@ -16,7 +16,7 @@ from tests.support.e2e.fixtures import TIMEOUT_S, connect, read_cluster_state, w
 from tests.support.regions import regions
 
 __all__ = ["regions"]
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.exclusive]
 
 Regions = tuple[LocalCluster, LocalCluster]
 

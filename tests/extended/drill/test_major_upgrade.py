@@ -11,6 +11,7 @@ from tests.support.installations import oldest_and_newest, readable
 VERSIONS = oldest_and_newest()
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.exclusive,
     pytest.mark.timeout(1200),
     pytest.mark.skipif(len({found.major for found in VERSIONS}) < 2, reason="needs two major versions"),
 ]

@@ -10,7 +10,7 @@ import pytest
 from holdfast.drill.region.scenarios import REGION_DRILLS
 from tests.extended.drill.test_hosts import start
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(1000)]
+pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(1000)]
 
 
 @pytest.mark.parametrize("name", REGION_DRILLS)

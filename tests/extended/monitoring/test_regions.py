@@ -26,6 +26,7 @@ __all__ = ["installation", "regions"]
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.exclusive,
     pytest.mark.timeout(900),
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
 ]

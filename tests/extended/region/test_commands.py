@@ -28,7 +28,7 @@ from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.ports import next_window
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(600)]
 Pair = tuple[LocalCluster, LocalCluster]
 
 

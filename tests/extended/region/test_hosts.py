@@ -14,6 +14,7 @@ from tests.support.regions import read_commands
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.exclusive,
     pytest.mark.timeout(1200),
     pytest.mark.skipif(os.geteuid() != 0, reason="the installation switches between the users root and postgres"),
 ]

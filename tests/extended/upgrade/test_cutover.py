@@ -28,6 +28,7 @@ __all__ = ["cluster"]
 VERSIONS = oldest_and_newest()
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.exclusive,
     pytest.mark.timeout(900),
     pytest.mark.skipif(len({found.major for found in VERSIONS}) < 2, reason="needs two major versions"),
 ]

@@ -14,6 +14,7 @@ from tests.support.provision.workstation import STEPS, TUTORIAL, WORKSTATION, Wo
 VERSIONS = oldest_and_newest()
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.exclusive,
     pytest.mark.timeout(1200),
     pytest.mark.skipif(os.geteuid() != 0, reason="the installation switches between the users root and postgres"),
     pytest.mark.skipif(len({found.major for found in VERSIONS}) < 2, reason="needs two major versions"),
