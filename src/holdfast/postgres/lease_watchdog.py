@@ -20,6 +20,7 @@ import subprocess
 import sys
 import time
 from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
 import psutil
@@ -67,12 +68,19 @@ class LeaseWatchdog:
         self._name = "holdfast-guard-" + hashlib.sha256(bytes(data_dir)).hexdigest()[:24]
         self._process: subprocess.Popen[bytes] | None = None
 
+    async def start(self, timeout_ms: int) -> None:
+        """Wait until the watchdog is running. It exits unless it is armed within 10 s. Raises `PostgresError`."""
+        await self._deliver(_STATUS, timeout_ms)
+
     async def arm(self, pid: int, deadline_ms: int, lease_id: str, timeout_ms: int) -> None:
         """Set the deadline, starting the watchdog if necessary. Raises `PostgresError`."""
         try:
             request = KillDeadline(pid, psutil.Process(pid).create_time(), deadline_ms, lease_id).to_json()
         except psutil.NoSuchProcess as error:
             raise PostgresError("could not arm the lease watchdog: the server is not running") from error
+        await self._deliver(request, timeout_ms)
+
+    async def _deliver(self, request: bytes, timeout_ms: int) -> None:
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 while await self._request(request) is None:
@@ -152,8 +160,20 @@ def _watch(sock: socket.socket) -> int:
             return 0
         elif _read_boottime_ms() >= deadline.deadline_ms:
             _kill(server)
-            print(json.dumps({"event": "lease.ended", "killed": deadline.pid, "level": "warning"}), file=sys.stderr)
+            _log_kill(deadline.pid)
             return 0
+
+
+def _log_kill(pid: int) -> None:
+    record = {
+        "event": "lease.ended",
+        "killed": pid,
+        "reason": "PostgreSQL was killed because its agent did not renew the leader lease in time",
+        "hint": "check the agent and its connection to etcd; on an overloaded host, raise timeouts.leader_lease_ms",
+        "level": "warning",
+        "timestamp": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}",
+    }
+    print(json.dumps(record), file=sys.stderr)
 
 
 def _compute_timeout_s(deadline: KillDeadline | None) -> float:

@@ -137,6 +137,10 @@ class Server:
         """Send SIGKILL to the postmaster and its children, and wait until all have exited. Raises PostgresError."""
         await self.instance.kill()
 
+    async def start_watchdog(self) -> None:
+        """Start the lease watchdog without a deadline. Raises PostgresError if it does not respond in time."""
+        await self.instance.lease_watchdog.start(self.instance.timeouts.agent_statement_timeout_ms)
+
     async def arm_watchdog(self, deadline_ms: int, lease_id: str) -> None:
         """Have the server killed at ``deadline_ms`` on the event loop's clock, even if the agent hangs or exits.
 

@@ -117,6 +117,8 @@ class SimulatedServer:
 
     async def close(self) -> None: ...
 
+    async def start_watchdog(self) -> None: ...
+
     async def arm_watchdog(self, deadline_ms: int, lease_id: str) -> None:
         await self._sleep(0.5, 3)
         if not self.postgres.running:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import subprocess
 import sys
 import time
@@ -51,3 +52,18 @@ async def test_expired_lease_kills_server_despite_clock_change(
     await watchdog.arm(server.pid, deadline_ms, "n1 1", TIMEOUT_MS)
     (tmp_path / "is-set").touch()
     assert await asyncio.to_thread(server.wait, TIMEOUT_MS / 1000) < 0
+
+
+async def test_started_watchdog_has_no_deadline_until_it_is_armed_and_explains_the_kill(
+    server: subprocess.Popen[bytes], tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    watchdog = LeaseWatchdog(tmp_path)
+    await watchdog.start(TIMEOUT_MS)
+    assert watchdog._process is not None
+    assert await watchdog.read_deadline(server.pid, TIMEOUT_MS) is None
+    await watchdog.arm(server.pid, 0, "n1 1", TIMEOUT_MS)
+    assert await asyncio.to_thread(server.wait, TIMEOUT_MS / 1000) < 0
+    await asyncio.to_thread(watchdog._process.wait, TIMEOUT_MS / 1000)
+    record = json.loads(capfd.readouterr().err)
+    assert record["timestamp"].endswith("Z")
+    assert "leader_lease_ms" in record["hint"]

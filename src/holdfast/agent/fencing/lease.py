@@ -150,13 +150,15 @@ class LeaseKeeper:
         self._duration_ms = self._timeouts.leader_lease_ms
 
     async def run(self) -> None:
+        started_ms = monotonic_ms()
         while True:
-            try:
-                async with asyncio.timeout(self._timeouts.heartbeat_interval_ms / 1000):
+            try:  # a slow renewal has used part of the lease, so the interval counts from its start
+                async with asyncio.timeout((started_ms + self._timeouts.heartbeat_interval_ms - monotonic_ms()) / 1000):
                     await self._wake.wait()
             except TimeoutError:
                 pass
             self._wake.clear()
+            started_ms = monotonic_ms()
             if self._desired_holder is None:
                 if not self._is_needed and (self._current_holder is not None or self._inherited_lease is not None):
                     await self._release_watchdog()
@@ -173,6 +175,12 @@ class LeaseKeeper:
         await self._server.disarm_watchdog()
 
     async def _extend(self, holder: LeaseHolder) -> None:
+        if self.expires_at_ms(*_holder_key(holder)) is None:
+            try:  # on a busy host, starting a process would use up the first lease
+                await self._server.start_watchdog()
+            except (PostgresError, OSError) as error:
+                log.warning("lease.watchdog_failed", error=str(error))
+                return
         started_ms, duration_ms = monotonic_ms(), self._duration_ms
         extended = await self._try_renew_in_dcs(holder, duration_ms) if self._trusts_dcs else None
         if extended is None:  # grants can extend a lease that the DCS gave, but not start one
