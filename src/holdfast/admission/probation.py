@@ -14,7 +14,7 @@ from holdfast.admission.ramp import DEGRADED_FACTOR, MIN_CONCURRENCY, SLACK_MS
 STEP_MIN_MS: Final = 500
 """Minimum duration of a step, because a crash may occur shortly after the statement completes."""
 SUSPENSION_MS: Final = 5000
-"""Time without executions after one has lost its backend, in which the agent's evidence can arrive through the DCS."""
+"""Time without executions after a crash or a termination, in which a failover ends or the agent's evidence arrives."""
 
 
 @dataclass(slots=True)

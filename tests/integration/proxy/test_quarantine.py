@@ -208,6 +208,20 @@ async def test_retry_after_termination_on_probation_waits_for_the_agents_evidenc
             await retry
 
 
+async def test_query_with_a_memory_limit_waits_at_the_start_of_its_probation(
+    cluster: Cluster, shared_primary: Server
+) -> None:
+    await cluster.serve(shared_primary, 1)
+    await cluster.start()
+    async with await cluster.connect() as client, await cluster.connect() as other:
+        await add_to_quarantine(cluster, memory_bytes=256 << 20)
+        retry = asyncio.create_task(client.execute(QUICK))
+        await until(lambda: entries(cluster)[ID]["waiting"] == 1 or retry.done())
+        await other.execute(NORMAL)
+        assert not retry.done()
+        await retry
+
+
 async def until_changed(cluster: Cluster, state: QuarantineState) -> QuarantinedQuery:
     await until(partial(_has, cluster, state))
     known = await record(cluster)

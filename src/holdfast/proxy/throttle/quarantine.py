@@ -151,6 +151,8 @@ class Quarantine(OptionalFeature):
                 existing = self._entries[key] = _QuarantineEntry(
                     query, Probation(query.sessions, _now_ms()), queue, refused
                 )
+                if query.memory_bytes:  # just after a promotion, the agent may be too busy to enforce the limit in time
+                    existing.probation.suspend(_now_ms())
             existing.query = query
             self._admit_waiters(existing)
         self.is_enabled = bool(self._entries)
