@@ -153,7 +153,7 @@ def _build_history(events: Sequence[Event], previous_serving: Event | None) -> F
 
     def offset(kind: str, source: str | None = None) -> int | None:
         matching = [e for e in events if e.kind == kind and source in (None, e.source) and e.time_ms >= opened.time_ms]
-        return None if not matching else round(matching[0].time_ms - began_at_ms)
+        return None if not matching else _compute_offset_ms(matching[0], began_at_ms)
 
     return FailoverHistory(
         switchover=promotion.detail.get("fencing") == ""
@@ -166,11 +166,17 @@ def _build_history(events: Sequence[Event], previous_serving: Event | None) -> F
         opened_ms=offset(opened.kind),
         chosen_ms=offset("candidate.chosen"),
         promoted_ms=offset("primary.promoted"),
-        serving_ms=None if served is None else round(served.time_ms - began_at_ms),
+        serving_ms=None if served is None else _compute_offset_ms(served, began_at_ms),
         rejoined_ms=offset("node.rejoined", old_primary) if old_primary is not None else None,
         entries=tuple(_build_entry(e, began_at_ms) for e in events),
         former_region=None if promotion is None else str(promotion.detail.get("peer")),
     )
+
+
+def _compute_offset_ms(event: Event, began_at_ms: float) -> int:
+    # Nodes store their events independently, so the onset can still move. Rounding each time before the subtraction
+    # keeps the interval between two steps independent of it.
+    return round(event.time_ms) - round(began_at_ms)
 
 
 def _build_entry(event: Event, began_at_ms: float) -> HistoryEntry:
@@ -178,7 +184,7 @@ def _build_entry(event: Event, began_at_ms: float) -> HistoryEntry:
     evidence = map(_format_reading, readings) if isinstance(readings, list) else ()
     return HistoryEntry(
         at_ms=event.time_ms,
-        offset_ms=round(event.time_ms - began_at_ms),
+        offset_ms=_compute_offset_ms(event, began_at_ms),
         source=event.source,
         kind=event.kind,
         message=format_event(event),

@@ -106,10 +106,10 @@ def _list_values(events: Sequence[Event], name: str) -> list[int]:
 def _find_failure_ms(history: FailoverHistory, events: Sequence[Event]) -> int:
     """Return the time since which an agent had seen the primary fail, relative to the start of the incident."""
     times_ms = [
-        round(e.time_ms - history.began_at_ms) - int(match[1])
+        round(e.time_ms) - round(history.began_at_ms) - int(match[1])
         for e in events
         if e.kind == "health_status.changed"
-        and 0 <= round(e.time_ms - history.began_at_ms) <= (history.opened_ms or 0)
+        and 0 <= round(e.time_ms) - round(history.began_at_ms) <= (history.opened_ms or 0)
         and (match := _SYMPTOM_DURATION.search(str(e.detail.get("evidence"))))
     ]
     return min([0, *times_ms])

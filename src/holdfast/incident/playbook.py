@@ -279,7 +279,7 @@ class PlaybookContext:
         ]
 
     def get_offset_ms(self, event: Event) -> int:
-        return round(event.time_ms - self.history.began_at_ms)
+        return round(event.time_ms) - round(self.history.began_at_ms)
 
     @property
     def is_settled(self) -> bool:

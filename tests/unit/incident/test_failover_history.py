@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from pydantic import JsonValue
 
 from holdfast.incident.failover_history import find_failovers, find_last_failover, format_event_with_kind
+from holdfast.model.event import Event, HlcTimestamp
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event
 
 
@@ -25,6 +28,23 @@ def test_history_spans_detection_to_rejoin() -> None:
     assert first.evidence == ("fresh session: answered in 3 ms (1600 ms before)",)
     assert first.rule_description == "no response on any path"
     assert [line.source for line in history.entries if line.kind == "election.joined"] == ["n2"]
+
+
+def test_interval_between_steps_is_unchanged_when_an_earlier_event_is_stored_late() -> None:
+    def delay(original: Event, delay_us: int) -> Event:
+        return replace(original, timestamp=HlcTimestamp(int(original.at_ms) * 1000 + delay_us))
+
+    stored = [
+        health_event(5, "n2", "unreachable"),
+        delay(event(50, "n2", "epoch.opened", 2, None), 300),
+        delay(event(390, "n2", "epoch.serving", 2, None), 700),
+    ]
+    late = delay(health_event(0, "n3", "unreachable"), 400)
+    for events in (stored, [*stored, late]):
+        (history,) = find_failovers([CREATED, SERVING, *events])
+        assert history.opened_ms is not None
+        assert history.serving_ms == history.opened_ms + 341
+        assert history.entries[-1].offset_ms == history.serving_ms
 
 
 def test_last_failover_is_found_in_unordered_events() -> None:
