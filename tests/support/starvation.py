@@ -1,0 +1,23 @@
+"""Starvation of single processes, which costs the rest of the machine almost no CPU time."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def starve(pid: int) -> Iterator[None]:
+    """Leave a process of the caller's session at most a twentieth of a core. Its priority is not restored."""
+    cpus = {min(os.sched_getaffinity(0))}
+    with subprocess.Popen(["sh", "-c", "while :; do :; done"]) as rival:
+        try:
+            os.sched_setaffinity(rival.pid, cpus)
+            os.setpriority(os.PRIO_PROCESS, rival.pid, max(12, os.getpriority(os.PRIO_PROCESS, 0)))
+            os.sched_setaffinity(pid, cpus)
+            os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
+            yield
+        finally:
+            rival.kill()
