@@ -36,7 +36,7 @@ from holdfast.forensics.consistency.operations import Throttle, compare_standbys
 from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.event import Event
 from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.processes import find_postmaster, open_postgres_processes
+from holdfast.sandbox.processes import find_postmaster, open_process_group
 from holdfast.sandbox.startup import temporary_cluster
 from holdfast.system.files import remove_durably
 
@@ -135,7 +135,7 @@ class RejoinBenchmark:
             if not plain:
                 await self._write_divergent_wal(node)
             began_s = time.monotonic()
-            postgres = await asyncio.to_thread(open_postgres_processes, self._cluster.layout.data_dir(node))
+            postgres = await asyncio.to_thread(open_process_group, find_postmaster(self._cluster.layout.data_dir(node)))
             if postgres is None:
                 self.problems.append(f"round {number}: PostgreSQL is not running on primary {node}")
                 return False

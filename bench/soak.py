@@ -37,7 +37,7 @@ from holdfast.drill.catalogue import CATALOGUE
 from holdfast.drill.checks.history_checker import HistoryCheckResult
 from holdfast.drill.evaluator import check_workload
 from holdfast.drill.hosts import namespaces
-from holdfast.drill.hosts.cluster import NamespaceCluster, namespace_cluster
+from holdfast.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
 from holdfast.drill.load.workload import Workload
 from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.scenario import Drill, DrillContext
@@ -109,7 +109,7 @@ def parse_args() -> argparse.Namespace:
 class Soak:
     """Driver of the load, the faults and the resource sampling."""
 
-    def __init__(self, cluster: NamespaceCluster, options: argparse.Namespace) -> None:
+    def __init__(self, cluster: HostCluster, options: argparse.Namespace) -> None:
         self._cluster = cluster
         self._options = options
         self._rng = random.Random(options.seed)
@@ -118,7 +118,7 @@ class Soak:
         self._may_fail_over = False
         self.results = SoakResults()
         self.workload = Workload(
-            (cluster.write_dsn, cluster.alternate_write_dsn),
+            cluster.write_dsns,
             cluster.read_dsn,
             run_id=f"soak_{options.seed}",
             idle=20,
@@ -136,7 +136,8 @@ class Soak:
         await self.workload.setup()
         await self.workload.start()
         print_status(f"the cluster is healthy and the load has started; epoch {self._epoch}")
-        self._cluster.enable_jitter()
+        if self._cluster.link_delay is not None:
+            self._cluster.link_delay.set_jitter(self._options.jitter_ms / 2)  # a frame crosses two links
         began_ms = self.workload.now_ms()
         busy = contextlib.ExitStack()
         busy.enter_context(busy_cores(self._options.burners if self._options.no_faults else 0))
@@ -183,10 +184,7 @@ class Soak:
             yield
             return
         rate = RATE_MARGIN * self._options.statements / (self._options.minutes * 60)
-        address_args = [
-            f"--proxy={self._cluster.file.address(name)}:{self._cluster.file.ports.write}"
-            for name in self._cluster.file.proxies
-        ]
+        address_args = [f"--proxy={self._cluster.hosts[name].address}:{WRITE_PORT}" for name in self._cluster.proxies]
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             str(RESPONSE_CHECK),
@@ -196,7 +194,7 @@ class Soak:
             stdout=subprocess.PIPE,
         )
         assert process.stdin is not None
-        process.stdin.write(self._cluster.layout.read_secret("app").encode() + b"\n")
+        process.stdin.write(self._cluster.app_password.encode() + b"\n")
         reader_task = asyncio.create_task(self._read_nonce_stats(process))
         try:
             yield
@@ -236,7 +234,7 @@ class Soak:
             if self._options.pause_ms <= 0:
                 continue
             name = self._rng.choice(list(self._cluster.hosts))
-            frozen = await asyncio.to_thread(self._cluster.freeze, name)
+            frozen = await asyncio.to_thread(self._cluster.hosts[name].freeze)
             try:
                 await asyncio.sleep(self._options.pause_ms / 1000)
             finally:
@@ -313,8 +311,7 @@ class Soak:
         processes = {f"postmaster {node}": cluster.postmaster(node) for node in cluster.nodes}
         processes |= {f"agent {node}": cluster.agent(node) for node in cluster.nodes}
         processes |= {f"etcd {node}": cluster.dcs_member(node) for node in cluster.nodes}
-        processes |= {f"proxy {name}": cluster.proxy(name) for name in cluster.file.proxies}
-        processes |= {f"supervisor {name}": cluster.supervisor(name) for name in cluster.hosts}
+        processes |= {f"proxy {name}": cluster.proxy(name) for name in cluster.proxies}
         for name, process in processes.items():
             with contextlib.suppress(OSError):
                 if process is not None:
@@ -394,7 +391,7 @@ async def run_soak(options: argparse.Namespace) -> int:
     jitter_ms = options.jitter_ms / 2 if options.no_faults else 0.0
     began = time.strftime("%Y-%m-%dT%H:%M:%S")
     pooling: PoolMode = "transaction" if options.statements else "session"
-    async with namespace_cluster(progress=print_status, jitter_ms=jitter_ms, pooling=pooling) as cluster:
+    async with host_cluster(progress=print_status, with_link_delay=jitter_ms > 0, pooling=pooling) as cluster:
         run = Soak(cluster, options)
         try:
             check_result = await run.run()

@@ -55,6 +55,7 @@ ENVIRONMENT = {
     "HOLDFAST_PYTHON": "Python 3.11 or later with which `./holdfast` creates its environment.",
     "HOLDFAST_INSTALLER": "Installer for `./holdfast`: `uv`, `venv` or `pip`. Default: the first one available.",
     "HOLDFAST_DRILL_NAMESPACE": "Internal: set by `holdfast drill` after it enters its network namespace.",
+    "HOLDFAST_DRILL_SERVICE_MANAGER": "`systemd` or `substitute`: what starts the services on the hosts of a drill.",
     "HOLDFAST_ENV_DIR": "Directory for the environments of `./holdfast`. Default: the clone, or the user's cache.",
     "HOLDFAST_CLUSTER": f"{_HOOK} the cluster name.",
     "HOLDFAST_NODE": f"{_HOOK} the node whose agent runs the command.",

@@ -381,6 +381,8 @@ class DrillTimeouts(BaseModel):
 
     healthy_timeout_s: float = Field(60.0, gt=0)
     """Time for the cluster to become healthy before the fault is injected."""
+    host_command_timeout_s: float = Field(300.0, gt=0)
+    """Time for a host to boot, to shut down or to run a command, and for a new cluster to form."""
     read_port_timeout_s: float = Field(15.0, gt=0)
     """Time for the drill's table to become visible through the read-only port."""
     warm_up_ms: int = Field(3000, ge=0)

@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.hosts.cluster import namespace_cluster
+from holdfast.drill.hosts.cluster import host_cluster
 from holdfast.drill.observer import DrillObserver
 from holdfast.drill.options import DrillOptions
 from holdfast.drill.results.archive import ArchiveEntry, DrillArchive
@@ -43,17 +43,17 @@ def plan_runs(drills: Sequence[Drill], runs: int, seed: int) -> list[PlannedRun]
 async def run_on_hosts(
     run: PlannedRun, options: DrillOptions, observer: DrillObserver, progress: StartupProgressCallback
 ) -> ArchiveEntry:
-    """Run a drill on a new namespace cluster. A fault that cannot be injected is recorded as not run."""
+    """Run a drill on a new test bed. A fault that cannot be injected is recorded as not run."""
     started_at = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
     drill = run.drill
     try:
-        cluster_context = namespace_cluster(
+        cluster_context = host_cluster(
             nodes=drill.nodes,
             progress=progress,
             parameters=dict(drill.parameters),
             volumes=dict(drill.volumes),
             pooling=drill.pooling,
-            tls=drill.tls,
+            separate_proxies=drill.separate_proxies,
         )
         async with cluster_context as cluster:
             result = None
@@ -61,7 +61,8 @@ async def run_on_hosts(
                 result = await run_drill(drill, cluster, replace(options, seed=run.seed), observer)
             finally:
                 if options.report_path is not None and (result is None or not result.passed):
-                    progress(f"the logs of this run are in {archive_logs(cluster.layout.root, options.report_path)}")
+                    path = archive_logs(cluster.collect_logs(), options.report_path)
+                    progress(f"the logs of this run are in {path}")
     except FaultInjectionError as error:
         return ArchiveEntry(drill.name, run.seed, started_at, None, str(error))
     except psycopg.Error as error:  # a failed step must not abort the campaign

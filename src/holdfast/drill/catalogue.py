@@ -127,8 +127,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "proxy-freeze",
-        "One of two proxies freezes for ten seconds",
-        "its clients continue when it resumes, and clients of the other proxy are unaffected",
+        "One of the proxies freezes for ten seconds",
+        "its clients continue when it resumes, and clients of the other proxies are unaffected",
         steps=(DrillStep(FreezeProcess(ProcessKind.PROXY)),),
         repair=(DrillStep(ResumeProcesses(), 10.0),),
         expect=EXPECT_NO_FAILOVER,
@@ -136,8 +136,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "proxy-crash",
-        "One of two proxies is killed",
-        "its clients reconnect through the other proxy",
+        "One of the proxies is killed",
+        "its clients reconnect through another proxy",
         steps=(DrillStep(KillProcess(ProcessKind.PROXY)),),
         expect=EXPECT_NO_FAILOVER,
         scenarios=("A5",),
@@ -301,6 +301,7 @@ PLANNED_DRILLS = (
         ),
         expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=2000, allow_errors=False),
         scenarios=("A13", "D2"),
+        separate_proxies=True,
     ),
 )
 
@@ -334,7 +335,6 @@ DCS_DRILLS = (
             DrillStep(credentials.RotateTokens()),
         ),
         expect=Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000, allow_errors=False),
-        tls=True,
     ),
     Drill(
         "dcs-restored",

@@ -12,6 +12,7 @@ import structlog
 from holdfast.drill.checks.history_checker import HistoryCheckResult, check_history
 from holdfast.drill.checks.lost_transactions import LossVerifier
 from holdfast.drill.cluster import ClusterUnderTest
+from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.drill.load.history import WrittenRow
 from holdfast.drill.load.workload import Workload
 from holdfast.drill.options import DrillOptions
@@ -233,7 +234,7 @@ class Evaluator:
 
     async def _verify_lost_transactions(self, check_result: HistoryCheckResult) -> None:
         """Check that the lost transaction report is complete and correct, and that its script restores all rows."""
-        if self._new_primary is None or not isinstance(self._cluster, LocalCluster):
+        if self._new_primary is None or not isinstance(self._cluster, LocalCluster | HostCluster):
             return
         verifier = LossVerifier(self._cluster, self._workload, self._new_primary)
         try:
@@ -246,7 +247,7 @@ class Evaluator:
 
     async def _check_no_loss_proof(self, check_result: HistoryCheckResult) -> None:
         """Check that the cluster never claims zero data loss after a loss. It may fail to prove it when it is true."""
-        if not isinstance(self._cluster, LocalCluster):
+        if not isinstance(self._cluster, LocalCluster | HostCluster):
             return
         try:
             reports, unresponsive = await read_lost_reports(self._cluster)

@@ -14,6 +14,7 @@ import structlog
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.evaluator import Evaluator
+from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.drill.load.workload import Workload, make_monotonic_clock
 from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
 from holdfast.drill.options import DrillOptions
@@ -57,9 +58,8 @@ class DrillRunner:
 
     def _make_workload(self) -> Workload:
         load, cluster = self._drill.load, self._cluster
-        alternate_dsn = getattr(cluster, "alternate_write_dsn", None)
         return Workload(
-            cluster.write_dsn if alternate_dsn is None else (cluster.write_dsn, alternate_dsn),
+            cluster.write_dsns if isinstance(cluster, HostCluster) else cluster.write_dsn,
             cluster.read_dsn,
             run_id=f"{datetime.now(UTC):%Y%m%d_%H%M%S}_{self._options.seed}",
             writers=load.writers,

@@ -10,7 +10,7 @@ from enum import StrEnum
 from holdfast.config.settings import PoolMode
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.hosts.cluster import NamespaceCluster
+from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.drill.hosts.volumes import Volume
 from holdfast.drill.load.workload import RATE_PER_S, Workload
 from holdfast.model.cluster_state import ClusterState, EpochPhase
@@ -94,9 +94,9 @@ class DrillContext:
     report_progress: Callable[[str], None] = lambda message: None
 
     @property
-    def namespace_cluster(self) -> NamespaceCluster:
-        """The cluster, if it runs in network namespaces. Raises `FaultInjectionError` otherwise."""
-        if not isinstance(self.cluster, NamespaceCluster):
+    def host_cluster(self) -> HostCluster:
+        """The cluster, if it runs on the test bed. Raises `FaultInjectionError` otherwise."""
+        if not isinstance(self.cluster, HostCluster):
             raise FaultInjectionError(
                 "this drill requires network namespaces: run it without --on loopback and without --dir"
             )
@@ -117,7 +117,7 @@ class DrillContext:
         if role is FaultTarget.OTHER_STANDBY:
             return self.standbys[1]
         if role is FaultTarget.DCS_LEADER:
-            leader = await self.namespace_cluster.find_dcs_leader()
+            leader = await self.host_cluster.find_dcs_leader()
             if leader is None:
                 raise FaultInjectionError("etcd has no leader")
             return leader
@@ -144,7 +144,7 @@ class DrillAction(ABC):
     @property
     @abstractmethod
     def description(self) -> str:
-        """Phrase for progress output and reports, such as ``SIGKILL of one of two proxies``."""
+        """Phrase for progress output and reports, such as ``SIGKILL of one of the proxies``."""
 
     @abstractmethod
     async def perform(self, context: DrillContext) -> None:
@@ -190,8 +190,8 @@ class Drill:
     scenarios: tuple[str, ...] = ()
     """Identifiers of the failure scenarios that the drill covers."""
     pooling: PoolMode = "session"
-    tls: bool = False
-    """Use TLS on every link."""
+    separate_proxies: bool = False
+    """Run two proxies on their own hosts, so that client connections outlive the host of any node."""
     nodes: int = 3
     has_phases: bool = True
     """False if the first step does other work before it changes the primary, which would count as detection time."""

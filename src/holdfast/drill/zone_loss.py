@@ -28,7 +28,7 @@ class AssignZones(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         zones = {node: {"zone": zone} for node, zone in zip((context.primary, *context.standbys), "aabbc", strict=True)}
-        await send_request(context.namespace_cluster, "/policy", {"nodes": zones, "synchronous_node_count": 1})
+        await send_request(context.host_cluster, "/policy", {"nodes": zones, "synchronous_node_count": 1})
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class CheckZoneForecast(DrillAction):
     description = "check that the status tolerates the loss of every zone"
 
     async def perform(self, context: DrillContext) -> None:
-        forecasts = (await read_status(context.namespace_cluster)).zones
+        forecasts = (await read_status(context.host_cluster)).zones
         if len(forecasts) != 3 or any(forecast.problems for forecast in forecasts):
             context.record_problem(f"the status does not tolerate the loss of each of three zones: {forecasts}")
 
@@ -50,8 +50,9 @@ class PowerOffZone(DrillAction):
     description = "power loss of both hosts in the zone of the primary"
 
     async def perform(self, context: DrillContext) -> None:
-        power_off, nodes = context.namespace_cluster.power_off, _list_primary_zone(context)
-        if not all(await asyncio.gather(*(asyncio.to_thread(power_off, node) for node in nodes))):
+        hosts = context.host_cluster.hosts
+        nodes = _list_primary_zone(context)
+        if not all(await asyncio.gather(*(asyncio.to_thread(hosts[node].power_off) for node in nodes))):
             raise FaultInjectionError(f"no process was running on one of {', '.join(nodes)}")
         context.save("powered_off_at_ms", context.now_ms())
 

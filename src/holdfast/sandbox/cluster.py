@@ -41,7 +41,7 @@ from holdfast.sandbox.layout import (
     make_node_names,
 )
 from holdfast.sandbox.ports import iter_free_ports
-from holdfast.sandbox.processes import find_postmaster, open_postgres_processes
+from holdfast.sandbox.processes import find_postmaster, open_process_group
 from holdfast.sandbox.servers import find_servers, make_plan
 from holdfast.sandbox.startup_progress import PRIMARY_STATUS_TEXT, describe_node
 from holdfast.sandbox.supervisor_plan import RunFiles, SupervisorState
@@ -163,7 +163,7 @@ class LocalCluster(ClusterClient):
 
         Raises `HostEnvironmentError` if PostgreSQL is not running.
         """
-        processes = await asyncio.to_thread(open_postgres_processes, self.layout.data_dir(node))
+        processes = await asyncio.to_thread(open_process_group, find_postmaster(self.layout.data_dir(node)))
         if processes is None:
             raise HostEnvironmentError(f"could not kill PostgreSQL on {node}: it is not running")
         at_ms = time.time() * 1000

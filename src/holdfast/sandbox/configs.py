@@ -197,12 +197,13 @@ def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
 
 
 def compute_settings_hash(layout: ClusterLayout, file: ClusterFile) -> str:
+    node = build_node_settings(layout, file, file.nodes[0])
+    return hash_settings(node, build_proxy_settings(layout, file), len(file.nodes))
+
+
+def hash_settings(node: NodeSettings, proxy: ProxySettings, node_count: int) -> str:
     """Return ``sha256:…`` over all effective settings except paths, ports and names."""
-    effective = {
-        "node": _strip_host_specific(build_node_settings(layout, file, file.nodes[0])),
-        "proxy": _strip_host_specific(build_proxy_settings(layout, file)),
-        "nodes": len(file.nodes),
-    }
+    effective = {"node": _strip_host_specific(node), "proxy": _strip_host_specific(proxy), "nodes": node_count}
     return "sha256:" + hashlib.sha256(json.dumps(effective, sort_keys=True).encode()).hexdigest()
 
 

@@ -151,13 +151,12 @@ class PostgresProcessGroup:
         return killed
 
 
-def open_postgres_processes(data_dir: Path) -> PostgresProcessGroup | None:
-    """Open the postmaster of ``data_dir`` and its children for killing. Return None if it is not running.
+def open_process_group(postmaster: ProcessHandle | None) -> PostgresProcessGroup | None:
+    """Open a postmaster and its children for killing. Return None if it is not running.
 
     The postmaster is sent SIGSTOP so that it neither forks nor cleans up; its children keep running. Scanning /proc
     takes tens of milliseconds, so do not call this in an event loop.
     """
-    postmaster = find_postmaster(data_dir)
     if postmaster is None or not postmaster.send_signal(signal.SIGSTOP):
         return None
     children = [c for c in map(ProcessHandle.from_pid, find_descendants(postmaster.pid)) if c is not None]
@@ -166,5 +165,5 @@ def open_postgres_processes(data_dir: Path) -> PostgresProcessGroup | None:
 
 def kill_postgres(data_dir: Path) -> int:
     """Send SIGKILL to the postmaster of ``data_dir`` and its children, and return the number killed."""
-    group = open_postgres_processes(data_dir)
+    group = open_process_group(find_postmaster(data_dir))
     return 0 if group is None else group.kill()

@@ -13,8 +13,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.drill.hosts.cluster import DIRECTORY_PREFIX, LOCK_FILE
-from holdfast.drill.hosts.namespaces import find_processes_under
+from holdfast.drill.hosts.cleanup import DIRECTORY_PREFIX, LOCK_FILE, find_processes_under
 from tests.support.browser import dump_dom, find_browser, take_screenshot
 
 
@@ -126,7 +125,7 @@ time.sleep(600)
 
 def remove_leftovers(below: Path) -> str:
     """Run the cleanup with which every drill begins."""
-    clean = "from holdfast.drill.hosts.cluster import remove_leftovers; remove_leftovers(print)"
+    clean = "from holdfast.drill.hosts.cleanup import remove_leftovers; remove_leftovers(print)"
     environment = {**os.environ, "TMPDIR": str(below)}
     done = subprocess.run([sys.executable, "-c", clean], env=environment, capture_output=True, text=True, check=True)
     return done.stdout

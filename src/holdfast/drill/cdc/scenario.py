@@ -14,6 +14,7 @@ from typing import Final
 
 import psycopg
 
+from holdfast.api.client import ClusterClient
 from holdfast.api.requests import send_request
 from holdfast.cdc.operations import read_slots
 from holdfast.drill.adoption.hosts import wait_for
@@ -76,7 +77,7 @@ async def run_cdc_drill(report: Callable[[str], None]) -> CdcResult:
                 raise FaultInjectionError(f"{error}. The consumers logged: {consumers.read_logs()}") from error
 
 
-async def wait_for_primary(cluster: LocalCluster) -> str:
+async def wait_for_primary(cluster: ClusterClient) -> str:
     """Return the primary once all standbys stream from it."""
     if not await cluster.wait_until_healthy(_HEALTHY_TIMEOUT_S) or not (node := await cluster.find_serving_primary()):
         raise FaultInjectionError(f"the cluster was not healthy within {_HEALTHY_TIMEOUT_S} s")

@@ -11,6 +11,7 @@ import psycopg
 from psycopg import sql
 
 from holdfast.drill.checks.history_checker import WriteId
+from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.drill.load.history import ClientHistory, WriteOutcome
 from holdfast.drill.load.ledger import ENTRIES_TABLE, MOVES_TABLE, PROGRESS_TABLE, ExpectedChange, LedgerTransaction
 from holdfast.drill.load.workload import Workload, read_rows
@@ -164,7 +165,11 @@ class LossVerifier:
     """
 
     def __init__(
-        self, cluster: LocalCluster, workload: Workload, primary: str, source: LocalCluster | None = None
+        self,
+        cluster: LocalCluster | HostCluster,
+        workload: Workload,
+        primary: str,
+        source: LocalCluster | HostCluster | None = None,
     ) -> None:
         self._cluster = cluster
         self._source = source or cluster

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import signal
 import ssl
 from dataclasses import dataclass
 from functools import partial
@@ -14,22 +13,42 @@ import aiohttp
 
 from holdfast.api.agent_client import AgentClient
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.hosts.cluster import NamespaceCluster
+from holdfast.drill.hosts.cluster import (
+    API_PORT,
+    DCS_PORT,
+    POSTGRES_PORT,
+    PROXY_API_PORT,
+    READ_PORT,
+    WRITE_PORT,
+    HostCluster,
+)
 from holdfast.drill.hosts.probes import query_value, wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext
 from holdfast.model.errors import ConfigurationError
 from holdfast.pgwire.startup import TLS_REQUEST
-from holdfast.sandbox.certificates import list_certificate_holders
 from holdfast.sandbox.processes import ProcessHandle
 from holdfast.security.pki import CertificateAuthority
 from holdfast.security.renewal import CertificateFile
-from holdfast.system.files import write_atomically
+from holdfast.system.account import OsUser
+from holdfast.system.files import read_secret, write_atomically
 
 _TIMEOUT_S = 60.0
 
 
-def _get_new_ca_dir(cluster: NamespaceCluster) -> Path:
-    return cluster.layout.secrets / "new-ca"
+def _get_new_ca_dir(cluster: HostCluster) -> Path:
+    return cluster.bed.root / "new-ca"
+
+
+def _list_copies(cluster: HostCluster, name: str) -> list[Path]:
+    """Return the operator's file of this name, and those that are installed on the hosts."""
+    installed = [path for host in cluster.hosts.values() for path in host.disk.glob(f"etc/holdfast*/**/{name}")]
+    return [*cluster.directory.glob(f"operator/{name}"), *installed]
+
+
+def _replace_copies(cluster: HostCluster, name: str, text: str) -> None:
+    for path in _list_copies(cluster, name):
+        status = path.stat()
+        write_atomically(path, text, OsUser(str(status.st_uid), status.st_uid, status.st_gid), status.st_mode & 0o777)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,17 +63,17 @@ class TrustNewCa(DrillAction):
         return f"{change} every bundle, and the etcd members are restarted in turn"
 
     async def perform(self, context: DrillContext) -> None:
-        cluster = context.namespace_cluster
+        cluster = context.host_cluster
         if self.keep_old:
             CertificateAuthority.create(cluster.name).save(_get_new_ca_dir(cluster))
-        directories = [_get_new_ca_dir(cluster), *[cluster.layout.ca_dir] * self.keep_old]
+        directories = [_get_new_ca_dir(cluster), *[cluster.directory / "ca"] * self.keep_old]
         bundle = "".join(CertificateAuthority.load(directory).certificate_pem for directory in directories)
-        for name in list_certificate_holders(cluster.file):
-            write_atomically(cluster.layout.tls_settings(name).ca_file, bundle, None, 0o644)
+        _replace_copies(cluster, "ca.crt", bundle)
         for node in cluster.nodes:
-            member = cluster.dcs_member(node)
-            if member is None or not member.send_signal(signal.SIGTERM):
+            member = await asyncio.to_thread(cluster.dcs_member, node)
+            if member is None:
                 raise FaultInjectionError(f"no etcd member is running on {node}")
+            await asyncio.to_thread(cluster.hosts[node].run, "systemctl restart holdfast-etcd")
             if not await wait_until(partial(_has_restarted, cluster, node, member), _TIMEOUT_S, interval_s=0.2):
                 raise FaultInjectionError(f"the etcd member on {node} was not healthy after {_TIMEOUT_S:g} s")
 
@@ -63,8 +82,8 @@ class TrustNewCa(DrillAction):
         return "a new client connects with the changed bundle"
 
 
-async def _has_restarted(cluster: NamespaceCluster, node: str, previous: ProcessHandle) -> bool:
-    url = cluster.file.url(cluster.file.address(node), cluster.file.ports.etcd_client)
+async def _has_restarted(cluster: HostCluster, node: str, previous: ProcessHandle) -> bool:
+    url = cluster.dcs_url(node)
     if previous.is_alive():
         return False
     try:
@@ -81,23 +100,23 @@ class RenewCertificates(DrillAction):
     description = "every certificate and key is replaced"
 
     async def perform(self, context: DrillContext) -> None:
-        cluster = context.namespace_cluster
+        cluster = context.host_cluster
         authority = CertificateAuthority.load(_get_new_ca_dir(cluster))
-        for name in list_certificate_holders(cluster.file):
-            await asyncio.to_thread(CertificateFile.read(cluster.layout.tls_settings(name).cert_file).write, authority)
+        for path in _list_copies(cluster, "tls.crt"):
+            await asyncio.to_thread(CertificateFile.read(path).write, authority)
 
     async def verify(self, context: DrillContext) -> str:
-        cluster = context.namespace_cluster
-        file, ports, tls = cluster.file, cluster.file.ports, cluster.settings.tls
+        cluster = context.host_cluster
+        tls = cluster.settings.tls
         assert tls is not None
         new_only = ssl.create_default_context(cafile=_get_new_ca_dir(cluster) / "ca.crt")
         new_only.load_cert_chain(tls.cert_file, tls.key_file)
-        listeners = [(name, port, True) for name in file.proxies for port in (ports.write, ports.read)]
-        listeners += [(name, ports.proxy_api, False) for name in file.proxies]
-        for name, node in ports.nodes.items():
-            listeners += [(name, node.postgres, True), (name, node.api, False), (name, ports.etcd_client, False)]
+        listeners = [(name, port, True) for name in cluster.proxies for port in (WRITE_PORT, READ_PORT)]
+        listeners += [(name, PROXY_API_PORT, False) for name in cluster.proxies]
+        for name in cluster.nodes:
+            listeners += [(name, POSTGRES_PORT, True), (name, API_PORT, False), (name, DCS_PORT, False)]
         for name, port, is_postgres in listeners:
-            check = partial(_completes_handshake, new_only, file.address(name), port, is_postgres)
+            check = partial(_completes_handshake, new_only, cluster.hosts[name].address, port, is_postgres)
             if not await wait_until(check, _TIMEOUT_S, interval_s=0.2):
                 context.record_problem(f"port {port} of {name} presents no certificate of the new CA")
         return f"{len(listeners)} ports were checked for a certificate of the new CA"
@@ -126,16 +145,17 @@ class RotateTokens(DrillAction):
     description = "all three API tokens are replaced"
 
     async def perform(self, context: DrillContext) -> None:
-        cluster = context.namespace_cluster
-        context.save("old token", cluster.layout.read_secret("api-token"))
+        cluster = context.host_cluster
+        context.save("old token", read_secret(cluster.directory / "secrets/api-token"))
         for name in ("api-token", "read-token", "auth-token"):
-            old, new = cluster.layout.read_secret(name), secrets.token_urlsafe(24)
+            old = read_secret(cluster.directory / "secrets" / name)
+            new = secrets.token_urlsafe(24)
             for text in (f"{old}\n{new}\n", f"{new}\n{old}\n", f"{new}\n"):
-                write_atomically(cluster.layout.secret_file(name), text, None)
+                _replace_copies(cluster, name, text)
                 await asyncio.sleep(1.0)  # each state lasts for several polls between the agents
 
     async def verify(self, context: DrillContext) -> str:
-        cluster = context.namespace_cluster
+        cluster = context.host_cluster
         old_headers = {"Authorization": f"Bearer {context.saved['old token']}"}
         for node in cluster.nodes:
             await cluster.agent_client(node).fetch_topology()

@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import signal
-import subprocess
 from dataclasses import dataclass
 
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.cluster import DCS_DIR, DCS_PORT
 from holdfast.drill.hosts.probes import expect_connection_result
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 
 
+async def _control_members(context: DrillContext, verb: str, names: list[str]) -> None:
+    hosts = context.host_cluster.hosts
+    await asyncio.gather(*(asyncio.to_thread(hosts[name].run, f"systemctl {verb} holdfast-etcd") for name in names))
+
+
 async def _stop_members(context: DrillContext, names: list[str]) -> None:
-    """Kill etcd members, and suspend their supervisors so that they are not restarted."""
-    cluster = context.namespace_cluster
-
-    async def start() -> None:
-        for name in names:
-            if (supervisor := cluster.supervisor(name)) is not None:
-                supervisor.send_signal(signal.SIGCONT)
-
-    context.cleanups.append(start)
-    for name in names:
-        supervisor, member = cluster.supervisor(name), cluster.dcs_member(name)
-        if supervisor is None or member is None:
+    """Kill etcd members, and stop their units so that they are not restarted."""
+    cluster = context.host_cluster
+    context.cleanups.append(lambda: _control_members(context, "start", names))
+    members = {name: await asyncio.to_thread(cluster.dcs_member, name) for name in names}
+    for name, member in members.items():
+        if member is None or not member.send_signal(signal.SIGKILL):
             raise FaultInjectionError(f"no etcd member is running on {name}")
-        supervisor.send_signal(signal.SIGSTOP)
-        member.send_signal(signal.SIGKILL)
+    await _control_members(context, "stop", names)
     context.save("stopped members", names)
 
 
@@ -44,13 +41,11 @@ class StopDcs(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         leader = await context.resolve_node(FaultTarget.DCS_LEADER) if self.leader_only else None
-        await _stop_members(context, list(context.namespace_cluster.nodes) if leader is None else [leader])
+        await _stop_members(context, list(context.host_cluster.nodes) if leader is None else [leader])
 
     async def verify(self, context: DrillContext) -> str:
-        file, names = context.namespace_cluster.file, _get_stopped_members(context)
-        return "; ".join(
-            [await expect_connection_result("refused", file.address(name), file.ports.etcd_client) for name in names]
-        )
+        hosts = [context.host_cluster.hosts[name] for name in _get_stopped_members(context)]
+        return "; ".join([await expect_connection_result("refused", host.address, DCS_PORT) for host in hosts])
 
 
 def _get_stopped_members(context: DrillContext) -> list[str]:
@@ -65,9 +60,7 @@ class StartDcs(DrillAction):
     description = "restart of the stopped etcd members"
 
     async def perform(self, context: DrillContext) -> None:
-        for name in _get_stopped_members(context):
-            if (supervisor := context.namespace_cluster.supervisor(name)) is not None:
-                supervisor.send_signal(signal.SIGCONT)
+        await _control_members(context, "start", _get_stopped_members(context))
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,11 +70,9 @@ class BackUpDcs(DrillAction):
     description = "backup of the DCS"
 
     async def perform(self, context: DrillContext) -> None:
-        await _stop_members(context, list(context.namespace_cluster.nodes))
-        await asyncio.sleep(0.2)
-        for name in context.namespace_cluster.nodes:
-            directory = context.namespace_cluster.dcs_dir(name)
-            await asyncio.to_thread(_copy, directory / "data", directory / "backup")
+        await _stop_members(context, list(context.host_cluster.nodes))
+        for name in context.host_cluster.nodes:
+            await asyncio.to_thread(context.host_cluster.hosts[name].run, f"cp -a {DCS_DIR} etcd-backup")
         await StartDcs().perform(context)
 
 
@@ -93,12 +84,9 @@ class RestoreDcs(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         context.save("epoch before the restore", (await context.read_cluster_state()).epoch)
-        await _stop_members(context, list(context.namespace_cluster.nodes))
-        await asyncio.sleep(0.2)
-        for name in context.namespace_cluster.nodes:
-            directory = context.namespace_cluster.dcs_dir(name)
-            await asyncio.to_thread(shutil.rmtree, directory / "data")
-            await asyncio.to_thread(_copy, directory / "backup", directory / "data")
+        await _stop_members(context, list(context.host_cluster.nodes))
+        for name in context.host_cluster.nodes:
+            await asyncio.to_thread(context.host_cluster.hosts[name].run, f"rm -r {DCS_DIR}; mv etcd-backup {DCS_DIR}")
         await StartDcs().perform(context)
 
     async def verify(self, context: DrillContext) -> str:
@@ -107,8 +95,3 @@ class RestoreDcs(DrillAction):
         if now == epoch:
             raise FaultInjectionError(f"the restore had no effect: the cluster state is still at epoch {now}")
         return f"the cluster state went back from epoch {epoch} to {now}"
-
-
-def _copy(source: object, target: object) -> None:
-    # Unlike shutil, cp -a preserves ownership.
-    subprocess.run(["cp", "-a", str(source), str(target)], check=True)

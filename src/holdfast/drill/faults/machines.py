@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.cluster import POSTGRES_PORT
 from holdfast.drill.hosts.namespaces import FrozenProcesses
 from holdfast.drill.hosts.probes import expect_connection_result, expect_stopped, wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
@@ -20,8 +21,7 @@ from holdfast.sandbox.processes import ProcessHandle, find_descendants
 
 
 def postgres_address(context: DrillContext, node: str) -> tuple[str, int]:
-    file = context.namespace_cluster.file
-    return file.address(node), file.ports.nodes[node].postgres
+    return context.host_cluster.hosts[node].address, POSTGRES_PORT
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +37,12 @@ class KillHost(DrillAction):
     async def perform(self, context: DrillContext) -> None:
         node = await context.resolve_node(self.role)
         context.save("host", node)
-        if not await asyncio.to_thread(context.namespace_cluster.kill_host, node):
+        if not await asyncio.to_thread(context.host_cluster.hosts[node].kill):
             raise FaultInjectionError(f"no process was running on {node}")
 
     async def verify(self, context: DrillContext) -> str:
         node = str(context.saved["host"])
-        if remaining := len(context.namespace_cluster.hosts[node].list_processes()):
+        if remaining := len(context.host_cluster.hosts[node].list_processes()):
             raise FaultInjectionError(f"{remaining} processes still run on {node}")
         return f"{node}: no process; " + await expect_connection_result("refused", *postgres_address(context, node))
 
@@ -60,7 +60,7 @@ class PowerOff(DrillAction):
     async def perform(self, context: DrillContext) -> None:
         node = await context.resolve_node(self.role)
         context.save("host", node)
-        if not await asyncio.to_thread(context.namespace_cluster.power_off, node):
+        if not await asyncio.to_thread(context.host_cluster.hosts[node].power_off):
             raise FaultInjectionError(f"no process was running on {node}")
         context.save("powered_off_at_ms", context.now_ms())
 
@@ -75,7 +75,7 @@ class PowerOn(DrillAction):
     description = "boot of the failed host"
 
     async def perform(self, context: DrillContext) -> None:
-        await asyncio.to_thread(context.namespace_cluster.power_on, str(context.saved["host"]))
+        await asyncio.to_thread(context.host_cluster.hosts[str(context.saved["host"])].power_on)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class FreezeHost(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         await _freeze(
-            context, await asyncio.to_thread(context.namespace_cluster.freeze, await context.resolve_node(self.role))
+            context, await asyncio.to_thread(context.host_cluster.hosts[await context.resolve_node(self.role)].freeze)
         )
 
     async def verify(self, context: DrillContext) -> str:
@@ -117,7 +117,7 @@ class FreezeDatabase(DrillAction):
         return f"SIGSTOP of {self.scope} of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        postmaster = context.namespace_cluster.postmaster(await context.resolve_node(self.role))
+        postmaster = context.host_cluster.postmaster(await context.resolve_node(self.role))
         if postmaster is None:
             raise FaultInjectionError("the postmaster is not running")
         if self.scope is FreezeScope.WALSENDERS:
@@ -176,7 +176,7 @@ class ProcessKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KillProcess(DrillAction):
-    """SIGKILL of a supervised process, which its supervisor then restarts."""
+    """SIGKILL of a supervised process, which the service manager then restarts."""
 
     kind: ProcessKind
     role: FaultTarget = FaultTarget.PRIMARY
@@ -184,7 +184,7 @@ class KillProcess(DrillAction):
     @property
     def description(self) -> str:
         if self.kind is ProcessKind.PROXY:
-            return "SIGKILL of one of two proxies"
+            return "SIGKILL of one of the proxies"
         return f"SIGKILL of {self.kind} of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
@@ -210,7 +210,7 @@ class FreezeProcess(DrillAction):
     @property
     def description(self) -> str:
         if self.kind is ProcessKind.PROXY:
-            return "SIGSTOP of one of two proxies"
+            return "SIGSTOP of one of the proxies"
         return f"SIGSTOP of {self.kind} of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
@@ -224,12 +224,12 @@ class FreezeProcess(DrillAction):
 
 
 async def _find_supervised_process(context: DrillContext, kind: ProcessKind, role: FaultTarget) -> ProcessHandle:
-    cluster = context.namespace_cluster
+    cluster = context.host_cluster
     if kind is ProcessKind.PROXY:
-        process = cluster.proxy(cluster.file.proxies[0])
+        process = await asyncio.to_thread(cluster.proxy, cluster.proxies[0])
     else:
         node = await context.resolve_node(role)
-        process = cluster.agent(node) if kind is ProcessKind.AGENT else cluster.dcs_member(node)
+        process = await asyncio.to_thread(cluster.agent if kind is ProcessKind.AGENT else cluster.dcs_member, node)
     if process is None:
         raise FaultInjectionError(f"{kind} was not running")
     return process
@@ -252,8 +252,8 @@ class KillCandidate(DrillAction):
                 continue
             if cluster_state.phase is EpochPhase.PROMOTING and cluster_state.candidate is not None:
                 node = cluster_state.candidate.node
-                context.namespace_cluster.hosts[node].disconnect()
-                await asyncio.to_thread(context.namespace_cluster.kill_host, node)
+                context.host_cluster.hosts[node].disconnect()
+                await asyncio.to_thread(context.host_cluster.hosts[node].kill)
                 context.save("second host", node)
                 return
             if cluster_state.epoch > context.epoch_before and cluster_state.phase is EpochPhase.SERVING:
@@ -276,7 +276,7 @@ class BootHost(DrillAction):
         return f"boot of the host of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        await asyncio.to_thread(context.namespace_cluster.power_on, await context.resolve_node(self.role))
+        await asyncio.to_thread(context.host_cluster.hosts[await context.resolve_node(self.role)].power_on)
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,10 +286,10 @@ class BootAllHosts(DrillAction):
     description = "boot of all failed hosts"
 
     async def perform(self, context: DrillContext) -> None:
-        for node, host in context.namespace_cluster.hosts.items():
-            if not host.list_processes():
-                await asyncio.to_thread(host.restore_network)
-                await asyncio.to_thread(context.namespace_cluster.power_on, node)
+        hosts = [host for host in context.host_cluster.hosts.values() if not host.list_processes()]
+        for host in hosts:
+            await asyncio.to_thread(host.restore_network)
+        await asyncio.gather(*(asyncio.to_thread(host.power_on) for host in hosts))
 
 
 @dataclass(frozen=True, slots=True)

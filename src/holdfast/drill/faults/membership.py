@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 
 from holdfast.drill.errors import FaultInjectionError
@@ -31,8 +32,11 @@ class ChangeNode(DrillAction):
         state, before = await context.read_cluster_state(), context.count_client_errors()
         node = self.node or max(set(state.data_nodes) - {state.committed.leader.node})
         try:
+            if node not in context.host_cluster.hosts:
+                host = await asyncio.to_thread(context.host_cluster.add_host, node)
+                await asyncio.to_thread(host.run, f"{node}/install.sh")
             answer = await change_node(
-                context.namespace_cluster, self.operation, node, context.report_progress, wait=self.wait
+                context.host_cluster, self.operation, node, context.report_progress, wait=self.wait
             )
         except HoldfastError as error:
             raise FaultInjectionError(str(error)) from error
@@ -48,7 +52,7 @@ class ChangeNode(DrillAction):
 
 async def _wait_until_stopped(context: DrillContext, node: str) -> None:
     async def is_stopped() -> bool:
-        return context.namespace_cluster.postmaster(node) is None
+        return context.host_cluster.postmaster(node) is None
 
     if not await wait_until(is_stopped, 30.0, interval_s=0.1):
         context.record_problem(f"PostgreSQL still runs on {node}, which was removed")

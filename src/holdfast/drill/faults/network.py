@@ -38,7 +38,7 @@ class PartitionHost(DrillAction):
 
     async def verify(self, context: DrillContext) -> str:
         node = str(context.saved["cut"])
-        alive = len(context.namespace_cluster.hosts[node].list_processes())
+        alive = len(context.host_cluster.hosts[node].list_processes())
         if not alive:
             raise FaultInjectionError(f"no process is running on {node}: the host is down, not partitioned")
         return f"{alive} processes are running on {node}; " + await expect_connection_result(
@@ -53,7 +53,7 @@ class RestoreNetwork(DrillAction):
     description = "repair of the network"
 
     async def perform(self, context: DrillContext) -> None:
-        await asyncio.to_thread(context.namespace_cluster.hosts[str(context.saved["cut"])].restore_network)
+        await asyncio.to_thread(context.host_cluster.hosts[str(context.saved["cut"])].restore_network)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class PartitionStandbys(DrillAction):
     description = "partition of every standby"
 
     async def perform(self, context: DrillContext) -> None:
-        hosts = [context.namespace_cluster.hosts[node] for node in context.standbys]
+        hosts = [context.host_cluster.hosts[node] for node in context.standbys]
 
         async def restore() -> None:
             for host in hosts:
@@ -94,7 +94,7 @@ class ReconnectStandbys(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         for node in context.standbys:
-            await asyncio.to_thread(context.namespace_cluster.hosts[node].restore_network)
+            await asyncio.to_thread(context.host_cluster.hosts[node].restore_network)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class FlapLink(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         node = await context.resolve_node(self.role)
-        host = context.namespace_cluster.hosts[node]
+        host = context.host_cluster.hosts[node]
         timeouts = 0
         for _ in range(self.times):
             await asyncio.to_thread(host.disconnect)
@@ -183,7 +183,7 @@ class WaitUntilCaughtUp(DrillAction):
 async def _prepare_link_fault(context: DrillContext, role: FaultTarget) -> NamespaceHost:
     """Return the host of ``role``, and restore its network when the drill ends."""
     node = await context.resolve_node(role)
-    host = context.namespace_cluster.hosts[node]
+    host = context.host_cluster.hosts[node]
     context.save("cut", node)
     context.cleanups.append(lambda: asyncio.to_thread(host.restore_network))
     return host

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from dataclasses import dataclass
 
 import psycopg
@@ -13,7 +12,7 @@ from holdfast.config.policy import Durability
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.ops.switchover import switch_over
 
 
@@ -24,7 +23,7 @@ class RunSwitchover(DrillAction):
     description = "a switchover to the most suitable standby"
 
     async def perform(self, context: DrillContext) -> None:
-        context.save("answer", await switch_over(context.namespace_cluster, None))
+        context.save("answer", await switch_over(context.host_cluster, None))
 
     async def verify(self, context: DrillContext) -> str:
         leader = (await context.read_cluster_state()).committed.leader.node
@@ -46,7 +45,7 @@ class RequestInvalidSwitchover(DrillAction):
     async def perform(self, context: DrillContext) -> None:
         target = await context.resolve_node(self.role)
         try:
-            response = await switch_over(context.namespace_cluster, target)
+            response = await switch_over(context.host_cluster, target)
         except HoldfastError as error:
             context.save("refusal", str(error))
             return
@@ -103,7 +102,7 @@ class CheckTransactionTerminated(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class ShutDownHost(DrillAction):
-    """Orderly shutdown of a host: SIGTERM to its supervisor, then a wait for all processes to exit."""
+    """Orderly shutdown of a host, in which the service manager stops the units."""
 
     role: FaultTarget
 
@@ -114,18 +113,14 @@ class ShutDownHost(DrillAction):
     async def perform(self, context: DrillContext) -> None:
         node = await context.resolve_node(self.role)
         context.save("host", node)
-        supervisor = context.namespace_cluster.supervisor(node)
-        if supervisor is None or not supervisor.send_signal(signal.SIGTERM):
-            raise FaultInjectionError(f"the supervisor of {node} was not running")
-        host = context.namespace_cluster.hosts[node]
-
-        async def empty() -> bool:
-            return not await asyncio.to_thread(host.list_processes)
-
-        if not await wait_until(empty, 45.0, interval_s=0.1):
-            context.record_problem(f"{node} did not stop within 45 s: {len(host.list_processes())} processes are left")
-            await asyncio.to_thread(context.namespace_cluster.kill_host, node)
-        await asyncio.to_thread(context.namespace_cluster.power_off, node)
+        host = context.host_cluster.hosts[node]
+        if host.init_process is None:
+            raise FaultInjectionError(f"host {node} was not running")
+        try:
+            await asyncio.to_thread(host.shut_down, 45.0)
+        except HostEnvironmentError as error:
+            context.record_problem(str(error))
+            await asyncio.to_thread(host.power_off)
 
     async def verify(self, context: DrillContext) -> str:
         return f"no process is running on {context.saved['host']}"
@@ -164,7 +159,7 @@ class SetDurability(DrillAction):
         return f"policy change to durability={self.durability}"
 
     async def perform(self, context: DrillContext) -> None:
-        await send_request(context.namespace_cluster, "/policy", {"durability": self.durability.value})
+        await send_request(context.host_cluster, "/policy", {"durability": self.durability.value})
         is_async = self.durability is Durability.ASYNCHRONOUS
 
         async def in_force() -> bool:

@@ -7,14 +7,14 @@ import signal
 from dataclasses import dataclass
 
 import psycopg
+from psycopg.conninfo import make_conninfo
 
 from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import query_value
 from holdfast.drill.scenario import FIRST_ASYNC_WRITER, FIRST_DIRECT_WRITER, DrillAction, DrillContext, FaultTarget
 from holdfast.drill.stress_conditions import Stressor
-from holdfast.sandbox.layout import APP_DATABASE, APP_USER
-from holdfast.sandbox.processes import ProcessHandle, find_descendants
+from holdfast.sandbox.processes import ProcessHandle
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +69,9 @@ class StartDirectWriters(DrillAction):
     description = "direct sessions try to write on each standby"
 
     async def perform(self, context: DrillContext) -> None:
-        cluster = context.namespace_cluster
+        cluster = context.host_cluster
         for node in context.standbys:
-            port, address = cluster.file.ports.nodes[node].postgres, cluster.file.address(node)
-            context.workload.add_writer(cluster.dsn(port, APP_USER, "app", APP_DATABASE, address), FIRST_DIRECT_WRITER)
+            context.workload.add_writer(await cluster.reader_dsn(node), FIRST_DIRECT_WRITER)
 
     async def verify(self, context: DrillContext) -> str:
         await asyncio.sleep(1.0)
@@ -93,7 +92,7 @@ class StartAsyncWriters(DrillAction):
         return f"{self.count} sessions set synchronous_commit = local"
 
     async def perform(self, context: DrillContext) -> None:
-        dsn = context.cluster.write_dsn + "?options=-csynchronous_commit%3Dlocal"
+        dsn = make_conninfo(context.cluster.write_dsn, options="-csynchronous_commit=local")
         for _ in range(self.count):
             context.workload.add_writer(dsn, FIRST_ASYNC_WRITER, interval_ms=5.0)
 
@@ -108,7 +107,7 @@ class SuspendWalReceivers(DrillAction):
         stopped: list[ProcessHandle] = []
         for node in context.standbys:
             pid = await query_value(await context.cluster.direct_dsn(node), "SELECT pid FROM pg_stat_wal_receiver")
-            process = ProcessHandle.from_pid(pid) if isinstance(pid, int) else None
+            process = context.host_cluster.hosts[node].find_process(pid) if isinstance(pid, int) else None
             if process is None or not process.send_signal(signal.SIGSTOP):
                 raise FaultInjectionError(f"no walreceiver is running on {node}")
             stopped.append(process)
@@ -198,10 +197,9 @@ class CrashBackend(DrillAction):
         node = await context.resolve_node(self.role)
         query = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND usename = 'app' LIMIT 1"
         pid = await query_value(await context.cluster.direct_dsn(node), query)
-        postmaster = context.namespace_cluster.postmaster(node)
-        if not isinstance(pid, int) or postmaster is None or pid not in find_descendants(postmaster.pid):
+        if not isinstance(pid, int):
             raise FaultInjectionError("the application has no session on that node")
-        backend = ProcessHandle.from_pid(pid)
+        backend = context.host_cluster.hosts[node].find_process(pid)
         context.save("fault_at_ms", context.now_ms())
         if backend is None or not backend.send_signal(signal.SIGKILL):
             raise FaultInjectionError("the session had ended")

@@ -8,10 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.hosts.volumes import FrozenVolume, fill_volume, is_full, remove_ballast
+from holdfast.drill.hosts.cluster import DATA_DIR
+from holdfast.drill.hosts.volumes import VOLUME_DIR, FrozenVolume, fill_volume, is_full, remove_ballast
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
-from holdfast.sandbox import layout as sandbox_layout
-from holdfast.sandbox import prerequisites
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +24,7 @@ class StallStorage(DrillAction):
         return f"freeze of the file system of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        mount_point = context.namespace_cluster.layout.node(await context.resolve_node(self.role))
+        mount_point = context.host_cluster.hosts[await context.resolve_node(self.role)].path(VOLUME_DIR)
         frozen = await asyncio.to_thread(FrozenVolume, mount_point)
         context.save("volume", frozen)
         context.save("mount point", mount_point)
@@ -70,19 +69,18 @@ class FillDisk(DrillAction):
         return f"the disk of {' and of '.join(self.roles)} is full"
 
     async def perform(self, context: DrillContext) -> None:
-        mount_points = [context.namespace_cluster.layout.node(await context.resolve_node(role)) for role in self.roles]
+        nodes = [await context.resolve_node(role) for role in self.roles]
+        mount_points = {node: context.host_cluster.hosts[node].path(VOLUME_DIR) for node in nodes}
         context.save("mount points", mount_points)
-        for mount_point in mount_points:
+        for mount_point in mount_points.values():
             await asyncio.to_thread(fill_volume, mount_point)
 
     async def verify(self, context: DrillContext) -> str:
         mount_points = _get_mount_points(context)
         # PostgreSQL may free and reuse space, so test whether one page fits.
-        full = [mount_point.name for mount_point in mount_points if await asyncio.to_thread(is_full, mount_point)]
+        full = [node for node, mount_point in mount_points.items() if await asyncio.to_thread(is_full, mount_point)]
         if not full:
-            raise FaultInjectionError(
-                f"there is free space on {', '.join(mount_point.name for mount_point in mount_points)}"
-            )
+            raise FaultInjectionError(f"there is free space on {', '.join(mount_points)}")
         return f"one more page does not fit on {', '.join(full)}"
 
 
@@ -93,13 +91,13 @@ class FreeDisk(DrillAction):
     description = "release of the disk space"
 
     async def perform(self, context: DrillContext) -> None:
-        for mount_point in _get_mount_points(context):
+        for mount_point in _get_mount_points(context).values():
             await asyncio.to_thread(remove_ballast, mount_point)
 
 
-def _get_mount_points(context: DrillContext) -> list[Path]:
+def _get_mount_points(context: DrillContext) -> dict[str, Path]:
     mount_points = context.saved.get("mount points")
-    return [path for path in mount_points if isinstance(path, Path)] if isinstance(mount_points, list) else []
+    return mount_points if isinstance(mount_points, dict) else {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,13 +107,14 @@ class WipeDisk(DrillAction):
     description = "the failed host gets an empty disk"
 
     async def perform(self, context: DrillContext) -> None:
-        cluster, node = context.namespace_cluster, str(context.saved["host"])
-        mount_point = cluster.layout.node(node)
-        await asyncio.to_thread(shutil.rmtree, mount_point)
-        owner = prerequisites.get_owner_ids(cluster.file.os_user)
-        sandbox_layout.make_node_directories(cluster.layout, cluster.file, node, owner)
+        volume = context.host_cluster.hosts[str(context.saved["host"])].path(VOLUME_DIR)
+        owner = volume.stat()
+        await asyncio.to_thread(shutil.rmtree, volume)
+        for directory in (volume, volume / "state"):  # as install.sh creates them
+            directory.mkdir(mode=0o700)
+            shutil.chown(directory, owner.st_uid, owner.st_gid)
 
     async def verify(self, context: DrillContext) -> str:
-        if context.namespace_cluster.layout.data_dir(str(context.saved["host"])).exists():
+        if context.host_cluster.hosts[str(context.saved["host"])].path(DATA_DIR).exists():
             raise FaultInjectionError("the data directory still exists")
         return "the data directory is gone"

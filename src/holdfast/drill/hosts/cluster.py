@@ -1,429 +1,341 @@
-"""Cluster in which each node and proxy runs in its own network namespace, with an etcd member on every node.
-
-Each host has its own supervisor, which acts as its init process and fails together with the host.
-"""
+"""A cluster on the test bed, which runs the output of ``holdfast init``. This process is the operator's machine."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import os
 import secrets
 import shutil
-import signal
 import subprocess
 import sys
-import tempfile
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from dataclasses import replace
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO
+from typing import Any
+from urllib.parse import quote
 
 import aiohttp
+import psycopg
+from psycopg import sql
 
-from holdfast.config.settings import PoolMode
-from holdfast.config.timeouts import Timeouts
-from holdfast.config.toml_writer import to_toml
+from holdfast.api.client import ClusterClient
+from holdfast.config.settings import NodeSettings, PoolMode, ProxySettings, parse_client_settings, parse_settings
+from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.hosts import namespaces
+from holdfast.drill.hosts.bed import Bed, open_bed
 from holdfast.drill.hosts.delay_link import LinkDelayProcess
-from holdfast.drill.hosts.volumes import Volume, mount, unmount
-from holdfast.model.errors import HostEnvironmentError
-from holdfast.sandbox import layout as sandbox_layout
-from holdfast.sandbox import prerequisites
-from holdfast.sandbox.cluster import LocalCluster, StartupProgressCallback
-from holdfast.sandbox.configs import build_dcs_settings, build_node_settings, write_configs
-from holdfast.sandbox.layout import APP_DATABASE, APP_USER, ClusterFile, ClusterLayout, ClusterPorts, NodePorts
-from holdfast.sandbox.processes import ProcessHandle, find_postmaster
-from holdfast.sandbox.servers import (
-    build_agent_spec,
-    build_etcd_spec,
-    build_etcd_tls_arguments,
-    build_plan,
-    build_proxy_spec,
-    find_servers,
-)
-from holdfast.sandbox.supervisor_plan import ProcessSpec, RunFiles, SupervisorState
-from holdfast.system.files import write_atomically
+from holdfast.drill.hosts.disk import write_drop_in
+from holdfast.drill.hosts.host import Host
+from holdfast.drill.hosts.probes import fetch, wait_until
+from holdfast.drill.hosts.volumes import VOLUME_DIR, Volume, mount
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.sandbox.configs import hash_settings
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER
+from holdfast.sandbox.processes import ProcessHandle, open_process_group
 
-DIRECTORY_PREFIX = "holdfast-drill-"
-LOCK_FILE = "drill.lock"
 CLUSTER_NAMES = ("main", "dr")
 """Name of the cluster in each region."""
-PROXIES = ("p1", "p2")
-POSTGRES_PORT, API_PORT = 5432, 8008
-ETCD_DEFAULTS = ("--heartbeat-interval=100", "--election-timeout=1000")
-"""etcd's default timeouts, as on an untuned production cluster."""
+PROXY_HOSTS = ("p1", "p2")
+POSTGRES_PORT = 5432
+WRITE_PORT = 6432
+READ_PORT = 6433
+API_PORT = 8008
+PROXY_API_PORT = 8009
+DCS_PORT = 2379
+DATA_DIR = f"{VOLUME_DIR}/data"
+DCS_DIR = "/var/lib/holdfast-etcd"
+_COMMAND = (sys.executable, "-m", "holdfast.cli")
+_TIMEOUT_S = DrillTimeouts().host_command_timeout_s
 
 
-def host_dir(layout: ClusterLayout, name: str) -> Path:
-    """Return the directory for a host's supervisor files and etcd data."""
-    return layout.root / f"host-{name}"
+class HostCluster(ClusterClient):
+    """The operator's client of a cluster, with control over its hosts. Create it with `host_cluster`.
 
+    Connection strings contain a password; never log them.
+    """
 
-def _make_directories(layout: ClusterLayout, file: ClusterFile, volumes: Mapping[str, Volume]) -> ClusterFile:
-    owner = prerequisites.get_owner_ids(file.os_user)
-    for name in (*file.nodes, *PROXIES):
-        host_dir(layout, name).mkdir(mode=0o711)
-        (host_dir(layout, name) / "run").mkdir(mode=0o700)
-    for name, volume in volumes.items():
-        mount(volume, layout.node(name))
-        for subdirectory in () if volume.with_agent else ("state", "log", "socket"):
-            (host_dir(layout, name) / subdirectory).mkdir()
-            (layout.node(name) / subdirectory).symlink_to(host_dir(layout, name) / subdirectory)
-    file = sandbox_layout.make_directories(layout, file, owner)
-    for name in PROXIES:
-        layout.node(name).mkdir(mode=0o700)
-    for name in file.nodes:
-        dcs_dir = host_dir(layout, name) / "etcd"
-        dcs_dir.mkdir(mode=0o700)
-        if owner is not None:
-            os.chown(dcs_dir, *owner)
-    return file
+    def __init__(
+        self, bed: Bed, directory: Path, parameters: Mapping[str, str], pooling: PoolMode, home: HostCluster | None
+    ) -> None:
+        self.config_file = directory / "operator/holdfast.toml"
+        super().__init__(parse_client_settings(self.config_file.read_text(), self.config_file))
+        self.bed = bed
+        self.hosts = bed.hosts
+        self.directory = directory
+        """The output of ``holdfast init``."""
+        self.app_password: str = secrets.token_hex(16) if home is None else home.app_password
+        self._initial_nodes = tuple(name for name in bed.hosts if name not in PROXY_HOSTS)
+        self.proxies = PROXY_HOSTS if PROXY_HOSTS[0] in bed.hosts else _rotate(self._initial_nodes, 1)
+        """The hosts whose proxies the clients use. The first primary's is last, because most drills make it fail."""
+        self.link_delay: LinkDelayProcess | None = None
+        """The control of the jitter on all links, if the cluster was created `with_link_delay`."""
+        self._parameters = parameters
+        self._pooling = pooling
+        self._is_standby_region = home is not None
 
+    def copy_files(self, host: Host) -> None:
+        """Copy a host's directory to its /root, after adding the settings that the caller has asked for."""
+        source = self.directory / "hosts" / host.name
+        for name, value in self._parameters.items():
+            _add_setting(source / "config/agent.toml", "postgres", f'parameters."{name}"', value)
+        if self._pooling != "session":
+            _add_setting(self._find_file(host.name, "proxy.toml"), "proxy", "pool_mode", self._pooling)
+        shutil.copytree(source, host.path(f"/root/{host.name}"))
+        if self.proxies == PROXY_HOSTS:
+            for service in ("agent", "etcd") if host.name in PROXY_HOSTS else ("proxy",):
+                write_drop_in(host.disk, service, "unused", "[Unit]\nConditionPathExists=/nonexistent\n")
 
-class NamespaceCluster(LocalCluster):
-    """Cluster spread over namespace hosts. Create it with `namespace_cluster`."""
+    def _find_file(self, host: str, name: str) -> Path:
+        return next((self.directory / "hosts" / host).rglob(name))
 
-    def __init__(self, layout: ClusterLayout, file: ClusterFile, jitter_ms: float = 0.0, region: int = 0) -> None:
-        super().__init__(layout, file)
-        names = (*file.nodes, *file.proxies)
-        self.hosts: dict[str, namespaces.NamespaceHost] = {}
-        for number, name in enumerate(names, 1):
-            address = file.address(name)
-            self.hosts[name] = namespaces.NamespaceHost(name, number, address, uses_tap=jitter_ms > 0, region=region)
-        links = [host.tap_link for host in self.hosts.values() if host.tap_link is not None]
-        self._jitter_ms = jitter_ms
-        self._delay_process = LinkDelayProcess(links, 0.0, seed=1) if links else None
-        self._supervisors: dict[str, subprocess.Popen[bytes]] = {}
-        self._dcs_nodes = file.nodes
-        """The nodes whose hosts also run an etcd member."""
-        self.volumes: tuple[str, ...] = ()
-        """Nodes whose directory is a separate file system."""
+    async def install(self, timeout_s: float = _TIMEOUT_S) -> None:
+        """Run ``install.sh`` on all hosts, wait until the cluster is healthy, and create the application's database.
 
-    @classmethod
-    def make(
-        cls,
-        root: Path,
-        *,
-        nodes: int,
-        parameters: Mapping[str, str],
-        volumes: Mapping[str, Volume],
-        jitter_ms: float,
-        pooling: PoolMode,
-        tls: bool = False,
-        home: NamespaceCluster | None = None,
-    ) -> NamespaceCluster:
-        """Create the directories, volumes, network and hosts without starting any process.
-
-        Raises `HostEnvironmentError` or `FaultInjectionError`.
+        A standby region is left waiting for ``holdfast region add``. Raises `HoldfastError`.
         """
-        layout = ClusterLayout.from_directory(root)
-        names = sandbox_layout.make_node_names(nodes)
-        prerequisites.check_system()
-        os_user = prerequisites.find_server_user()
-        postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
-        region = int(home is not None)
-        addresses = {
-            name: f"10.77.{namespaces.SUBNETS[region] + subnet}.{number}"
-            for subnet, group in enumerate((names, PROXIES), 1)
-            for number, name in enumerate(group, 1)
-        }
-        node_ports = {name: NodePorts(POSTGRES_PORT, API_PORT) for name in names}
-        ports = ClusterPorts(
-            0, write=6432, read=6433, proxy_api=6434, etcd_client=2379, etcd_peer=2380, nodes=node_ports
-        )
-        file = ClusterFile(
-            CLUSTER_NAMES[region],
-            names,
-            ports,
-            postgresql,
-            etcd,
-            os_user,
-            parameters=dict(parameters),
-            complete=home is not None,  # no agent bootstraps a standby region
-            addresses=addresses,
-            pool_mode=pooling,
-            tls=tls,
-        )
-        file = _make_directories(layout, file, volumes)
-        if home is not None:
-            shutil.copytree(home.layout.secrets, layout.secrets, dirs_exist_ok=True)
-        write_configs(layout, file)
-        namespaces.create_network(region)
-        cluster = cls(layout, file, jitter_ms, region)
-        cluster.volumes = tuple(volumes)
-        return cluster
+        scripts = {name: f"{name}/install.sh" for name in (*self._initial_nodes, *self.proxies)}
+        if not self._is_standby_region:
+            scripts[self._initial_nodes[0]] += " --bootstrap"
+        await asyncio.gather(*(asyncio.to_thread(self.hosts[name].run, script) for name, script in scripts.items()))
+        is_ready = await wait_until(self._has_formed, timeout_s, interval_s=0.3)
+        if is_ready and not self._is_standby_region:
+            await self._create_app_database()
+            is_ready = await wait_until(self._accepts_clients, timeout_s, interval_s=0.3)
+        if not is_ready:
+            raise HoldfastError(f"the cluster did not start within {timeout_s:g} s:\n{self.bed.format_journals(10)}")
+        await self.discover()
 
-    def _build_proxy_dsn(self, port: int, first: int) -> str:
-        order = self.file.proxies[first:] + self.file.proxies[:first]
-        hosts = ",".join(f"{self.file.address(name)}:{port}" for name in order)
-        password = self.layout.read_secret("app")
-        return f"postgresql://{APP_USER}:{password}@{hosts}/{APP_DATABASE}{self.dsn_query}"
+    async def _has_formed(self) -> bool:
+        try:
+            await self.discover()
+        except (ConfigurationError, DcsUnavailableError):
+            return False
+        if not set(self._initial_nodes) <= set(self.topology.addresses):
+            return False
+        return self._is_standby_region or await self.wait_until_healthy(0)
+
+    async def _create_app_database(self) -> None:
+        state = await self.read_cluster_state()
+        assert state is not None
+        dsn = self.superuser_dsn(state.committed.leader.node, "postgres")
+        role = sql.Identifier(APP_USER)
+        await fetch(dsn, sql.SQL("CREATE ROLE {} LOGIN PASSWORD {}").format(role, self.app_password))
+        await fetch(dsn, sql.SQL("CREATE DATABASE {} OWNER {}").format(sql.Identifier(APP_DATABASE), role))
+
+    async def _accepts_clients(self) -> bool:
+        try:
+            for node in self.nodes:
+                await fetch(await self.reader_dsn(node), "SELECT")
+            for name in self.proxies:
+                await fetch(self.app_dsn([name], WRITE_PORT), "SELECT")
+        except psycopg.OperationalError:
+            return False
+        return True
+
+    def add_host(self, name: str, *init_options: str) -> Host:
+        """Run ``holdfast init --add``, and boot a new host that has ``NAME/install.sh`` in /root."""
+        host = self.bed.add_host(name, _get_next_address(self.bed))
+        _run_init(self.directory, [host], "--add", *init_options)
+        self.copy_files(host)
+        return host
+
+    async def holdfast(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        """Run a command with the operator's configuration, whatever its exit status."""
+        process = await asyncio.create_subprocess_exec(
+            *_COMMAND,
+            *arguments,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            cwd=self.bed.root,  # a process in this directory ends with the test bed
+            env={**os.environ, "HOLDFAST_CONFIG": str(self.config_file)},
+        )
+        output, errors = await process.communicate(stdin.encode())
+        return subprocess.CompletedProcess(arguments, await process.wait(), output.decode(), errors.decode())
+
+    async def sql(self, query: str, node: str | None = None) -> list[tuple[Any, ...]]:
+        """Return the rows of a superuser's query in the application's database. Raises `psycopg.Error`.
+
+        Without `node`, the query goes through the proxies of the hosts that have power.
+        """
+        if node is not None:
+            return await fetch(await self.direct_dsn(node), query)
+        proxies = [name for name in self.proxies if self.hosts[name].is_on] or self.proxies
+        return await fetch(self._build_dsn(self._superuser_login, proxies, WRITE_PORT, APP_DATABASE), query)
+
+    @property
+    def _superuser_login(self) -> str:
+        password = (self.directory / "operator/superuser").read_text().strip()
+        return f"postgres:{quote(password, safe='')}"
+
+    def _build_dsn(self, login: str, hosts: Sequence[str], port: int, database: str) -> str:
+        addresses = ",".join(f"{self.hosts[name].address}:{port}" for name in hosts)
+        ca_file = quote(str(self.directory / "operator/ca.crt"))
+        return f"postgresql://{login}@{addresses}/{quote(database, safe='')}?sslmode=verify-full&sslrootcert={ca_file}"
+
+    def app_dsn(self, hosts: Sequence[str], port: int) -> str:
+        """Return the application's connection string, which tries `hosts` in order."""
+        return self._build_dsn(f"{APP_USER}:{self.app_password}", hosts, port, APP_DATABASE)
+
+    def superuser_dsn(self, node: str, database: str) -> str:
+        return self._build_dsn(self._superuser_login, [node], POSTGRES_PORT, database)
+
+    @property
+    def write_dsns(self) -> tuple[str, ...]:
+        """For each proxy, the connection string that tries it first."""
+        return tuple(self.app_dsn(_rotate(self.proxies, first), WRITE_PORT) for first in range(len(self.proxies)))
 
     @property
     def write_dsn(self) -> str:
-        """Connection string that tries the first proxy, then the second."""
-        return self._build_proxy_dsn(self.file.ports.write, 0)
+        return self.app_dsn(self.proxies, WRITE_PORT)
 
     @property
     def read_dsn(self) -> str:
-        return self._build_proxy_dsn(self.file.ports.read, 0)
+        return self.app_dsn(self.proxies, READ_PORT)
+
+    async def reader_dsn(self, node: str) -> str:
+        return self.app_dsn([node], POSTGRES_PORT)
+
+    async def direct_dsn(self, node: str) -> str:
+        return self.superuser_dsn(node, APP_DATABASE)
 
     @property
-    def alternate_write_dsn(self) -> str:
-        """Connection string that tries the second proxy first. Half of the clients use it."""
-        return self._build_proxy_dsn(self.file.ports.write, 1)
+    def settings_hash(self) -> str:
+        first = self._initial_nodes[0]
+        node = parse_settings(self._find_file(first, "agent.toml").read_text(), NodeSettings, "agent.toml")
+        proxy = parse_settings(self._find_file(first, "proxy.toml").read_text(), ProxySettings, "proxy.toml")
+        return hash_settings(node, proxy, len(self._initial_nodes))
 
-    def _build_specs(self, name: str) -> tuple[ProcessSpec, ...]:
-        if name in self.file.proxies:
-            return (build_proxy_spec(self.layout, self.file, name, self.timeouts),)
-        agent = build_agent_spec(self.layout, self.file, name, self.timeouts)
-        return (self._build_dcs_spec(name), agent) if name in self._dcs_nodes else (agent,)
+    @property
+    def postgresql_version(self) -> str:
+        return ".".join(map(str, self.bed.postgresql.version))
 
-    def _build_dcs_spec(self, name: str) -> ProcessSpec:
-        address, ports = self.file.address(name), self.file.ports
-        client, peer = self.file.url(address, ports.etcd_client), self.file.url(address, ports.etcd_peer)
-        members = ",".join(f"{n}={self.file.url(self.file.address(n), ports.etcd_peer)}" for n in self._dcs_nodes)
-        directory = self.dcs_dir(name)
-        arguments = (
-            *build_etcd_tls_arguments(self.layout, self.file),
-            f"--name={name}",
-            f"--listen-client-urls={client}",
-            f"--advertise-client-urls={client}",
-            f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster={members}",
-            "--initial-cluster-token=holdfast-drill",
-            *ETCD_DEFAULTS,
-        )
-        return build_etcd_spec(self.file, directory / "data", directory / "etcd.log", f"etcd-{name}", arguments)
-
-    def dcs_dir(self, name: str) -> Path:
-        """Return the directory of a node's etcd member, which is never on the PostgreSQL volume."""
-        return host_dir(self.layout, name) / "etcd"
-
-    def run_files(self, name: str) -> RunFiles:
-        return RunFiles(host_dir(self.layout, name) / "run")
-
-    def _write_plan(self) -> None:
-        for name in self.hosts:
-            plan = build_plan(self._build_specs(name), self.timeouts)
-            write_atomically(self.run_files(name).plan, plan.to_json(), None, synced=True)
-
-    def start(self, *, remove_unless_detached: bool = False) -> None:
-        write_configs(self.layout, self.file)
-        self.layout.save(self.file)
-        self._write_plan()
-        for name in self.hosts:
-            self.start_host(name)
-
-    def start_node(self, name: str) -> None:
-        """Start a new host that runs only an agent. The files of the other hosts are not changed."""
-        file, address = self.file, f"10.77.1.{len(self.file.nodes) + 1}"
-        ports = replace(file.ports, nodes={**file.ports.nodes, name: NodePorts(POSTGRES_PORT, API_PORT)})
-        self.file = replace(file, nodes=(*file.nodes, name), ports=ports, addresses={**file.addresses, name: address})
-        host_dir(self.layout, name).mkdir(mode=0o711)
-        (host_dir(self.layout, name) / "run").mkdir(mode=0o700)
-        sandbox_layout.make_node_directories(self.layout, self.file, name, prerequisites.get_owner_ids(file.os_user))
-        dcs = build_dcs_settings(self.layout, replace(file, nodes=self._dcs_nodes))
-        settings = build_node_settings(self.layout, self.file, name).model_copy(update={"dcs": dcs})
-        write_atomically(self.layout.node_config(name), to_toml(settings, f"Agent of node {name}"), None, synced=True)
-        self.hosts[name] = namespaces.NamespaceHost(name, len(self.hosts) + 1, address)
-        self._write_plan()
-        self.start_host(name)
-
-    async def release_node(self, name: str) -> None:
-        """Leave the host running, as an operator may."""
-
-    def start_host(self, name: str) -> None:
-        """Start the supervisor of a host that is powered on."""
-        self.run_files(name).state.unlink(missing_ok=True)
-        command = [sys.executable, "-m", "holdfast.cli", "supervise", str(host_dir(self.layout, name)), "--tied"]
-        with self.run_files(name).log.open("ab") as output:
-            self._supervisors[name] = subprocess.Popen(
-                self.hosts[name].wrap_command(*command),
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=output,
-                cwd="/",
-                start_new_session=True,
-            )
-
-    def kill_host(self, name: str) -> int:
-        """Kill all processes of a host and return their number. The host then refuses connections."""
-        killed = self.hosts[name].kill()
-        self._reap(name)
-        return killed
-
-    def power_off(self, name: str) -> int:
-        """Power off a host and return the number of processes killed."""
-        killed = self.hosts[name].power_off()
-        self._reap(name)
-        return killed
-
-    def power_on(self, name: str) -> None:
-        self.hosts[name].power_on()
-        self.start_host(name)
-
-    def enable_jitter(self) -> None:
-        """Start delaying frames on every link by up to `jitter_ms`."""
-        if self._delay_process is not None:
-            self._delay_process.set_jitter(self._jitter_ms)
-
-    def freeze(self, name: str) -> namespaces.FrozenProcesses:
-        return self.hosts[name].freeze()
-
-    def _reap(self, name: str) -> None:
-        if (supervisor := self._supervisors.pop(name, None)) is not None:
-            supervisor.wait()
-            if supervisor.stdin is not None:
-                with contextlib.suppress(OSError):
-                    supervisor.stdin.close()
-
-    def supervisor(self, name: str) -> ProcessHandle | None:
-        """Return a host's supervisor if it is alive. While it is suspended, no process is restarted."""
-        state = self.host_state(name)
-        return state.supervisor if state.is_alive else None
-
-    def host_state(self, name: str) -> SupervisorState:
-        return SupervisorState.load(self.run_files(name).state)
-
-    def process(self, host: str, name: str) -> ProcessHandle | None:
-        """Return a supervised process if it is alive."""
-        state = self.host_state(host).processes.get(name)
-        return state.process if state is not None and state.is_alive else None
+    @property
+    def etcd_version(self) -> str:
+        return self.bed.etcd.version
 
     def agent(self, node: str) -> ProcessHandle | None:
-        return self.process(node, node)
+        return self.hosts[node].find_service("holdfast-agent")
 
     def dcs_member(self, node: str) -> ProcessHandle | None:
-        return self.process(node, f"etcd-{node}")
+        return self.hosts[node].find_service("holdfast-etcd")
 
     def proxy(self, name: str) -> ProcessHandle | None:
-        return self.process(name, name)
+        return self.hosts[name].find_service("holdfast-proxy")
 
     def postmaster(self, node: str) -> ProcessHandle | None:
-        return find_postmaster(self.layout.data_dir(node))
+        """Return a node's running postmaster, ignoring a stale or reused PID in postmaster.pid."""
+        data_dir = self.hosts[node].path(DATA_DIR)
+        with contextlib.suppress(OSError, ValueError):
+            pid = int((data_dir / "postmaster.pid").read_text().partition("\n")[0])
+            process = self.hosts[node].find_process(pid)
+            if process is not None and data_dir.samefile(f"/proc/{process.pid}/cwd"):
+                return process
+        return None
 
-    def _check_processes(self) -> None:
-        for name, supervisor in self._supervisors.items():
-            if supervisor.poll() is not None:
-                raise HostEnvironmentError(f"the supervisor of {name} exited: see {self.run_files(name).log}")
+    async def kill_postgres(self, node: str) -> float:
+        """Send SIGKILL to every PostgreSQL process of a node, and return the time in Unix milliseconds.
 
-    def _leftovers(self) -> bool:
-        return any(host.list_processes() for host in self.hosts.values())
+        Raises `HostEnvironmentError` if PostgreSQL is not running.
+        """
+        processes = await asyncio.to_thread(lambda: open_process_group(self.postmaster(node)))
+        if processes is None:
+            raise HostEnvironmentError(f"could not kill PostgreSQL on {node}: it is not running")
+        at_ms = time.time() * 1000
+        processes.kill()
+        return at_ms
+
+    def dcs_url(self, node: str) -> str:
+        return f"https://{self.hosts[node].address}:{DCS_PORT}"
 
     async def find_dcs_leader(self) -> str | None:
         """Return the node whose etcd member is the leader, or None."""
-        for name in self.nodes:
-            url = f"{self.file.url(self.file.address(name), self.file.ports.etcd_client)}/v3/maintenance/status"
-            try:
-                limit = aiohttp.ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000)
-                async with self.http().post(url, json={}, timeout=limit) as response:
-                    body = await response.json(content_type=None)
-            except (aiohttp.ClientError, TimeoutError, OSError, json.JSONDecodeError):
-                continue
-            if body.get("leader") and body["leader"] == body["header"]["member_id"]:
-                return name
+        for node in self.nodes:
+            with contextlib.suppress(aiohttp.ClientError, OSError):
+                async with self.http().get(f"{self.dcs_url(node)}/metrics") as response:
+                    if "\netcd_server_is_leader 1\n" in await response.text():
+                        return node
         return None
 
-    async def stop(self) -> bool:
-        """Kill all processes without a clean shutdown, since the directory is about to be removed."""
-        was_running = self._leftovers()
-        if self._delay_process is not None:
-            self._delay_process.close()
-            self._delay_process = None
-        for host in self.hosts.values():
-            await asyncio.to_thread(host.close)
-        for name in list(self._supervisors):
-            self._reap(name)
-        return was_running
+    def collect_logs(self) -> Path:
+        """Return a directory with a copy of each host's journal and PostgreSQL logs, as ``HOST/NAME.log``."""
+        directory = self.bed.root / "logs"
+        for name, host in self.hosts.items():
+            (directory / name).mkdir(parents=True, exist_ok=True)
+            (directory / name / "journal.log").write_text(host.read_journal())
+            volume = host.path(VOLUME_DIR)
+            for log in (*volume.glob("*/*.log"), *volume.glob("*/log/*.log")):
+                shutil.copy(log, directory / name)
+        return directory
 
 
-@asynccontextmanager
-async def namespace_cluster(
+def _rotate(names: Sequence[str], first: int) -> tuple[str, ...]:
+    return (*names[first:], *names[:first])
+
+
+def _add_setting(path: Path, section: str, name: str, value: str) -> None:
+    before, after = path.read_text().split(f"\n[{section}]\n")
+    path.write_text(f"{before}\n[{section}]\n{name} = {json.dumps(value)}\n{after}")
+
+
+def _get_next_address(bed: Bed) -> str:
+    return f"10.77.{namespaces.SUBNETS[bed.region] + 1}.{len(bed.hosts) + 1}"
+
+
+def _run_init(directory: Path, hosts: Sequence[Host], *options: str) -> None:
+    command = [*_COMMAND, "init", str(directory), *(f"--node={host.name}={host.address}" for host in hosts), *options]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise HostEnvironmentError(f"holdfast init failed: {done.stderr.strip()}")
+
+
+@contextlib.asynccontextmanager
+async def host_cluster(
     *,
-    progress: StartupProgressCallback,
+    progress: Callable[[str], None],
     nodes: int = 3,
+    init_options: Sequence[str] = (),
+    install: bool = True,
     parameters: Mapping[str, str] | None = None,
-    volumes: Mapping[str, Volume] | None = None,
-    jitter_ms: float = 0.0,
     pooling: PoolMode = "session",
-    tls: bool = False,
-    home: NamespaceCluster | None = None,
-) -> AsyncIterator[NamespaceCluster]:
-    """Provide a running cluster, and remove its processes, hosts and files afterwards.
+    volumes: Mapping[str, Volume] | None = None,
+    separate_proxies: bool = False,
+    with_link_delay: bool = False,
+    home: HostCluster | None = None,
+) -> AsyncIterator[HostCluster]:
+    """Provide a healthy cluster with the hosts n1, n2 and so on, on a new test bed. Raises `HoldfastError`.
 
-    The caller must have called `enter_namespace`. `jitter_ms` is the maximum link delay after
-    `NamespaceCluster.enable_jitter`. If the process is killed, the next run removes what it left behind.
-    With `home`, the cluster is in the second region, shares its secrets, and waits for ``holdfast region add``.
+    Without `install`, the hosts are booted, and the caller runs `HostCluster.install`. Only `parameters` and `pooling`
+    change the output of ``holdfast init``. With `separate_proxies`, the proxies run on `PROXY_HOSTS` instead of the
+    nodes. With `home`, the cluster is to become its standby region. `volumes` require `namespaces.enter_namespace`.
     """
-    remove_leftovers(progress)
-    root, lock = _claim_directory(nodes)
-    cluster: NamespaceCluster | None = None
-    try:
-        cluster = NamespaceCluster.make(
-            root,
-            nodes=nodes,
-            parameters=parameters or {},
-            volumes=volumes or {},
-            jitter_ms=jitter_ms,
-            pooling=pooling,
-            tls=tls,
-            home=home,
-        )
-        progress(f"{nodes} nodes, {len(PROXIES)} proxies and the clients, each in its own network namespace, in {root}")
-        cluster.start()
-        if home is None:
-            await cluster.wait_until_serving(progress)
-            await cluster.wait_until_proxy_ready()
+    async with contextlib.AsyncExitStack() as stack:
+        bed = stack.enter_context(open_bed(progress, region=int(home is not None)))
+        directory = bed.root / "cluster"
+
+        def create_hosts(names: Sequence[str]) -> list[Host]:
+            return [bed.create_host(name, _get_next_address(bed), uses_tap=with_link_delay) for name in names]
+
+        options = [f"--name={CLUSTER_NAMES[bed.region]}", *init_options]
+        if home is not None:
+            options.append(f"--standby-of={home.directory}")
+        _run_init(directory, create_hosts([f"n{number + 1}" for number in range(nodes)]), *options)
+        if separate_proxies:
+            _run_init(directory, create_hosts(PROXY_HOSTS), "--add")
+        cluster = HostCluster(bed, directory, parameters or {}, pooling, home)
+        stack.push_async_callback(cluster.close)
+        if with_link_delay:
+            links = [host.tap_link for host in bed.hosts.values() if host.tap_link is not None]
+            cluster.link_delay = stack.enter_context(contextlib.closing(LinkDelayProcess(links, 0.0, seed=1)))
+        for name, volume in (volumes or {}).items():
+            mount(volume, bed.hosts[name].disk)
+        progress(f"booting the hosts {', '.join(bed.hosts)} (service manager: {bed.manager}) in {bed.root}")
+        for host in bed.hosts.values():
+            cluster.copy_files(host)
+        await asyncio.gather(*(asyncio.to_thread(host.power_on) for host in bed.hosts.values()))
+        if install:
+            progress("running install.sh on each host, and waiting for the cluster")
+            await cluster.install()
         yield cluster
-    finally:
-        if cluster is not None:
-            await cluster.stop()
-            await cluster.close()
-        namespaces.remove_network(int(home is not None))
-        for name in volumes or {}:
-            unmount(ClusterLayout.from_directory(root).node(name))
-        sandbox_layout.remove_cluster(ClusterLayout.from_directory(root))
-        shutil.rmtree(root, ignore_errors=True)
-        lock.close()
-
-
-def _claim_directory(nodes: int) -> tuple[Path, IO[str]]:
-    """Create a directory and return it with the lock file that marks it as in use."""
-    os_user = prerequisites.find_server_user()
-    base = Path(tempfile.gettempdir())
-    prerequisites.check_directory(base, nodes, os_user)
-    root = base / f"{DIRECTORY_PREFIX}{os.getpid()}-{secrets.token_hex(4)}"
-    root.mkdir(mode=0o711 if os_user else 0o700)
-    lock = (root / LOCK_FILE).open("w")
-    fcntl.flock(lock, fcntl.LOCK_EX)
-    return root, lock
-
-
-def remove_leftovers(progress: StartupProgressCallback) -> None:
-    """Remove the directories and processes of killed drills, which are recognized by an unlocked lock file."""
-    for root in sorted(Path(tempfile.gettempdir()).glob(f"{DIRECTORY_PREFIX}*")):
-        try:
-            if root.lstat().st_uid != os.geteuid():
-                continue
-            lock = (root / LOCK_FILE).open()
-        except OSError:
-            continue
-        with lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except OSError:
-                continue
-            leftovers = namespaces.find_processes_under(root)
-            for process in leftovers:
-                process.send_signal(signal.SIGKILL)
-            for process in leftovers:
-                process.wait(5.0)
-            sandbox_layout.remove_cluster(ClusterLayout.from_directory(root))
-            shutil.rmtree(root, ignore_errors=True)
-            progress(f"removed {root} and {len(leftovers)} processes of a drill that was killed")

@@ -7,16 +7,18 @@ concurrently. A second region has a bridge of its own, which the clients' host a
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from enum import StrEnum
+from ipaddress import ip_interface
 from pathlib import Path
 
 from holdfast.drill.hosts.delay_link import LinkDelayProcess, TapLink, open_tap
@@ -81,6 +83,27 @@ def enter_namespace(command: Sequence[str]) -> None:
     os.execve(unshare[0], [*unshare, *command], {**_environment(), _NAMESPACE_ENV_VAR: str(os.getpid())})
 
 
+@contextlib.contextmanager
+def private_network() -> Iterator[None]:
+    """Move this thread to a new network namespace for the block, with the threads and processes that it starts.
+
+    This replaces `enter_namespace` in a process that cannot be re-executed. Raises `HostEnvironmentError` unless root.
+    """
+    with open("/proc/thread-self/ns/net", "rb") as original, open(_new_network_namespace(), "rb") as private:
+        _join_network(private.fileno())
+        os.environ[_NAMESPACE_ENV_VAR] = str(os.getpid())
+        try:
+            yield
+        finally:
+            del os.environ[_NAMESPACE_ENV_VAR]
+            _join_network(original.fileno())
+
+
+def _join_network(descriptor: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(descriptor, _CLONE_NEWNET) != 0:
+        raise HostEnvironmentError(f"could not enter a network namespace: {os.strerror(ctypes.get_errno())}")
+
+
 def _search_path() -> str:
     return os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"))
 
@@ -105,7 +128,10 @@ class FrozenProcesses:
 
 
 class NamespaceHost:
-    """One host: a network namespace with an address, a link to the bridge, and the processes inside it."""
+    """The network of a host: a namespace with an address, a link to the bridge, and the processes inside it.
+
+    An address outside 10.77.0.0/16 has its own subnet (/24 or /64), whose first address is the clients' host as router.
+    """
 
     def __init__(self, name: str, number: int, address: str, *, uses_tap: bool = False, region: int = 0) -> None:
         """Create the host. With `uses_tap`, a `LinkDelayProcess` must forward the frames of `tap_link`."""
@@ -122,16 +148,30 @@ class NamespaceHost:
         self._namespace = _new_network_namespace()
         mac = f"{_MAC_PREFIX}:{self._region:02x}:{self._number:02x}"
         if self._uses_tap:
-            inner = f"inner-{self.name}"
+            inner = f"inner-{self._number}"
             self.tap_link = TapLink(host=open_tap(inner), switch=open_tap(self._port))
             _run("ip", "link", "set", inner, "netns", self._netns, "name", "eth0")
         else:
             _run("ip", "link", "add", self._port, "type", "veth", "peer", "name", "eth0", "netns", self._netns)
         _run("ip", "link", "set", self._port, "master", BRIDGES[self._region], "up")
-        self.run("ip", "link", "set", "lo", "up")
+        self._configure("ip", "link", "set", "lo", "up")
         # Keep the MAC address across reboots, so that ARP caches stay valid.
-        self.run("ip", "link", "set", "eth0", "address", mac, "up")
-        self.run("ip", "address", "add", f"{self.address}/{PREFIX_BITS}", "dev", "eth0")
+        self._configure("ip", "link", "set", "eth0", "address", mac, "up")
+        if self.address.startswith("10.77."):
+            self._configure("ip", "address", "add", f"{self.address}/{PREFIX_BITS}", "dev", "eth0")
+        else:
+            self._attach_subnet()
+
+    def _attach_subnet(self) -> None:
+        is_ipv6 = ":" in self.address
+        prefix_bits = 64 if is_ipv6 else 24
+        flags = ["nodad"] if is_ipv6 else []
+        gateway = ip_interface(f"{self.address}/{prefix_bits}").network[1]
+        # The setting belongs to the private namespace.
+        Path(f"/proc/sys/net/ipv{gateway.version}/conf/all/forwarding").write_text("1")
+        _run("ip", "address", "replace", f"{gateway}/{prefix_bits}", "dev", BRIDGES[self._region], *flags)
+        self._configure("ip", "address", "add", f"{self.address}/{prefix_bits}", "dev", "eth0", *flags)
+        self._configure("ip", "route", "add", "default", "via", str(gateway))
 
     @property
     def is_on(self) -> bool:
@@ -139,6 +179,8 @@ class NamespaceHost:
 
     def power_off(self) -> int:
         """Remove the link, then kill all processes and return their number."""
+        if not self.is_on:
+            return 0
         _run("ip", "link", "del", self._port)
         killed = self.kill()
         if self._namespace is not None:
@@ -169,11 +211,10 @@ class NamespaceHost:
         return f"/proc/{os.getpid()}/fd/{self._namespace}"
 
     def wrap_command(self, *command: str) -> list[str]:
-        """Return the command line that runs `command` on this host."""
+        """Return the command line that runs `command` with the network of this host and the files of this machine."""
         return [_find_program("nsenter"), f"--net={self._netns}", *command]
 
-    def run(self, *command: str) -> None:
-        """Run a command on this host and wait for it. Raises `HostEnvironmentError`."""
+    def _configure(self, *command: str) -> None:
         _run(*self.wrap_command(*command))
 
     def list_processes(self) -> tuple[ProcessHandle, ...]:
@@ -216,7 +257,7 @@ class NamespaceHost:
 
     @property
     def _port(self) -> str:
-        return f"port{self._region}-{self.name}"
+        return f"port{self._region}-{self._number}"
 
     def disconnect(self) -> None:
         """Make the bridge drop all frames to and from this host."""
@@ -227,13 +268,13 @@ class NamespaceHost:
         if direction is TrafficDirection.IN:
             _run("tc", "qdisc", "replace", "dev", self._port, *shaper)
         else:
-            self.run("tc", "qdisc", "replace", "dev", "eth0", *shaper)
+            self._configure("tc", "qdisc", "replace", "dev", "eth0", *shaper)
 
     def throttle(self, kbit_per_s: int, queue_ms: int) -> None:
         """Limit the rate in both directions, dropping frames that would queue longer than `queue_ms` (tc-tbf(8))."""
         shaper = ("root", "tbf", "rate", f"{kbit_per_s}kbit", "burst", "4kb", "latency", f"{queue_ms}ms")
         _run("tc", "qdisc", "replace", "dev", self._port, *shaper)
-        self.run("tc", "qdisc", "replace", "dev", "eth0", *shaper)
+        self._configure("tc", "qdisc", "replace", "dev", "eth0", *shaper)
 
     def restore_network(self) -> None:
         """Undo `disconnect`, `drop_traffic` and `throttle`."""
@@ -306,21 +347,3 @@ def _run(*command: str) -> None:
     result = subprocess.run(command, env=_environment(), capture_output=True, text=True, check=False)
     if result.returncode != 0:
         raise HostEnvironmentError(f"`{' '.join(command)}` failed: {result.stderr.strip() or result.returncode}")
-
-
-def find_processes_under(root: Path) -> tuple[ProcessHandle, ...]:
-    """Return the processes whose command line or working directory refers to a path under `root`."""
-    processes = []
-    prefix = str(root) + "/"
-    for entry in os.listdir("/proc"):
-        if not entry.isdigit() or int(entry) == os.getpid():
-            continue
-        try:
-            argv = Path(f"/proc/{entry}/cmdline").read_bytes().split(b"\0")
-            cwd = os.readlink(f"/proc/{entry}/cwd")
-        except OSError:
-            continue
-        in_argv = any(os.fsdecode(argument).split("=", 1)[-1].startswith(prefix) for argument in argv)
-        if (in_argv or f"{cwd}/".startswith(prefix)) and (process := ProcessHandle.from_pid(int(entry))) is not None:
-            processes.append(process)
-    return tuple(processes)

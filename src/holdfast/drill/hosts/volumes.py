@@ -11,6 +11,9 @@ from pathlib import Path
 
 from holdfast.drill.errors import FaultInjectionError
 
+VOLUME_DIR = "/var/lib/holdfast"
+"""Where a host keeps the data directory and the agent's state."""
+
 
 class VolumeKind(StrEnum):
     """Backing of a volume."""
@@ -28,8 +31,23 @@ class Volume:
     with_agent: bool = False
 
 
-def mount(volume: Volume, mount_point: Path) -> None:
-    """Create the mount point and mount the volume. Raises `FaultInjectionError`."""
+def mount(volume: Volume, disk: Path) -> None:
+    """Mount the volume on the disk of a host that has not booted yet. Raises `FaultInjectionError`."""
+    mount_point = Path(f"{disk}{VOLUME_DIR}")
+    _mount_file_system(volume, mount_point)
+    if volume.with_agent:
+        _bind(mount_point / "journal", disk / "var/log/journal")
+    else:
+        _bind(disk / "var/lib/holdfast-state", mount_point / "state")
+
+
+def _bind(source: Path, target: Path) -> None:
+    source.mkdir()
+    target.mkdir(exist_ok=True)
+    _run("mount", "--bind", str(source), str(target))
+
+
+def _mount_file_system(volume: Volume, mount_point: Path) -> None:
     mount_point.mkdir(mode=0o711)
     if volume.kind is VolumeKind.SMALL:
         _run("mount", "-t", "tmpfs", "-o", f"size={volume.size_mb}m,mode=0711", "tmpfs", str(mount_point))
@@ -40,10 +58,6 @@ def mount(volume: Volume, mount_point: Path) -> None:
     _run("mkfs.ext4", "-q", "-E", "lazy_itable_init=0,nodiscard", str(image))
     _run("mount", "-o", "loop", str(image), str(mount_point))
     shutil.rmtree(mount_point / "lost+found", ignore_errors=True)
-
-
-def unmount(mount_point: Path) -> None:
-    subprocess.run(["umount", "--lazy", str(mount_point)], capture_output=True, check=False)
 
 
 class FrozenVolume:

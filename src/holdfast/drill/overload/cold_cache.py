@@ -10,6 +10,7 @@ from pathlib import Path
 import psycopg
 
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.cluster import DATA_DIR
 from holdfast.drill.scenario import DrillContext
 from holdfast.model.errors import HoldfastError
 
@@ -32,7 +33,7 @@ async def clear_standby_caches(context: DrillContext) -> None:
                 await _poll_until_true(
                     context, node, "SELECT count(*) FROM pg_stat_wal_receiver WHERE status = 'streaming'"
                 )
-                await asyncio.to_thread(_evict_page_cache, context.namespace_cluster.layout.data_dir(node) / "base")
+                await asyncio.to_thread(_evict_page_cache, context.host_cluster.hosts[node].path(DATA_DIR) / "base")
                 await cluster.wait_until_healthy(RESTART_TIMEOUT_S)
                 context.record_evidence(f"{node} was restarted with cold caches")
     except TimeoutError:

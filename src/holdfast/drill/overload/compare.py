@@ -29,7 +29,6 @@ from holdfast.drill.results.result import PeakServerLoad, RampResult
 from holdfast.drill.scenario import DrillAction, DrillContext
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.ops.status import read_status
-from holdfast.sandbox.layout import APP_DATABASE, APP_USER
 
 COMPARISON_KEY: Final = "comparison"
 """Key of the `OverloadComparison` in `DrillContext.saved`."""
@@ -328,7 +327,7 @@ class OverloadMeasurement:
         return trial
 
     async def _report_throttling(self) -> None:
-        restrictions = (await read_status(self.context.namespace_cluster)).proxy_restrictions
+        restrictions = (await read_status(self.context.host_cluster)).proxy_restrictions
         for line in [line for line in restrictions if line.startswith("THROTTLED")] or ["nothing is throttled"]:
             self._report(f"status: {line}")
 
@@ -387,10 +386,9 @@ class OverloadMeasurement:
         )
 
     async def _direct_primary_dsn(self) -> str:
-        cluster = self.context.namespace_cluster
+        cluster = self.context.host_cluster
         leader = (await self.context.read_cluster_state()).committed.leader.node
-        port, address = cluster.file.ports.nodes[leader].postgres, cluster.file.address(leader)
-        return cluster.dsn(port, APP_USER, "app", APP_DATABASE, address)
+        return await cluster.reader_dsn(leader)
 
     async def _count_failovers(self, epoch: int) -> int:
         events = await self.context.cluster.events()
@@ -398,14 +396,14 @@ class OverloadMeasurement:
 
     async def _pin_primary(self) -> int:
         """Give the current primary's PostgreSQL a dedicated CPU and return its PID. Raises `FaultInjectionError`."""
-        cluster = self.context.namespace_cluster
+        cluster = self.context.host_cluster
         leader = (await self.context.read_cluster_state()).committed.leader.node
         postmaster = cluster.postmaster(leader)
         if postmaster is None:
             raise FaultInjectionError(f"PostgreSQL is not running on the primary {leader}")
         if self._pinned != (leader, postmaster.pid):
-            supervisors = [process.pid for name in cluster.hosts if (process := cluster.supervisor(name)) is not None]
-            isolate_server_cpu(postmaster.pid, supervisors)
+            managers = [process.pid for host in cluster.hosts.values() if (process := host.init_process) is not None]
+            isolate_server_cpu(postmaster.pid, managers)
             self._pinned = leader, postmaster.pid
         return postmaster.pid
 
@@ -446,7 +444,7 @@ def add_failed_logins(stats: ClientStats, logins: Sequence[StatementResult]) -> 
 async def apply_policy(context: DrillContext, changes: Mapping[str, object]) -> None:
     """Apply `changes`, and reset everything else that an overload drill sets."""
     defaults = {**dict.fromkeys([*UNPROTECTED_POLICY, "max_read_lag_ms"]), "classes": {"critical": None}}
-    await send_request(context.namespace_cluster, "/policy", {**defaults, **changes})
+    await send_request(context.host_cluster, "/policy", {**defaults, **changes})
 
 
 def _check_delivery(groups: Sequence[ClientGroup], results: Mapping[str, Sequence[StatementResult]]) -> None:

@@ -63,7 +63,7 @@ class LimitMemory(DrillAction):
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             for node in context.cluster.nodes:
-                postmaster = context.namespace_cluster.postmaster(node)
+                postmaster = context.host_cluster.postmaster(node)
                 if postmaster is None:
                     continue
                 if any(_read_anon_rss_mib(pid) > self.max_mib for pid in find_descendants(postmaster.pid)):

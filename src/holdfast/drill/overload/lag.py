@@ -168,9 +168,9 @@ class CompareReads(DrillAction):
 @asynccontextmanager
 async def _run_read_checks(context: DrillContext, *, protected: bool) -> AsyncIterator[ReadYourWritesChecker]:
     """Run read-your-writes clients that obtain an LSN token from one proxy and use it on the other."""
-    cluster = context.namespace_cluster
+    cluster = context.host_cluster
     checker = ReadYourWritesChecker(
-        (cluster.write_dsn, cluster.alternate_write_dsn),
+        cluster.write_dsns,
         clients=CLIENTS,
         schema=f"{context.workload.schema}_pairs",
         think_ms=THINK_MS,
@@ -186,7 +186,7 @@ async def _run_read_checks(context: DrillContext, *, protected: bool) -> AsyncIt
 
 async def _poll_standby(context: DrillContext, node: str) -> tuple[ReadRoutingSample, float | None] | None:
     """Return a standby's state and lag in milliseconds from the first proxy, or None if it is not listed."""
-    standbys = (await read_proxy_status(context.namespace_cluster))["reads"]["standbys"]
+    standbys = (await read_proxy_status(context.host_cluster))["reads"]["standbys"]
     for standby in standbys:
         if standby["node"] == node:
             return ReadRoutingSample(time.time() * 1000, standby["eligible"], standby["exclusions"]), standby["lag_ms"]

@@ -21,7 +21,7 @@ from holdfast.drill.campaign import archive_logs
 from holdfast.drill.checks.history_checker import check_history, longest_gap_ms
 from holdfast.drill.checks.lost_transactions import LossVerifier
 from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.hosts.cluster import POSTGRES_PORT, PROXIES, NamespaceCluster, namespace_cluster
+from holdfast.drill.hosts.cluster import POSTGRES_PORT, HostCluster, host_cluster
 from holdfast.drill.hosts.namespaces import RegionLink
 from holdfast.drill.hosts.probes import fetch, query_value, wait_until
 from holdfast.drill.load.client import connect
@@ -72,15 +72,15 @@ class RegionContext:
 
     def __init__(
         self,
-        home: NamespaceCluster,
-        remote: NamespaceCluster,
+        home: HostCluster,
+        remote: HostCluster,
         link: RegionLink,
         load: Workload,
         report: Callable[[str], None],
     ) -> None:
         self.home, self.remote, self.link, self.load, self.report = home, remote, link, load, report
         self.result = RegionResult(home.postgresql_version)
-        regions = {f"{c.file.address(node)}:{POSTGRES_PORT}": c.name for c in (home, remote) for node in c.nodes}
+        regions = {f"{c.hosts[node].address}:{POSTGRES_PORT}": c.name for c in (home, remote) for node in c.nodes}
         self.expectation = checks.RegionExpectation(regions, {home.name: (0, math.inf)}, never_rebuilt=[remote.name])
         self.started_ms = math.inf
         self.stated_rpo: tuple[float, float | None] | None = None
@@ -98,22 +98,22 @@ class RegionContext:
             remark = f" (target {target_ms}: {'met' if value <= target_ms else 'MISSED'})"
         self.report(f"{name} = {value:.1f}{remark}")
 
-    async def run_on_host(self, cluster: NamespaceCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
+    async def run_on_host(self, cluster: HostCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run Python on a proxy's host, which is subject to the delay and to partitions, as an operator's host is."""
-        command = cluster.hosts[PROXIES[0]].wrap_command(sys.executable, *arguments)
+        command = cluster.hosts[cluster.proxies[0]].wrap_command(sys.executable, *arguments)
         process = await asyncio.create_subprocess_exec(
             *command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )
         output, errors = await process.communicate()  # after an interrupt, the process ends with its host
         return subprocess.CompletedProcess(command, await process.wait(), output.decode(), errors.decode())
 
-    async def try_command(self, cluster: NamespaceCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
+    async def try_command(self, cluster: HostCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run ``holdfast region`` in a region, whatever its exit status."""
         self.report(f"in region {cluster.name}: holdfast region {' '.join(arguments)}")
-        options = ("--config", str(cluster.layout.client_config), "--json")
+        options = ("--config", str(cluster.config_file), "--json")
         return await self.run_on_host(cluster, "-m", "holdfast.cli", "region", *arguments, *options)
 
-    async def run_command(self, cluster: NamespaceCluster, *arguments: str) -> Any:
+    async def run_command(self, cluster: HostCluster, *arguments: str) -> Any:
         """Run ``holdfast region`` in a region and return its JSON output."""
         process = await self.try_command(cluster, *arguments)
         if process.returncode != 0:
@@ -133,7 +133,7 @@ class RegionContext:
                 f"timed out after {_TIMEOUTS.region_step_timeout_s:g} s waiting for {description}"
             )
 
-    async def read_state(self, cluster: NamespaceCluster) -> ClusterState:
+    async def read_state(self, cluster: HostCluster) -> ClusterState:
         states: list[ClusterState | None] = [None]
 
         async def read() -> ClusterState | None:
@@ -144,7 +144,7 @@ class RegionContext:
         assert states[0] is not None
         return states[0]
 
-    async def wait_until_replicated(self, primary: NamespaceCluster, standby: NamespaceCluster) -> float:
+    async def wait_until_replicated(self, primary: HostCluster, standby: HostCluster) -> float:
         """Wait until both regions are healthy, and return a time up to which all nodes have replayed all commits."""
         for cluster in (primary, standby):
             await self.wait_for(f"region {cluster.name} to be healthy", partial(cluster.wait_until_healthy, 0))
@@ -162,7 +162,7 @@ class RegionContext:
         await self.wait_for(f"region {standby.name} to replay {lsn} of timeline {state.epoch}", has_followed)
         return at_ms
 
-    async def wait_for_writes(self, cluster: NamespaceCluster, since_ms: float) -> float:
+    async def wait_for_writes(self, cluster: HostCluster, since_ms: float) -> float:
         """Let the load run until a region has acknowledged writes for a while, and return the time of the first."""
 
         async def has_written() -> bool:
@@ -172,7 +172,7 @@ class RegionContext:
         await asyncio.sleep(_TIMEOUTS.settle_ms / 1000)
         return self.list_acknowledgments(cluster, since_ms)[0]
 
-    def list_acknowledgments(self, cluster: NamespaceCluster, since_ms: float) -> list[float]:
+    def list_acknowledgments(self, cluster: HostCluster, since_ms: float) -> list[float]:
         """Return the times at which the servers of a region have acknowledged writes, in order."""
         regions, recent = self.expectation.regions, self.load.history.iter_since(since_ms)
         return [a.end_ms for a in recent if a.server and regions[a.server.address] == cluster.name]
@@ -180,11 +180,10 @@ class RegionContext:
     def measure_stall_ms(self, since_ms: float) -> float:
         return longest_gap_ms(self.load.history.acknowledged_at_ms(), since_ms, self.load.now_ms())[0]
 
-    async def add_writers(self, cluster: NamespaceCluster) -> None:
+    async def add_writers(self, cluster: HostCluster) -> None:
         """Start a writer on each proxy of a region, and one on each of its servers, which no proxy can stop."""
         for dsn in (
-            cluster.write_dsn,
-            cluster.alternate_write_dsn,
+            *cluster.write_dsns,
             *[await cluster.reader_dsn(n) for n in cluster.nodes],
         ):
             self.load.add_writer(dsn, _WRITERS)
@@ -202,11 +201,12 @@ class RegionContext:
     async def start(self) -> None:
         """Pair the regions, start the load, and measure the round trip and the lag."""
         for name, cluster in (("local_round_trip_ms", self.home), ("round_trip_ms", self.remote)):
-            probe = await self.run_on_host(self.home, "-c", _ROUND_TRIP_SCRIPT, cluster.file.address(cluster.nodes[0]))
+            probe = await self.run_on_host(self.home, "-c", _ROUND_TRIP_SCRIPT, cluster.hosts[cluster.nodes[0]].address)
             self.record(name, float(probe.stdout))
         self.expect(self.result.measurements["round_trip_ms"] >= ROUND_TRIP_MS - 1, "the link did not delay frames")
         await self.wait_for("the first region to be healthy", lambda: self.home.wait_until_healthy(0))
-        await self.run_command(self.home, "add", "--standby", str(self.remote.layout.client_config))
+        await self.run_command(self.home, "add", "--standby", str(self.remote.config_file))
+        await self.remote.discover()
         await self.wait_until_replicated(self.home, self.remote)
         self.started_ms = self.load.now_ms()
         await self.load.setup()
@@ -239,7 +239,7 @@ class RegionContext:
         self.record("lag_p50_ms", percentile(lags_ms, 0.5))
         self.record("lag_p99_ms", percentile(lags_ms, 0.99))
 
-    async def evaluate(self, primary: NamespaceCluster, standby: NamespaceCluster) -> None:
+    async def evaluate(self, primary: HostCluster, standby: HostCluster) -> None:
         """Stop the load, and compare the clients' records with the rows of all nodes and the lost transactions."""
         load, result, expectation = self.load, self.result, self.expectation
         await load.stop()
@@ -283,11 +283,13 @@ async def run_region_drill(
     logging.getLogger("psycopg").setLevel(logging.ERROR)  # it warns of every statement on a host without power
     report, parameters = options.report, {"max_prepared_transactions": "20"} if ledger_clients else {}
     async with contextlib.AsyncExitStack() as stack:
-        home = await stack.enter_async_context(namespace_cluster(progress=report, parameters=parameters))
-        remote = await stack.enter_async_context(namespace_cluster(progress=report, parameters=parameters, home=home))
+        # The clients must keep their connections when a node's host loses power.
+        open_region = partial(host_cluster, progress=report, parameters=parameters, separate_proxies=True)
+        home = await stack.enter_async_context(open_region())
+        remote = await stack.enter_async_context(open_region(home=home))
         link = stack.enter_context(contextlib.closing(RegionLink(ROUND_TRIP_MS)))
         load = Workload(
-            (home.write_dsn, home.alternate_write_dsn),
+            home.write_dsns,
             remote.read_dsn,
             run_id="region",
             writers=_WRITERS,
@@ -307,6 +309,6 @@ async def run_region_drill(
             context.result.problems.append(f"the drill could not be completed: {str(error).strip()}")
         finally:
             for cluster in (home, remote) if context.result.problems or not is_complete else ():
-                path = archive_logs(cluster.layout.root, options.report_dir / f"{name}-{cluster.name}")
+                path = archive_logs(cluster.collect_logs(), options.report_dir / f"{name}-{cluster.name}")
                 report(f"the logs of region {cluster.name} are in {path}")
         return context.result

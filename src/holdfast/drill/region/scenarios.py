@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-import os
 import shlex
 import signal
 from collections.abc import Awaitable, Callable
@@ -49,10 +47,10 @@ async def _lose_region(context: RegionContext) -> None:
     context.expectation.may_lose = home.name, await context.wait_until_replicated(home, remote)
     context.report(f"all hosts of region {home.name} lose power")
     context.link.set_connected(False)  # the WAL in transit is lost with the region's router
-    await asyncio.gather(*(asyncio.to_thread(home.power_off, name) for name in home.hosts))
+    await asyncio.gather(*(asyncio.to_thread(home.hosts[name].power_off) for name in home.hosts))
     context.expectation.writable[home.name] = (0, load.now_ms())
     await context.add_writers(remote)
-    marker = remote.layout.run_dir / "fenced"
+    marker = remote.bed.root / "fenced"
     await _promote(context, "--fencing-command", f"touch {shlex.quote(str(marker))}")
     if not marker.exists():
         raise FaultInjectionError("the region was promoted without running the fencing command")
@@ -63,7 +61,7 @@ async def _lose_region(context: RegionContext) -> None:
     context.report(f"the hosts of region {home.name} boot, and clients try to write on each of them")
     context.link.set_connected(True)
     for name in home.hosts:
-        await asyncio.to_thread(home.power_on, name)
+        await asyncio.to_thread(home.hosts[name].power_on)
     await context.add_writers(home)
     await _rejoin_when_fenced(context)
 
@@ -157,8 +155,8 @@ async def _discard_commit(context: RegionContext, primary: str) -> None:
     dsn = await context.home.direct_dsn(primary)
     is_relay = f"application_name = '{REGION_APPLICATION_NAME}'"
     for (pid,) in await fetch(dsn, f"SELECT pid FROM pg_stat_replication WHERE NOT {is_relay}"):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGSTOP)
+        if (walsender := context.home.hosts[primary].find_process(pid)) is not None:
+            walsender.send_signal(signal.SIGSTOP)
     await fetch(
         await context.home.reader_dsn(primary), "SET synchronous_commit = local; INSERT INTO discarded VALUES (1)"
     )
@@ -174,13 +172,13 @@ async def _lose_relay(context: RegionContext) -> None:
     epochs = [(await context.read_state(cluster)).epoch for cluster in (home, remote)]
     relay, began_ms = (await context.read_state(remote)).committed.leader.node, context.load.now_ms()
     context.report(f"power loss of {relay}, the relay")
-    await asyncio.to_thread(remote.power_off, relay)
+    await asyncio.to_thread(remote.hosts[relay].power_off)
     await fetch(home.write_dsn, "CREATE TABLE after_relay_loss ()")
     for node in (node for node in remote.nodes if node != relay):
         exists = partial(fetch, await remote.reader_dsn(node), "SELECT count(*) FROM after_relay_loss")
         await context.wait_for(f"{node} to receive WAL without {relay}", exists)
     context.record("relay_replacement_ms", context.load.now_ms() - began_ms)
-    await asyncio.to_thread(remote.power_on, relay)
+    await asyncio.to_thread(remote.hosts[relay].power_on)
     await context.wait_until_replicated(home, remote)
     after = [(await context.read_state(cluster)).epoch for cluster in (home, remote)]
     context.expect(after == epochs, f"the loss of the relay changed the epochs from {epochs} to {after}")
@@ -191,12 +189,12 @@ async def _follow_failovers(context: RegionContext) -> None:
     await fetch(home.write_dsn, "CREATE TABLE discarded (id int)")
     crash = "SIGKILL of", home.kill_postgres
     discard = "an unreplicated commit, then SIGKILL of", partial(_discard_commit, context)
-    power_loss = "power loss of", lambda node: asyncio.to_thread(home.power_off, node)
+    power_loss = "power loss of", lambda node: asyncio.to_thread(home.hosts[node].power_off)
     faults: list[tuple[str, Callable[[str], Awaitable[object]]]] = [crash, discard, power_loss, discard, crash]
     for number, fault in enumerate(faults, 1):
         former = await _fail_over(context, *fault)
         if fault is power_loss:
-            await asyncio.to_thread(home.power_on, former)
+            await asyncio.to_thread(home.hosts[former].power_on)
         await context.wait_until_replicated(home, remote)
         context.report(f"region {remote.name} has followed failover {number}")
         if number == 2:  # a new relay follows the remaining failovers

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import psycopg
 
 from holdfast.api.requests import send_request
+from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.drill.hosts.probes import fetch, wait_until
 from holdfast.model.first_response import IncidentKind
 from holdfast.postgres.session import connect
@@ -39,7 +40,7 @@ class ResponseResult:
 class ResponseContext:
     """State of one run."""
 
-    def __init__(self, cluster: LocalCluster, report: Callable[[str], None]) -> None:
+    def __init__(self, cluster: LocalCluster | HostCluster, report: Callable[[str], None]) -> None:
         self.cluster, self.report = cluster, report
         self.result = ResponseResult(cluster.postgresql_version)
         self.acknowledged: list[int] = []

@@ -11,9 +11,9 @@ import psycopg
 
 from holdfast.config.thresholds import Thresholds
 from holdfast.drill.cdc.scenario import wait_for_primary
-from holdfast.drill.hosts.cluster import namespace_cluster
+from holdfast.drill.hosts.cluster import host_cluster
 from holdfast.drill.hosts.probes import fetch, wait_until
-from holdfast.drill.hosts.volumes import Volume, VolumeKind
+from holdfast.drill.hosts.volumes import VOLUME_DIR, Volume, VolumeKind
 from holdfast.drill.response.context import ResponseContext, ResponseResult
 from holdfast.drill.standalone import DrillDefinition
 from holdfast.model.first_response import IncidentKind
@@ -35,12 +35,12 @@ _CREATE_SLOT: Final = f"SELECT pg_walfile_name(lsn + 1) FROM pg_create_physical_
 
 
 async def _run(report: Callable[[str], None]) -> ResponseResult:
-    async with namespace_cluster(progress=report, volumes={_PRIMARY: _VOLUME}) as cluster:
+    async with host_cluster(progress=report, volumes={_PRIMARY: _VOLUME}) as cluster:
         context, free_bytes = ResponseContext(cluster, report), []
 
         async def watch_space() -> None:
             while True:
-                free_bytes.append(shutil.disk_usage(cluster.layout.node(_PRIMARY)).free)
+                free_bytes.append(shutil.disk_usage(cluster.hosts[_PRIMARY].path(VOLUME_DIR)).free)
                 await asyncio.sleep(0.05)
 
         async def is_full() -> bool:

@@ -8,6 +8,7 @@ from pathlib import Path
 import structlog
 
 from holdfast.drill.cluster import ClusterUnderTest
+from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.incident.operations import IncidentLog, read_incident_log
 from holdfast.incident.outage import Outage, OutageBasis
 from holdfast.incident.report import render_incident_html
@@ -35,7 +36,7 @@ async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, r
 
     The files are named ``<report>-incident-<number>.html``, next to `report_path`. Errors are logged, not raised.
     """
-    if not isinstance(cluster, LocalCluster):
+    if not isinstance(cluster, LocalCluster | HostCluster):
         return ()
     try:
         record = await read_incident_log(cluster)
