@@ -26,7 +26,7 @@ _FILE = click.Path(exists=True, dir_okay=False)
 @click.option(
     "--certificates",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Use ca.crt, and NAME.crt and NAME.key of each host and of `operator`, from this directory, not a new CA.",
+    help="Use ca.crt, and NAME.crt and NAME.key of each host, of NODE_proxy and of `operator`, from this directory.",
 )
 @click.option(
     "--adopt",

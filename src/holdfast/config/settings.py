@@ -123,13 +123,16 @@ class DcsSettings(SecuredSection):
     Requires `user = "root"`. Use it only if etcd serves no other application."""
     reader_password_file: Path | None = None
     """File with the password of the read-only etcd user `holdfast_reader`, which `enable_auth` then creates too."""
+    proxy_password_file: Path | None = None
+    """Likewise for the user `holdfast_proxy`, which can write only the keys that proxies maintain."""
 
     @model_validator(mode="after")
     def _validate_enable_auth(self) -> Self:
         if self.enable_auth and self.user != "root":
             raise ValueError('dcs.enable_auth needs dcs.user = "root"')
-        if self.reader_password_file is not None and not self.enable_auth:
-            raise ValueError("dcs.reader_password_file has no effect: set dcs.enable_auth, or remove it")
+        for name in ("reader_password_file", "proxy_password_file"):
+            if getattr(self, name) is not None and not self.enable_auth:
+                raise ValueError(f"dcs.{name} has no effect: set dcs.enable_auth, or remove it")
         return self
 
     @field_validator("endpoints")

@@ -36,7 +36,7 @@ from holdfast.dcs.interface import (
     LeaseExpiredError,
     WatchEvent,
 )
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
 from holdfast.model.event import ChainHead, Event
 
@@ -53,7 +53,9 @@ async def build_dry_run_settings(settings: DcsSettings, cluster: str) -> DcsSett
     """
     if not settings.enable_auth:
         return settings
-    settings = settings.model_copy(update={"enable_auth": False, "reader_password_file": None})
+    settings = settings.model_copy(
+        update={"enable_auth": False, "reader_password_file": None, "proxy_password_file": None}
+    )
     dcs = EtcdDcs(settings, cluster, Timeouts())
     try:
         await dcs.get(DcsKeys(cluster).cluster_state)
@@ -85,7 +87,7 @@ class EtcdDcs:
         With an ``owner``, every write also publishes the process's clock under that name.
         """
         self._max_events = max_events
-        self._gateway = EtcdGateway(settings, timeouts)
+        self._gateway = EtcdGateway(settings, timeouts, cluster)
         self._timeouts = timeouts
         self._keys = DcsKeys(cluster)
         self._writer_id = secrets.token_hex(4)
@@ -164,10 +166,11 @@ class EtcdDcs:
         """Write the event and the chain head in one transaction, provided that the head has not changed."""
         number = next(self._append_counter)
         name = f"{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
+        prefix = self._keys.proxy_events if event.source.startswith(PROXY_SOURCE_PREFIX) else self._keys.events
         async with self._append_lock:
-            stored = await self._append(event, f"{self._keys.events}{name}")
+            stored = await self._append(event, prefix + name)
         if number % APPENDS_PER_TRIM == 0:
-            await self._trim_event_log()
+            await self._trim_event_log(prefix)
         return stored
 
     async def _append(self, event: Event, key: str) -> Event:
@@ -207,9 +210,9 @@ class EtcdDcs:
     async def close(self) -> None:
         await self._gateway.close()
 
-    async def _trim_event_log(self) -> None:
-        """Delete the oldest events beyond the limit. A failure does not affect the event just written."""
-        keys = build_key_range(self._keys.events)
+    async def _trim_event_log(self, prefix: str) -> None:
+        """Delete the oldest events under ``prefix`` beyond the limit. A failure does not affect the new event."""
+        keys = build_key_range(prefix)
         try:
             counted = await self._call("/v3/kv/range", {**keys, "count_only": True})
             excess = int(counted.body.get("count", 0)) - self._max_events

@@ -19,13 +19,15 @@ from typing import Any, Self
 
 import aiohttp
 import structlog
+from aiohttp.connector import Connection
 
 from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.etcd_users import list_setup_requests
+from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.security.file_cache import FileCache
+from holdfast.security.http_client import refuse_proxy
 from holdfast.security.tls import ReloadingContext, create_verifying_context
 from holdfast.system.tasks import cancel_and_wait
 
@@ -91,11 +93,24 @@ class EtcdResponse:
         return int(self.body.get("header", {}).get("revision", 0))
 
 
+class _MemberConnector(aiohttp.TCPConnector):
+    """A connector that does not take a proxy for the etcd member on the same host."""
+
+    async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Connection:
+        connection = await super().connect(req, *arguments, **options)
+        refuse_proxy(connection)
+        return connection
+
+
 class EtcdGateway:
     """Client that prefers the endpoint which responded last."""
 
-    def __init__(self, settings: DcsSettings, timeouts: Timeouts) -> None:
-        """Raise `ConfigurationError` if the certificates or the password are unusable."""
+    def __init__(self, settings: DcsSettings, timeouts: Timeouts, cluster: str | None = None) -> None:
+        """Raise `ConfigurationError` if the certificates or the password are unusable.
+
+        ``dcs.enable_auth`` takes effect only with the name of the ``cluster``, on which the permissions depend.
+        """
+        self._cluster = cluster
         self._settings = settings
         self._timeouts = timeouts
         self._endpoints = settings.endpoints
@@ -229,7 +244,7 @@ class EtcdGateway:
         if self.closed:
             raise DcsUnavailableError("the DCS client is closed")
         if self._session is None:
-            connector = aiohttp.TCPConnector(limit=0, ssl=self._ssl if self._ssl is not None else True)
+            connector = _MemberConnector(limit=0, ssl=self._ssl if self._ssl is not None else True)
             self._session = aiohttp.ClientSession(connector=connector)
         return self._session
 
@@ -325,18 +340,26 @@ class EtcdGateway:
                 try:
                     payload = await self._post(endpoint, "/v3/auth/authenticate", body, None)
                 except _EndpointError as failure:
-                    if not (self._settings.enable_auth and _AUTH_DISABLED in str(failure)):
+                    if _AUTH_DISABLED not in str(failure):
                         raise
-                    await self._enable_auth(endpoint)
+                    if self._settings.user == PROXY:
+                        reason = f"{endpoint}: no agent has created the user {PROXY} yet (dcs.enable_auth)"
+                        raise _EndpointError(reason, maybe_delivered=False) from failure
+                    if not self._settings.enable_auth or self._cluster is None:
+                        raise
+                    await self._enable_auth(endpoint, self._cluster)
                     payload = await self._post(endpoint, "/v3/auth/authenticate", body, None)
                 self._token = str(payload["token"])
             return self._token
 
-    async def _enable_auth(self, endpoint: str) -> None:
+    async def _enable_auth(self, endpoint: str, cluster: str) -> None:
         """Create the users and enable authentication. Other processes may be doing the same."""
-        has_reader = self._settings.reader_password_file is not None
-        reader_password = self._read_password("reader_password_file") if has_reader else None
-        for path, body in list_setup_requests(self._read_password(), reader_password):
+        passwords = {
+            user: self._read_password(setting)
+            for user, setting in PASSWORD_SETTINGS.items()
+            if getattr(self._settings, setting) is not None
+        }
+        for path, body in list_setup_requests(cluster, passwords):
             try:
                 await self._post(endpoint, path, body, None)
             except EtcdRejectedError as rejection:

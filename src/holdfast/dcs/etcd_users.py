@@ -3,24 +3,40 @@
 from __future__ import annotations
 
 from base64 import b64encode
+from collections.abc import Mapping
 from typing import Any, Final
+
+from holdfast.model.dcs_keys import DcsKeys
 
 READER: Final = "holdfast_reader"
 """Name of the read-only user, and of its role."""
+PROXY: Final = "holdfast_proxy"
+"""Name of the proxies' user, and of its role."""
+PASSWORD_SETTINGS: Final = {"root": "password_file", READER: "reader_password_file", PROXY: "proxy_password_file"}
+"""The setting in ``[dcs]`` that names each user's password file."""
+
+Request = tuple[str, dict[str, Any]]
+"""The path and the body of a request to etcd's JSON gateway."""
 
 
-def list_setup_requests(root_password: str, reader_password: str | None) -> list[tuple[str, dict[str, Any]]]:
-    """Return the paths and bodies of the requests. Only the last takes effect, so the others can be repeated."""
-    requests: list[tuple[str, dict[str, Any]]] = []
-    for name, password in (("root", root_password), (READER, reader_password)):
-        if password is not None:
-            requests += [
-                ("/v3/auth/user/add", {"name": name, "password": password}),
-                ("/v3/auth/role/add", {"name": name}),
-                ("/v3/auth/user/grant", {"user": name, "role": name}),
-            ]
-    if reader_password is not None:
-        start, end = b64encode(b"/holdfast/").decode(), b64encode(b"/holdfast0").decode()
-        permission = {"permType": "READ", "key": start, "range_end": end}
-        requests.append(("/v3/auth/role/grant", {"name": READER, "perm": permission}))
+def list_setup_requests(cluster: str, passwords: Mapping[str, str]) -> list[Request]:
+    """Return the requests that create the users in ``passwords``. All but the last can be repeated."""
+    requests: list[Request] = []
+    for name, password in passwords.items():
+        requests += [
+            ("/v3/auth/user/add", {"name": name, "password": password}),
+            ("/v3/auth/role/add", {"name": name}),
+            ("/v3/auth/user/grant", {"user": name, "role": name}),
+        ]
+        if name != "root":
+            requests.append(_build_grant(name, "READ", "/holdfast/"))
+        if name == PROXY:
+            requests += [_build_grant(name, "WRITE", prefix) for prefix in DcsKeys(cluster).list_proxy_prefixes()]
     return [*requests, ("/v3/auth/enable", {})]
+
+
+def _build_grant(role: str, access: str, prefix: str) -> Request:
+    start = prefix.encode()
+    end = start[:-1] + bytes([start[-1] + 1])
+    permission = {"permType": access, "key": b64encode(start).decode(), "range_end": b64encode(end).decode()}
+    return "/v3/auth/role/grant", {"name": role, "perm": permission}

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+PROXY_SOURCE_PREFIX = "proxy "
+"""Start of a proxy's name as a source of events and as the owner of a clock. No node's name has a space."""
+
 
 class DcsKeys:
     """Keys of one cluster. Keys with durable values keep their format 1 names, so that old values are found."""
@@ -24,6 +27,8 @@ class DcsKeys:
         self.move_reports = f"{self.prefix}move-reports/"
         self.event_log_prefix = f"{self.prefix}journal"
         self.events = f"{self.event_log_prefix}/"
+        self.proxy_events = f"{self.events}proxies/"
+        """The part of the event log that proxies may write."""
         self.event_heads = f"{self.event_log_prefix}-heads/"
         self.event_bases = f"{self.event_log_prefix}-bases/"
         self.clocks = f"{self.prefix}clocks/"
@@ -33,6 +38,7 @@ class DcsKeys:
         self.procedure_runners = f"{self.prefix}procedure-runners/"
         self.migrations = f"{self.prefix}migrations/"
         self.holds = f"{self.prefix}holds/"
+        self.all_hold_acknowledgements = f"{self.prefix}hold-acknowledgements/"
         self.canary_route = f"{self.prefix}canary-route"
         self.canary_result = f"{self.prefix}canary-result"
         """A sentence about the last canary, bound to a lease."""
@@ -54,6 +60,23 @@ class DcsKeys:
         self.error_budget = f"{self.prefix}error-budget/"
         self.game_days = f"{self.prefix}game-days"
 
+    def list_proxy_prefixes(self) -> list[str]:
+        """Return the prefixes of all keys that a proxy writes. Its etcd user can write no others."""
+        return [
+            self.proxies,
+            self.proxy_addresses,
+            self.proxy_epochs,
+            self.proxy_events,
+            self.event_head(PROXY_SOURCE_PREFIX),
+            self.event_base(PROXY_SOURCE_PREFIX),
+            self.clock(PROXY_SOURCE_PREFIX),
+            self.all_hold_acknowledgements,
+            self.quarantined_queries,
+            self.error_budget,
+            self.move_reports,
+            self.cluster_move,
+        ]
+
     def node(self, name: str) -> str:
         return f"{self.nodes}{name}"
 
@@ -73,7 +96,7 @@ class DcsKeys:
 
     def hold_acknowledgements(self, lease_id: int) -> str:
         """Return the prefix of the proxies' answers to a hold."""
-        return f"{self.prefix}hold-acknowledgements/{lease_id:x}/"
+        return f"{self.all_hold_acknowledgements}{lease_id:x}/"
 
     def quarantined_query(self, fingerprint: str) -> str:
         return f"{self.quarantined_queries}{fingerprint}"

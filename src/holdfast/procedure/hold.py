@@ -56,15 +56,19 @@ async def hold_clients(
     ``must_drain``, the block is also entered if transactions remain open; ``reprepare`` is effective even then.
     Direct connections are not held, so the block must not rely on the hold for correctness.
     """
-    dcs, keys, lease = cluster.dcs(), DcsKeys(cluster.name), None
+    dcs = cluster.dcs()
+    keys = DcsKeys(cluster.name)
+    leases: list[DcsLease] = []
     try:
         try:
-            lease = await dcs.grant_lease(max_duration_ms // 1000 + 1)
+            # etcd lets a proxy use a lease only if it may write all of that lease's keys, which excludes the request.
+            leases = await asyncio.gather(*(dcs.grant_lease(max_duration_ms // 1000 + 1) for _ in range(2)))
+            request_lease, answer_lease = leases
             request = HoldRequest(
-                lease.id, reason, database, exempt_application, drain_timeout_ms, max_duration_ms, reprepare
+                answer_lease.id, reason, database, exempt_application, drain_timeout_ms, max_duration_ms, reprepare
             )
             started_at_s = time.monotonic()
-            blockers = await _request_hold(dcs, keys, request, lease)
+            blockers = await _request_hold(dcs, keys, request, request_lease)
         except DcsUnavailableError as error:
             raise HoldError(f"could not hold the clients for {reason}: {error}") from error
         if blockers and must_drain:
@@ -74,14 +78,14 @@ async def hold_clients(
             )
         yield ClientHold(started_at_s, started_at_s + max_duration_ms / 1000, blockers)
     finally:
-        if lease is not None:
+        for lease in leases:
             with contextlib.suppress(DcsUnavailableError):  # the proxies then release the clients by themselves
                 await dcs.revoke_lease(lease)
 
 
 async def _request_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease: DcsLease) -> tuple[str, ...]:
     """Publish the request, and return the blockers once every proxy process that has a read lease has answered."""
-    started_at_s, prefix = time.monotonic(), keys.hold_acknowledgements(lease.id)
+    started_at_s, prefix = time.monotonic(), keys.hold_acknowledgements(request.lease_id)
     await dcs.put(f"{keys.holds}{lease.id:x}", request.to_json(), lease)
     write_s = time.monotonic() - started_at_s  # an acknowledgement takes longer if the DCS is slow
     timeout_s = (request.drain_timeout_ms + _TIMEOUTS.acknowledgement_timeout_ms) / 1000 + 3 * write_s

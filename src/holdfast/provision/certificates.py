@@ -10,12 +10,15 @@ from cryptography import x509
 from holdfast.config.settings import TlsSettings
 from holdfast.model.errors import ConfigurationError
 from holdfast.security.pki import IssuedCertificate
-from holdfast.security.tls import verify_files
+from holdfast.security.tls import PROXY_NAME, verify_files
 
 MEMBER_NAME = "etcd-member.holdfast.invalid"
 """The additional DNS name that the private CA gives to the hosts that run etcd. It never resolves (RFC 6761)."""
 
-_HINT = "--certificates needs ca.crt with the root CA, and NAME.crt and NAME.key for each host and for operator"
+_HINT = (
+    "--certificates needs ca.crt with the root CA, NAME.crt and NAME.key for each host and for operator, "
+    "and NAME_proxy.crt and NAME_proxy.key for each node"
+)
 
 
 class SuppliedCertificates:
@@ -50,6 +53,10 @@ def find_member_name(members: Iterable[IssuedCertificate], others: Iterable[Issu
     """Return a DNS name that all certificates of ``members`` have, and none of ``others``. Wildcards do not count."""
     names = set.intersection(*map(_list_dns_names, members)).difference(*map(_list_dns_names, others))
     return min((name for name in names if "*" not in name), default=None)
+
+
+def is_proxy_certificate(issued: IssuedCertificate) -> bool:
+    return PROXY_NAME in _list_dns_names(issued)
 
 
 def _list_dns_names(issued: IssuedCertificate) -> set[str]:

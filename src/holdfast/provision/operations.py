@@ -13,7 +13,7 @@ from pydantic import ValidationError
 
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.config import read_secret as read_password
-from holdfast.provision.certificates import MEMBER_NAME, SuppliedCertificates, find_member_name
+from holdfast.provision.certificates import MEMBER_NAME, SuppliedCertificates, find_member_name, is_proxy_certificate
 from holdfast.provision.rendering import SECRETS, render_client, render_host, render_tls
 from holdfast.provision.types import (
     BACKUP_FILES,
@@ -27,6 +27,7 @@ from holdfast.provision.types import (
     plan_standby_region,
 )
 from holdfast.security.pki import CertificateAuthority, IssuedCertificate
+from holdfast.security.tls import PROXY_NAME
 from holdfast.system.files import make_directory, read_secret, sync_directory, write_durably
 
 INVENTORY_FILE = "inventory.json"
@@ -89,7 +90,8 @@ def plan_new_cluster(
     if isinstance(issuer, CertificateAuthority) or issuer.has(READER):
         issued[READER] = issuer.issue(READER, [])
     clients = {client: issued[client] for client in (OPERATOR, READER) if client in issued}
-    member_name = find_member_name((issued[member] for member in inventory.dcs_members), clients.values())
+    others = [issued[holder] for holder in issued.keys() - {host.name for host in hosts}]
+    member_name = find_member_name((issued[member] for member in inventory.dcs_members), others)
     inventory = inventory.model_copy(update={"dcs_member_name": member_name})
     files = _render_hosts(inventory, hosts, values, issuer.certificate_pem, issued)
     for client, certificate in clients.items():
@@ -158,7 +160,20 @@ def _issue_for_hosts(inventory: Inventory, hosts: Sequence[Host], issuer: Issuer
     # The regions share a CA, but neither may join the other's etcd.
     member_name = f"{inventory.name.rstrip('-')}.{MEMBER_NAME}" if inventory.standby_of else MEMBER_NAME
     extra = dict.fromkeys(inventory.dcs_members, (member_name,))
-    return {host.name: issuer.issue(host.name, (host.address, host.name, *extra.get(host.name, ()))) for host in hosts}
+    issued = {
+        host.name: issuer.issue(host.name, (host.address, host.name, *extra.get(host.name, ()))) for host in hosts
+    }
+    return issued | {host.proxy_name: _issue_for_proxy(host, issuer) for host in hosts if host.kind == "node"}
+
+
+def _issue_for_proxy(host: Host, issuer: Issuer) -> IssuedCertificate:
+    issued = issuer.issue(host.proxy_name, (host.address, host.name, PROXY_NAME))
+    if not is_proxy_certificate(issued):
+        raise ConfigurationError(
+            f"{host.proxy_name}.crt would let the proxy act as the agent of {host.name}: "
+            f"obtain a certificate that also lists the DNS name {PROXY_NAME}"
+        )
+    return issued
 
 
 def _render_hosts(
@@ -171,6 +186,8 @@ def _render_hosts(
     files: dict[str, str] = {}
     for host in hosts:
         tls = render_tls(ca_pem, issued[host.name])
+        if host.kind == "node":
+            tls |= render_tls(ca_pem, issued[host.proxy_name], "proxy")
         files |= {f"hosts/{host.name}/{path}": text for path, text in render_host(inventory, host, values, tls).items()}
     return files | {INVENTORY_FILE: inventory.model_dump_json(indent=2) + "\n"}
 

@@ -10,10 +10,19 @@ import jinja2
 from holdfast.provision.types import OPERATOR, READER, Host, Inventory
 from holdfast.security.pki import IssuedCertificate
 
-SECRETS = ("api-token", "auth-token", "etcd-reader", "etcd-root", "read-token", "replication", "superuser")
+SECRETS = (
+    "api-token",
+    "auth-token",
+    "etcd-proxy",
+    "etcd-reader",
+    "etcd-root",
+    "read-token",
+    "replication",
+    "superuser",
+)
 _NODE_SECRETS = ("auth-token", "superuser")
 _CLIENT_SECRETS = {
-    OPERATOR: ("api-token", "etcd-reader", "etcd-root", "superuser"),
+    OPERATOR: ("api-token", "etcd-proxy", "etcd-reader", "etcd-root", "superuser"),
     READER: ("etcd-reader", "read-token"),
 }
 
@@ -49,8 +58,8 @@ def render_client(
     return {**files, **tls, "holdfast.toml": _render("holdfast.toml", inventory, None, is_reader=name == READER)}
 
 
-def render_tls(ca_pem: str, issued: IssuedCertificate) -> dict[str, str]:
-    return {"ca.crt": ca_pem, "tls.crt": issued.certificate_pem, "tls.key": issued.key_pem}
+def render_tls(ca_pem: str, issued: IssuedCertificate, stem: str = "tls") -> dict[str, str]:
+    return {"ca.crt": ca_pem, f"{stem}.crt": issued.certificate_pem, f"{stem}.key": issued.key_pem}
 
 
 def _render(

@@ -70,6 +70,11 @@ class Host(Section):
             return self.address == "localhost.localdomain" or self.address.rpartition(".")[2] == "localhost"
         return ip_address(self.address).is_loopback
 
+    @property
+    def proxy_name(self) -> str:
+        """The common name of the proxy's certificate. No host has it, because of the underscore."""
+        return f"{self.name}_proxy"
+
     def build_url(self, port: int) -> str:
         return f"https://[{self.address}]:{port}" if ":" in self.address else f"https://{self.address}:{port}"
 

@@ -22,7 +22,7 @@ from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.model.cluster_move import ClusterMove, MoveReport
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, StoredStateError
 from holdfast.pgwire import messages as m
 from holdfast.proxy.admin.session import ConsoleSession
@@ -74,7 +74,7 @@ class ClusterProxy(ProxyContext, ProxyStatusSource, Protocol):
 
 def connect_dcs(settings: ProxySettings) -> Dcs:
     """Create a proxy's DCS client. Raises `ConfigurationError`."""
-    owner = f"proxy {settings.proxy.host}:{settings.proxy.write_port}"
+    owner = f"{PROXY_SOURCE_PREFIX}{settings.proxy.host}:{settings.proxy.write_port}"
     return EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=owner)
 
 

@@ -26,7 +26,7 @@ from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.model.cluster_state import EpochPhase
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
 from holdfast.model.findings import HealthFinding
 from holdfast.model.first_response import IncidentKind
@@ -134,7 +134,7 @@ class Proxy:
             self._apply_dcs_change,
             self._refresh_routing,
         )
-        self._event_log = EventLog(dcs, f"proxy {name}", settings.timeouts)
+        self._event_log = EventLog(dcs, PROXY_SOURCE_PREFIX + name, settings.timeouts)
         self.services = OptionalServices(settings.timeouts)
         self._reactor: Reactor = Reactor() if home is None else home._reactor
         self._healthy_until_s = -math.inf  # monotonic; infinite while the primary is reachable

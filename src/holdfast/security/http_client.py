@@ -8,16 +8,32 @@ import aiohttp
 from aiohttp.connector import Connection
 
 from holdfast.config.settings import TlsSettings
-from holdfast.security.tls import get_client_context
+from holdfast.security.tls import PROXY_NAME, get_client_context
 
 
 class _TlsOnlyConnector(aiohttp.TCPConnector):
-    """A connector that never sends a token in clear text, whatever address the DCS holds."""
+    """A connector that never sends a token in clear text or to a proxy, whatever address the DCS holds."""
 
     async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Connection:
         if not req.is_ssl():
             raise aiohttp.ClientConnectionError(f"{req.url.origin()} does not use TLS: add [tls] to its configuration")
-        return await super().connect(req, *arguments, **options)
+        connection = await super().connect(req, *arguments, **options)
+        if "Authorization" in req.headers:
+            refuse_proxy(connection)
+        return connection
+
+
+def refuse_proxy(connection: Connection) -> None:
+    """Close the connection and raise `aiohttp.ClientConnectionError` if the server has a proxy's certificate.
+
+    That certificate is valid for its host, where the proxy could take the port of a stopped service to obtain secrets.
+    """
+    if connection.transport is None:
+        return
+    certificate = connection.transport.get_extra_info("peercert") or {}
+    if ("DNS", PROXY_NAME) in certificate.get("subjectAltName", ()):
+        connection.close()
+        raise aiohttp.ClientConnectionError("the server has a proxy's certificate: check which process uses the port")
 
 
 def create_session(tls: TlsSettings | None, timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:

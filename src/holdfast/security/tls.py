@@ -18,6 +18,8 @@ from holdfast.security.file_cache import FileCache
 
 EXPIRY_WARNING_DAYS: Final = 30
 EXPIRY_ALARM_DAYS: Final = 7
+PROXY_NAME: Final = "proxy.holdfast.invalid"
+"""The additional DNS name that marks the certificate of a proxy. It never resolves (RFC 6761)."""
 _DAY_S: Final = 86_400
 _EXPIRY_HINTS: Final = {
     "host": "Replace tls.cert_file and tls.key_file, for example with `holdfast certificates renew`.",

@@ -297,8 +297,10 @@ def write_certificates(directory: Path) -> None:
     intermediate = root.create_child_ca(key_type=trustme.KeyType.RSA)
     directory.mkdir()
     (directory / "ca.crt").write_bytes(root.cert_pem.bytes())
-    for name in (*IPV6_NAMES, "operator"):
+    for name in (*IPV6_NAMES, "pg1_proxy", "pg2_proxy", "operator"):
         identities = (IPV6_NAMES[name], "etcd.example.test") if name in IPV6_NAMES else ()
+        if name.endswith("_proxy"):
+            identities = (IPV6_NAMES[name.removesuffix("_proxy")], "proxy.holdfast.invalid")
         leaf = intermediate.issue_cert(
             *identities or ["dba@example.test"], common_name=name, key_type=trustme.KeyType.RSA
         )

@@ -15,9 +15,10 @@ import trustme
 from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd import EtcdDcs, build_dry_run_settings
-from holdfast.dcs.interface import WatchEvent, WatchResync
+from holdfast.dcs.interface import APPENDS_PER_TRIM, WatchEvent, WatchResync
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError
+from holdfast.model.event import Event
 from holdfast.sandbox.etcd_installation import EtcdInstallation
 from tests.support.dcs.harness import TIMEOUT_S, EtcdProcess, Watcher
 
@@ -336,6 +337,47 @@ async def test_clients_enable_authentication_again_after_loss_of_data(
                 with pytest.raises(DcsUnavailableError):
                     await writer.get(keys.cluster_state)
     finally:
+        process.stop()
+
+
+@pytest.mark.live
+async def test_proxy_user_waits_for_its_creation_and_writes_only_its_own_keys(
+    installation: EtcdInstallation, tmp_path: Path
+) -> None:
+    process = EtcdProcess(installation, tmp_path, extra=("--bcrypt-cost=4",))
+    for name in ("root", "proxy"):
+        (tmp_path / name).write_text(f"secret of {name}")
+    files = {"password_file": tmp_path / "root", "proxy_password_file": tmp_path / "proxy"}
+    patient = Timeouts(dcs_request_timeout_ms=30_000)
+    keys = DcsKeys("main")
+    agent = EtcdDcs(settings_of((process.url,), user="root", enable_auth=True, **files), "main", patient)
+    settings = settings_of((process.url,), user="holdfast_proxy", password_file=tmp_path / "proxy")
+    proxy = EtcdDcs(settings, "main", patient, max_events=1, owner="proxy a:1")
+    process.start()
+    try:
+        with pytest.raises(DcsUnavailableError, match="no agent has created the user"):
+            await proxy.get(keys.policy)
+        await agent.append_event(Event(0, "n1", "test", 1, None, {}))
+        for number in range(APPENDS_PER_TRIM):
+            await proxy.append_event(Event(number, "proxy a:1", "test", 1, None, {}))
+        assert [event.source for event in await proxy.read_events()] == ["n1", "proxy a:1"]
+        await proxy.put(keys.proxy_epoch("a"), b"1", await proxy.grant_lease(60))
+        assert await proxy.compare_and_swap(keys.quarantined_query("a"), b"1", 0)
+
+        lease = await agent.grant_lease(60)
+        await agent.put(keys.node("n1"), b"1", lease)
+        with pytest.raises(DcsUnavailableError, match="permission denied"):
+            await proxy.revoke_lease(lease)
+        protected = [keys.cluster_state, keys.policy, keys.config, keys.lease, keys.approval, keys.holds, keys.events]
+        protected += [keys.node("n1"), keys.address("n1"), keys.participant(2, "n1"), keys.event_head("proxy")]
+        for key in protected:
+            with pytest.raises(DcsUnavailableError, match="permission denied"):
+                await proxy.put(key, b"1")
+            with pytest.raises(DcsUnavailableError, match="permission denied"):
+                await proxy.delete_prefix(key)
+    finally:
+        await proxy.close()
+        await agent.close()
         process.stop()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSetting
 from holdfast.model.errors import ConfigurationError
 from holdfast.provision.types import parse_host, plan_cluster
 from holdfast.security.pki import CertificateAuthority
+from holdfast.security.renewal import CertificateFile
+from holdfast.security.tls import PROXY_NAME
 from tests.support.cli.runner import assert_refused, holdfast
 
 HOSTS = ("--node", "pg-1=10.0.1.10@a", "--node", "pg-2=10.0.2.10@b", "--witness", "w=10.0.3.10@c")
@@ -32,7 +35,11 @@ def test_output_matches_dry_run_and_is_valid_and_private(tmp_path: Path) -> None
     node = parse_settings(files["hosts/pg-2/config/agent.toml"], NodeSettings, "")
     assert (node.node.zone, node.cluster.nodes, node.cluster.witnesses) == ("b", ("pg-1", "pg-2"), ("w",))
     assert node.dcs.endpoints[0] == "https://10.0.2.10:2379"
-    assert parse_settings(files["hosts/pg-2/config/proxy.toml"], ProxySettings, "").tls == node.tls is not None
+    proxy = files["hosts/pg-2/config/proxy.toml"]
+    assert parse_settings(proxy, ProxySettings, "").dcs.user == "holdfast_proxy"
+    proxy_files = sorted(re.findall(r'"/etc/holdfast/(.*)"', proxy))
+    assert proxy_files == ["auth-token", "ca.crt", "etcd-proxy", "proxy.crt", "proxy.key", "read-token"]
+    assert CertificateFile.read(output / "hosts/pg-2/config/proxy.crt").addresses == ("10.0.2.10", "pg-2", PROXY_NAME)
     assert parse_settings(files["hosts/w/config/witness.toml"], WitnessSettings, "").witness.name == "w"
     client = parse_client_settings(files["operator/holdfast.toml"], output / "operator/holdfast.toml")
     assert client.api.token_file.read_text() == files["hosts/w/config/api-token"]
@@ -167,6 +174,10 @@ def test_supplied_certificates_are_verified_and_used(tmp_path: Path) -> None:
     supply(authority, "w", "10.0.3.11")
     assert_refused(holdfast(*command), "not valid for '10.0.3.10'")
     supply(authority, "w", "10.0.3.10")
+    supply(authority, "pg-1_proxy", "10.0.1.10", PROXY_NAME)
+    supply(authority, "pg-2_proxy", "10.0.2.10")
+    assert_refused(holdfast(*command), "pg-2_proxy.crt", PROXY_NAME)
+    supply(authority, "pg-2_proxy", "10.0.2.10", PROXY_NAME)
     done = holdfast(*command)
     assert (done.returncode, "can act as an etcd member" in done.stderr) == (0, True)
     assert (tmp_path / "out/hosts/w/config/tls.crt").read_text() == (tmp_path / "w.crt").read_text()
@@ -198,7 +209,7 @@ def test_standby_region_shares_the_ca_and_passwords_but_not_etcd(tmp_path: Path)
     assert "--bootstrap" not in done.stdout
     first, second = read_tree(home), read_tree(tmp_path / "dr")
     different = [name for name in first if name.startswith(("secrets/", "ca/")) and first[name] != second[name]]
-    assert sorted(different) == ["secrets/etcd-reader", "secrets/etcd-root"]
+    assert sorted(different) == ["secrets/etcd-proxy", "secrets/etcd-reader", "secrets/etcd-root"]
     assert "ALLOWED_HOSTNAME=dr.etcd-member." in second["hosts/w/config/etcd.env"]
     script = ["sh", str(tmp_path / "dr/hosts/pg-1/install.sh"), "--bootstrap"]
     assert_refused(subprocess.run(script, capture_output=True, text=True), "a standby region is cloned from main")

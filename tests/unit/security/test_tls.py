@@ -11,12 +11,14 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from holdfast.config.settings import ProxySettings, TlsSettings, parse_client_settings, parse_settings
-from holdfast.model.errors import ConfigurationError
+from holdfast.config.settings import DcsSettings, ProxySettings, TlsSettings, parse_client_settings, parse_settings
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.etcd import EtcdDcs
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.model.findings import Severity
 from holdfast.security.http_client import create_session
 from holdfast.security.pki import CertificateAuthority
-from holdfast.security.tls import check_certificates, get_server_context, read_expiry, watch_credentials
+from holdfast.security.tls import PROXY_NAME, check_certificates, get_server_context, read_expiry, watch_credentials
 from holdfast.security.tokens import Tokens
 from holdfast.system.files import write_atomically
 from holdfast.system.http_server import CLIENT_NAME, HttpRoute, HttpServer
@@ -93,6 +95,21 @@ async def test_server_with_wrong_ca_or_name_is_refused(api: Api, tmp_path: Path)
         async with create_session(tls, TIMEOUT) as session:
             with pytest.raises(aiohttp.ClientConnectorCertificateError):
                 await session.get(api.url("/health"), server_hostname=host)
+
+
+async def test_server_with_a_proxy_certificate_receives_no_secret(api: Api, tmp_path: Path) -> None:
+    write_credentials(tmp_path / "s", CA, names=(PROXY_NAME,))
+    client = write_credentials(tmp_path / "c", CA)
+    async with create_session(client, TIMEOUT) as session:
+        async with session.head(api.url("/health")) as response:
+            assert response.status == 200
+        with pytest.raises(aiohttp.ClientConnectionError, match="proxy's certificate"):
+            await api.identify(session)
+    settings = DcsSettings(endpoints=(api.url(""),)).with_tls(client)
+    dcs = EtcdDcs(settings, "main", Timeouts(dcs_request_timeout_ms=30_000))
+    with pytest.raises(DcsUnavailableError, match="proxy's certificate"):
+        await dcs.get("key")
+    await dcs.close()
 
 
 async def test_replaced_ca_applies_to_new_connections_only(api: Api, tmp_path: Path) -> None:
