@@ -74,17 +74,15 @@ def _show(snapshot: ClusterStatus, as_json: bool) -> None:
     Console(highlight=False).print(_render_status(snapshot), soft_wrap=True)
 
 
-def _render_status(snapshot: ClusterStatus) -> RenderableType:
-    from rich.console import Group
-    from rich.table import Table
+def _render_nodes(snapshot: ClusterStatus) -> Iterator[RenderableType]:
+    """Yield the table of nodes as plain lines, because a `rich` table shortens its cells to fit the terminal."""
     from rich.text import Text
 
-    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
-    for heading in ("node", "role", "epoch", "position", "lag", "streaming", "in quorum", "agent", "port"):
-        table.add_column(heading, justify="right" if heading in ("epoch", "lag", "port") else "left")
+    headings = ("node", "role", "epoch", "position", "lag", "streaming", "in quorum", "agent", "port")
+    rows = [[Text(heading, style="bold") for heading in headings]]
     for node in snapshot.nodes:
         is_primary = node.name == snapshot.primary
-        table.add_row(
+        cells: tuple[str | Text, ...] = (
             node.name,
             Text(_format_role(node), style="bold green" if is_primary else "" if node.streaming else "yellow"),
             "-" if node.epoch is None else str(node.epoch),
@@ -95,9 +93,21 @@ def _render_status(snapshot: ClusterStatus) -> RenderableType:
             "alive" if node.agent_alive else Text("no response", style="red"),
             str(node.postgres_port or "-"),
         )
+        rows.append([Text.assemble(cell) for cell in cells])
+    for heading, *column in zip(headings, *rows, strict=True):
+        width = max(map(len, column))
+        for cell in column:
+            cell.align("right" if heading in ("epoch", "lag", "port") else "left", width)
+    yield from map(Text("  ").join, rows)
+
+
+def _render_status(snapshot: ClusterStatus) -> RenderableType:
+    from rich.console import Group
+    from rich.text import Text
+
     return Group(
         f"{snapshot.location}: {_format_state(snapshot)}",
-        table,
+        *_render_nodes(snapshot),
         *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in _collect_notices(snapshot)),
         Text("health      ok") if snapshot.healthy else Text("health      NOT OK", style="bold red"),
         *([] if snapshot.region is None else [Text(f"region      {snapshot.region}")]),
