@@ -22,6 +22,11 @@ others need the walks above.
 
 Changes of the voters and lease grants are explored with --members, for example `--members 1 --faults 0 --changes 2`, or
 `--members 1 --faults 0 --k 0 --spare`. The rules about voters select such a scope themselves.
+
+With --rollbacks N, the disks of N nodes, in any role, go back to an earlier state with the same incarnation. WAL that neither
+the leader nor a synchronous standby has any longer is lost without a violation. A restart then leaves a node unverified, because it cannot tell the
+difference. The rules verify-primary, verify-participant and verify-candidate select this scope themselves. Without
+--changes, a new primary then keeps k and lists all other nodes.
 """
 from __future__ import annotations
 
@@ -57,6 +62,8 @@ class Node(NamedTuple):
     stale: tuple[Member, ...] = ((0, 0),) * 3  # reports of stale connections that are still open
     known: frozenset[int] = frozenset()  # the nodes that a primary asks for grants, as of its last read of the DCS
     grants: frozenset[int] | None = None  # the nodes whose grants extend its lease beyond the record in the DCS
+    verified: bool = True             # its WAL is known not to have gone back in time
+    old_epoch: int = 0                # if unverified, the newest epoch in which it can have acted before its restart
 
 
 class ClusterState(NamedTuple):
@@ -71,6 +78,7 @@ class ClusterState(NamedTuple):
     participants: tuple[tuple[Member, Wal], ...]
     voters: frozenset[int] = frozenset(NODES)
     changing: int | None = None       # the node that is being added or, if it is a voter, removed
+    unverified: frozenset[Member] = frozenset()  # the participants that were unverified when they joined
 
 
 class State(NamedTuple):
@@ -86,6 +94,8 @@ class State(NamedTuple):
     requests: int = 0                 # remaining requests to add or remove a node
     extensions: int = 0               # remaining extensions of a lease by grants
     released: frozenset[tuple[int, int]] = frozenset()  # the WAL that has left the cluster
+    rollbacks: int | None = None      # remaining rollbacks of a disk; None if the scope has none
+    destroyed: frozenset[tuple[int, int]] = frozenset()  # the WAL whose last guaranteed copy a fault has removed
 
 
 RULES = {
@@ -109,6 +119,9 @@ RULES = {
     "voters-only": "a node that is not a voter joins no election",
     "ask-joining": "the primary admits a node, and asks it for lease grants before it does",
     "admit-granted": "a new voter assumes that it has granted the current lease",
+    "verify-primary": "a restarted primary continues its epoch only if no other node has more WAL",
+    "verify-participant": "an unverified participant vouches for a candidate only if every member does",
+    "verify-candidate": "a restarted node is not promoted in an epoch that it may have joined before",
 }
 VOTER_RULES = ("quorum-first", "voters-only", "ask-joining", "admit-granted")
 
@@ -123,7 +136,7 @@ def initial(a: argparse.Namespace) -> State:
     cluster = ClusterState(1, "serving", None, (0, 0), 1, members, a.k, (), voters)
     nodes = (primary, standby, standby._replace(upstream=None) if a.spare else standby)
     return State(nodes, cluster, frozenset(), None, a.writes, a.elections, a.faults, a.changes,
-                 requests=a.members, extensions=min(a.members, 1), released=frozenset(boot))
+                 requests=a.members, extensions=min(a.members, 1), released=frozenset(boot), rollbacks=a.rollbacks or None)
 
 
 def put(s: State, i: int, **kw) -> tuple[Node, ...]:
@@ -166,6 +179,9 @@ def implies(members: frozenset[Member], k: int, dcs_members: frozenset[Member], 
 
 def configurations(s: State, i: int) -> Iterator[tuple[frozenset[Member], int]]:
     others = [(j, s.nodes[j].incarnation) for j in sorted(s.cluster.voters) if j != i]
+    if s.rollbacks is not None and not s.changes:  # keeps the scope small enough to be exhausted
+        yield frozenset(others), min(s.cluster.k, len(others))
+        return
     for size in range(len(others) + 1):
         for chosen in combinations(others, size):
             for k in range(size + 1):
@@ -184,7 +200,16 @@ def steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
                 if new := frozenset(n.wal[:quorum_lsn(n, broken)]) - after.released:
                     label += f"; {NAMES[i]} releases {sorted(new)} from the cluster"
                     after = after._replace(released=after.released | new)
+        if after.rollbacks is not None and (after.rollbacks, after.faults) != (s.rollbacks, s.faults):
+            after = after._replace(destroyed=after.destroyed | (guaranteed(s) - guaranteed(after)))
         yield label, after
+
+
+def guaranteed(s: State) -> frozenset[tuple[int, int]]:
+    """Return the WAL on the leader and, with synchronous replication, on the members of its quorum."""
+    r = s.cluster
+    holders = r.members | {r.leader} if r.k else {r.leader}
+    return frozenset(e for j, n in enumerate(s.nodes) if (j, n.incarnation) in holders for e in n.wal)
 
 
 def protocol_steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
@@ -192,6 +217,7 @@ def protocol_steps(s: State, broken: str | None) -> Iterator[tuple[str, State]]:
         yield from replication_and_clients(s, i, broken)
         yield from faults(s, i, broken)
         yield from lease_grants(s, i)
+        yield from rollbacks(s, i, broken)
         if i not in s.cluster.voters and broken != "voters-only":
             continue
         if s.partitioned != i and s.nodes[i].role == REBUILDING:
@@ -241,11 +267,59 @@ def faults(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
         yield f"{me} is partitioned", s._replace(partitioned=i, faults=s.faults - 1)
     if n.role == DOWN:
         yield f"{me} restarts as a standby without an upstream", s._replace(nodes=put(s, i, role=STANDBY, upstream=None))
+        if s.rollbacks is not None:
+            yield f"{me} restarts together with its agent", reboot(s, i, n.wal)
         if s.faults:
             inc = n.incarnation + (broken != "incarnation")
             yield f"{me} loses its disk and comes back empty", s._replace(
                 nodes=put(s, i, role=STANDBY, upstream=None, wal=((1, BARRIER),), promised=0, incarnation=inc),
                 faults=s.faults - 1)
+
+
+def reboot(s: State, i: int, wal: Wal) -> State:
+    """Restart a node with this WAL. Its agent reads the cluster state before it acts, and so recovers its promise."""
+    r = s.cluster
+    may_join = r.phase == "electing" and all(m[0] != i for m, _ in r.participants)
+    return s._replace(nodes=put(s, i, role=STANDBY, upstream=None, open=False, leased=False, wal=wal, verified=False,
+                                old_epoch=r.epoch - may_join))
+
+
+def rollbacks(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]]:
+    """Take a disk back in time, and verify the WAL of a restarted node."""
+    n, me, r = s.nodes[i], NAMES[i], s.cluster
+    for length in range(1, len(n.wal)) if s.rollbacks and n.role != REBUILDING else ():
+        after = reboot(s, i, n.wal[:length])
+        yield f"{me} returns from a snapshot with {length} entries", after._replace(rollbacks=s.rollbacks - 1)
+    if n.verified or n.role != STANDBY or s.partitioned == i:
+        return
+    verified = s._replace(nodes=put(s, i, verified=True, old_epoch=0))
+    lead = s.nodes[r.leader[0]]
+    if r.committed > n.old_epoch:
+        yield f"{me} is verified by a later configuration", verified
+    elif r.candidate == i:
+        if r.epoch > n.old_epoch or broken == "verify-candidate":
+            yield f"{me} is verified as the candidate", verified
+    elif r.leader != (i, n.incarnation):
+        if lead.verified and lead.incarnation == r.leader[1] and n.wal == lead.wal:
+            yield f"{me} is verified by catching up", verified
+    elif r.phase == "serving" and n.wal[-1][0] == r.epoch:
+        has_most = s.partitioned is None and all(o.role != DOWN and end(o.wal) <= end(n.wal) for o in s.nodes)
+        if has_most or broken == "verify-primary":
+            reports = tuple((o.incarnation, 0) for o in s.nodes)
+            yield f"{me} continues epoch {r.epoch}", verified._replace(
+                nodes=put(verified, i, role=PRIMARY, reports=reports, members=r.members, k=r.k))
+
+
+def end(wal: Wal) -> tuple[int, int]:
+    return wal[-1][0], len(wal)
+
+
+def vouch(r: ClusterState, members: set[Member]) -> bool:
+    """Return whether these participants together have every acknowledged write that still exists."""
+    if r.members | {r.leader} <= members:
+        return True
+    trusted = members - r.unverified if r.k else members
+    return r.leader in trusted or len(r.members & trusted) >= len(r.members) - r.k + 1
 
 
 def choices(r: ClusterState, wal_by_member: dict[Member, Wal]) -> set[Member]:
@@ -260,7 +334,7 @@ def choices(r: ClusterState, wal_by_member: dict[Member, Wal]) -> set[Member]:
     allowed = set()
     for candidate in wal_by_member:
         not_ahead = {m for m in wal_by_member if position(m)[:2] <= position(candidate)[:2]}
-        if r.leader in not_ahead or len(r.members & not_ahead) >= len(r.members) - r.k + 1:
+        if vouch(r, not_ahead):
             allowed.add(candidate)
     return allowed or {max(wal_by_member, key=position)}
 
@@ -270,7 +344,7 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
     by_name = broken == "incarnation"
     if s.elections and not (r.phase == "electing" and not r.participants):
         yield f"{me} opens epoch {r.epoch + 1}", s._replace(
-            cluster=r._replace(epoch=r.epoch + 1, phase="electing", candidate=None, participants=()),
+            cluster=r._replace(epoch=r.epoch + 1, phase="electing", candidate=None, participants=(), unverified=frozenset()),
             elections=s.elections - 1)
     if s.elections and r.phase == "serving" and r.leader == (i, n.incarnation) and n.open and n.epoch == r.epoch:
         for j in NODES:  # a switchover: the primary shuts down and names a standby that has all of its WAL
@@ -287,13 +361,14 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
         kw: dict = dict(promised=r.epoch, role=STANDBY, open=False, leased=False)
         if broken != "revoke-first":
             kw["upstream"] = None
+        unverified = set() if n.verified or broken == "verify-participant" else {(i, n.incarnation)}
         yield f"{me} joins the election of epoch {r.epoch}", s._replace(
             nodes=put(s, i, **kw),
-            cluster=r._replace(participants=tuple(sorted(r.participants + (((i, n.incarnation), n.wal),)))))
+            cluster=r._replace(participants=tuple(sorted(r.participants + (((i, n.incarnation), n.wal),))),
+                               unverified=r.unverified | unverified))
     if r.phase == "electing" and r.participants and i == r.participants[0][0][0]:
         wal_by_member = dict(r.participants)
-        leader_in = r.leader in wal_by_member or (by_name and r.leader[0] in {m for m, _ in wal_by_member})
-        enough = leader_in or len(r.members & wal_by_member.keys()) >= len(r.members) - r.k + 1
+        enough = vouch(r, set(wal_by_member)) or (by_name and r.leader[0] in {m for m, _ in wal_by_member})
         # Asynchronous replication: a participant may be promoted without the primary once that is fenced.
         former = s.nodes[r.leader[0]]  # the record in the DCS does not show a lease that grants have extended
         lease_expired = r.k == 0 and (broken == "lease" or not former.leased or former.grants is not None)
@@ -305,7 +380,7 @@ def failover(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State]
                     yield f"epoch {r.epoch}: {NAMES[w[0]]} is chosen" + f", losing {sorted(lost)}" * bool(lost), s._replace(
                         acked=s.acked - lost, released=s.released - lost,
                         cluster=r._replace(phase="promoting", candidate=w[0]))
-    if r.phase == "promoting" and r.candidate == i and n.promised == r.epoch:
+    if r.phase == "promoting" and r.candidate == i and n.promised == r.epoch and n.verified:
         if n.role == STANDBY:
             for members, k in configurations(s, i):
                 wal = n.wal + ((r.epoch, BARRIER),)
@@ -467,7 +542,7 @@ def violated(s: State) -> bool:
     lead = s.nodes[r.leader[0]]
     serves = (r.phase == "serving" and lead.role == PRIMARY and lead.epoch == r.committed
               and lead.incarnation == r.leader[1])
-    return s.stranded or (serves and not s.acked | s.released <= set(lead.wal))
+    return s.stranded or (serves and not (s.acked | s.released) - s.destroyed <= set(lead.wal))
 
 
 def violation(s: State, broken: str | None) -> str:
@@ -480,7 +555,11 @@ def main() -> int:
     p.add_argument("--changes", type=int, default=0)
     p.add_argument("--members", type=int, default=0, help="requests to add or remove a node")
     p.add_argument("--spare", action="store_true", help="begin with a node that is not a voter")
+    p.add_argument("--rollbacks", type=int, default=0, help="disks that return from a snapshot")
     a = p.parse_args()
+    if (a.broken or "").startswith("verify-") and not a.rollbacks:
+        a.rollbacks = 1
+        a.faults = 0
     if a.broken in VOTER_RULES and not a.members:
         a.members, a.faults = 1, 0
         if a.broken != "quorum-first":
@@ -489,7 +568,7 @@ def main() -> int:
         a.writes, a.elections, a.faults = 0, 2, 0
     if a.k is None:
         a.k = 2 if a.broken == "slot" else 1
-    requests = f"{a.changes} changes, {a.members} membership requests"
+    requests = f"{a.changes} changes, {a.members} membership requests, {a.rollbacks} rollbacks"
     return run(a, Model(initial(a), steps, violation), RULES, requests)
 
 
