@@ -9,7 +9,7 @@ import pytest
 from holdfast.sim.campaign import create_factory
 from holdfast.sim.invariants import PROPERTIES
 from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
-from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED, generate_plan
+from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED, generate_plan
 from holdfast.sim.run import run_simulation
 
 SEED_BY_RULE = {
@@ -31,6 +31,9 @@ SEED_BY_RULE = {
     "lease-first": 379,
     "quorum-first": FIRST_MEMBERSHIP_SEED + 71,
     "voters-only": FIRST_MEMBERSHIP_SEED,
+    "verify-primary": FIRST_ROLLBACK_SEED + 1,
+    "verify-participant": FIRST_ROLLBACK_SEED + 11,
+    "verify-candidate": FIRST_ROLLBACK_SEED + 385,
     "pre-vote": 123,
     "back-off": 1154,
     "drop-unresponsive": 644,

@@ -317,6 +317,20 @@ class ActionExecutor(Coordinator):
         await self._state_store.advance_version(action.version, o.membership)
         return True
 
+    async def _persist_verification(self, action: a.PersistVerification, rule: str, o: Observation) -> bool:
+        if (saved := self._state_store.current) is not None:
+            await self._state_store.save(replace(saved, verified_postmaster=action.postmaster_id))
+        return True
+
+    async def _reject_wal(self, action: a.RejectWal, rule: str, o: Observation) -> bool:
+        await self._kill(a.KillPostgres(), rule, o)
+        self._observer.wal_verifier.distrust()
+        await self._server.mark_foreign_wal()
+        await self._server.set_incarnation(await self._assign_new_incarnation())
+        reason = f"the primary's disk has gone back in time: it lacks WAL that it sent to {', '.join(o.standbys_ahead)}"
+        self._event_log.record("alarm", o.promised_epoch, rule, reason=reason)
+        return True
+
     async def _detach(self, action: a.Detach, rule: str, o: Observation) -> bool:
         self._detached_position = await self._server.stop_streaming()
         return True
@@ -329,7 +343,9 @@ class ActionExecutor(Coordinator):
         replayed_lsn = o.server.replay_lsn or position.lsn
         last_receive_ms = o.stopped_ms if o.stopped_end_of_wal is not None else self._server.last_receive_ms
         receive_age_ms = 0 if last_receive_ms is None else max(0, monotonic_ms() - last_receive_ms)
-        participant = ElectionParticipant(o.member, action.epoch, position, history, replayed_lsn, receive_age_ms)
+        participant = ElectionParticipant(
+            o.member, action.epoch, position, history, replayed_lsn, receive_age_ms, o.is_wal_verified
+        )
         timestamp, key = self._event_log.take_timestamp(), self._keys.participant(action.epoch, self._node)
         await self._dcs.put(key, participant.to_json())
         self._dcs_cache.add_participant(key, participant)
@@ -478,6 +494,8 @@ class ActionExecutor(Coordinator):
         a.CreateClusterState: _create_cluster_state,
         a.PersistPromisedEpoch: _persist_promised_epoch,
         a.PersistStateVersion: _persist_state_version,
+        a.PersistVerification: _persist_verification,
+        a.RejectWal: _reject_wal,
         a.Detach: _detach,
         a.JoinElection: _join_election,
         a.StartPostgres: _start,

@@ -135,6 +135,8 @@ class Agent:
             self._executor.bootstrapping = self._executor.bootstrapping and persistent_state.epoch == 0
         if self._server.get_system_identifier() is not None and not self._incarnation_matches():
             await self._assign_incarnation()
+        if self._is_verification_stored():
+            self._observer.wal_verifier.trust()
         self._runs_primary = self._watchdog.adopt() and self._ever_started
 
     async def run(self) -> None:
@@ -251,6 +253,7 @@ class Agent:
         self._last_observation = o
         self.region.observe(o)
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
+        self._peers.fast_polling |= not o.is_wal_verified and o.position is not None
         try:
             decision = decide(o)
             coordination = coordinate(o)
@@ -295,7 +298,20 @@ class Agent:
         epoch = epoch if self.serves_writes() or self.serves_reads() else 0
         self._publisher.publish(build_node_record(self.settings, o, epoch), is_member=not o.is_outside_cluster)
         await self._slot_manager.ensure(o)
+        await self._store_verification(o, decision.rule.id)
         await self._report_repairs(o)
+
+    def _is_verification_stored(self) -> bool:
+        saved = self._state_store.current
+        postmaster_id = self._server.get_postmaster_id()
+        return saved is not None and postmaster_id is not None and saved.verified_postmaster == postmaster_id
+
+    async def _store_verification(self, o: Observation, rule: str) -> None:
+        postmaster_id = self._server.get_postmaster_id()
+        if postmaster_id is None or o.server.position is None or self._is_verification_stored():
+            return
+        if o.is_wal_verified:
+            await self._execute_actions((a.PersistVerification(postmaster_id),), rule, o)
 
     async def _execute_actions(self, actions: tuple[a.Action, ...], rule: str, o: Observation) -> bool:
         acted = False
@@ -396,6 +412,7 @@ class Agent:
         """Manage a postmaster that the operator or a service manager has started; the rules then keep or stop it."""
         await self._executor.cancel_job()
         self._executor.on_server_started()
+        self._observer.wal_verifier.distrust()
         self._slot_manager.on_server_started()
         self._lease_keeper.on_server_started()
         self._ever_started = self._directory_unverified = True

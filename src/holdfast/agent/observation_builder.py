@@ -15,6 +15,7 @@ from holdfast.ha.failure_detection import any_standby_has_free_space, assess_loc
 from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from holdfast.ha.region import find_remote_primary, is_relay_failed, select_relay_upstream
+from holdfast.ha.wal_verification import WalVerifier
 from holdfast.model.cluster_state import (
     ClusterState,
     ClusterStateVersion,
@@ -75,6 +76,7 @@ class Observer:
     thresholds: Thresholds = field(default_factory=Thresholds)
     local_wal_end: WalPosition | None = None
     barrier_lsn: Lsn | None = None
+    wal_verifier: WalVerifier = field(default_factory=WalVerifier)
     _is_rewound: bool = False
     """True from a rewind until the standby streams."""
     _first_start_after_rewind_ms: int | None = None
@@ -111,6 +113,7 @@ class Observer:
     def on_rewound(self) -> None:
         self.local_wal_end = self._first_start_after_rewind_ms = None
         self._is_rewound = True
+        self.wal_verifier.trust()
 
     def on_starting(self, now_ms: int) -> None:
         if self._is_rewound and self._first_start_after_rewind_ms is None:
@@ -125,6 +128,7 @@ class Observer:
             self._restarted_for_streaming, self._not_streaming_since_ms = True, None
 
     def on_cloned(self) -> None:
+        self.wal_verifier.trust()
         self.local_wal_end = None
         self._reset_rejoin_tracking()
 
@@ -193,7 +197,7 @@ class Observer:
             has_streamed_wal=poll.server.streaming and poll.server.position != self._stream_start[1],
             remote=poll.remote,
         )
-        return self._add_onset_times(o)
+        return self._add_onset_times(self.wal_verifier.observe(o))
 
     def _validate_cluster_state(self, poll: PollResult) -> ClusterStateProblem | None:
         problem = _check_cluster_state(poll, self._newest_state_version)
@@ -266,6 +270,7 @@ class Observer:
     def _track_phase(self, poll: PollResult) -> None:
         if self._is_paused and not poll.policy.paused:
             self._pause_ended_ms = poll.now_ms
+            self.local_wal_end = None  # the operator may have replaced the files
         self._is_paused = poll.policy.paused
         cluster_state = poll.cluster_state
         # A change of relay opens no epoch, but the new relay must not inherit the suspicion of the old one.

@@ -151,6 +151,9 @@ class PrimaryProbe:
                 if await self._sql_probe.check_new_connection(record):
                     now_ms = monotonic_ms()
                     self.result = replace(self.result, responded_ms=now_ms, latency_ms=now_ms - started_ms)
+                    reason = self._sql_probe.unwritable_reason
+                    since_ms = None if reason is None else self.result.unwritable_since_ms or now_ms
+                    self.result = replace(self.result, unwritable_reason=reason, unwritable_since_ms=since_ms)
         except ConnectionRefusedError:
             self.result = replace(self.result, refused_ms=monotonic_ms())
         except (TimeoutError, OSError):

@@ -43,6 +43,8 @@ class PersistentState:
     """The incarnation of the data directory that a clone in progress will replace."""
     first_epoch: int = 1
     """The epoch with which this node creates the cluster: the timeline of its data directory, after a restore."""
+    verified_postmaster: str | None = None
+    """The ID of the last postmaster whose WAL was verified. It never matches a server that was started later."""
 
 
 _STATE_ADAPTER = TypeAdapter(PersistentState)

@@ -16,7 +16,7 @@ from psycopg.conninfo import make_conninfo
 from holdfast.config.settings import TlsSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.api_version import build_api_url, describe_version_mismatch
-from holdfast.model.cluster_state import Member, NodeRecord
+from holdfast.model.cluster_state import BARRIER_NAME, Member, NodeRecord
 from holdfast.model.errors import StoredStateError
 from holdfast.model.event import HlcTimestamp
 from holdfast.model.node_report import NodeReport
@@ -56,6 +56,9 @@ class PeerClient(Protocol):
 
 class SessionProbe(Protocol):
     """A health check of another node's PostgreSQL server."""
+
+    unwritable_reason: str | None
+    """Why the server that answered the last new connection cannot commit; None if it can, or if that is unknown."""
 
     async def check_new_connection(self, record: NodeRecord) -> bool:
         """Return whether a new connection works. Raises OSError if the port refuses it or is unreachable."""
@@ -171,6 +174,7 @@ class SqlProbe:
         self._password_file = password_file
         self._kept_connection: tuple[NodeRecord, psycopg.AsyncConnection[tuple[object, ...]]] | None = None
         self._login_blocked = False
+        self.unwritable_reason: str | None = None
 
     async def check_new_connection(self, record: NodeRecord) -> bool:
         """Try a login, and keep the connection if there is no persistent one yet.
@@ -237,19 +241,29 @@ class SqlProbe:
                 application_name="holdfast_probe",
                 close_on_cancel=True,
             )
-            await connection.execute("SELECT 1")
+            self.unwritable_reason = await _find_unwritable_reason(connection)
             if self._kept_connection is None:
                 with contextlib.suppress(psycopg.ProgrammingError):  # fill the catalog caches while no lock is held
                     await connection.execute(_LOGIN_WAITS_FOR_LOCK.encode())
             if self._kept_connection is None:
                 self._kept_connection, connection = (record, connection), None
         except psycopg.Error as error:
+            # libpq gives no SQLSTATE for a failed login. All messages of 57P03 (cannot_connect_now) begin like this.
+            is_closed = "the database system is" in str(error)
+            self.unwritable_reason = "accepts no sessions" if is_closed else None
             # A rejection by the server itself, such as "too many connections", is a response.
             return (error.sqlstate is not None or "FATAL" in str(error)) and "starting up" not in str(error)
         finally:
             if connection is not None:
                 await connection.close()
         return True
+
+
+async def _find_unwritable_reason(connection: psycopg.AsyncConnection[tuple[object, ...]]) -> str | None:
+    cursor = await connection.execute("SHOW synchronous_standby_names")
+    if connection.info.parameter_status("in_hot_standby") == "on":
+        return "runs as a standby"
+    return "has the barrier set" if BARRIER_NAME in str(await cursor.fetchone()) else None
 
 
 def _is_same_server(first: NodeRecord, second: NodeRecord) -> bool:

@@ -77,6 +77,7 @@ def build_node_report(
         waiting_ms=_compute_wait_ms(executor, o),
         isolation_reason=isolated,
         findings=findings,
+        is_wal_verified=o is not None and o.is_wal_verified,
         membership=o.membership if o is not None else None,
     )
 

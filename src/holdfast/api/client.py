@@ -304,6 +304,7 @@ class ClusterClient:
                 report is not None
                 and report.status is ServerStatus.STANDBY
                 and report.streaming
+                and report.is_wal_verified
                 and report.isolation_reason is None
                 for name, report in reports.items()
                 if name != leader.node

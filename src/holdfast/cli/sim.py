@@ -51,6 +51,7 @@ def list_rules(as_json: bool) -> None:
     "--break", "disabled_rule", default=None, metavar="RULE", help="Leave a rule out (see `holdfast sim rules`)."
 )
 @click.option("--membership", is_flag=True, help="Run the seeds that add, remove and reinitialize nodes during faults.")
+@click.option("--rollback", is_flag=True, help="Run the seeds that restore disks from earlier snapshots during faults.")
 @click.option("--jobs", type=click.IntRange(1), default=None, help="Worker processes.  [default: one per CPU]")
 @json_option
 @output_option
@@ -62,6 +63,7 @@ def run_seeds(
     seed: int | None,
     disabled_rule: str | None,
     membership: bool,
+    rollback: bool,
     jobs: int | None,
     as_json: bool,
     output: Path | None,
@@ -69,7 +71,7 @@ def run_seeds(
     """Run simulations. Exit with status 1 if an invariant is violated."""
     from holdfast.sim.campaign import silence_logs
     from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
-    from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED
+    from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED
 
     if disabled_rule is not None and disabled_rule not in MUTANT_DESCRIPTIONS:
         raise click.UsageError(
@@ -77,10 +79,13 @@ def run_seeds(
         )
     if seed is not None and (seeds is not None or first is not None):
         raise click.UsageError("--seed cannot be combined with --seeds or --first.")
-    if membership and seed is not None:
-        seed = FIRST_MEMBERSHIP_SEED + seed % FIRST_MEMBERSHIP_SEED
-    elif membership:
-        first = FIRST_MEMBERSHIP_SEED + (first or 0) % FIRST_MEMBERSHIP_SEED
+    if membership and rollback:
+        raise click.UsageError("--membership cannot be combined with --rollback.")
+    base = FIRST_MEMBERSHIP_SEED if membership else FIRST_ROLLBACK_SEED if rollback else 0
+    if base and seed is not None:
+        seed = base + seed % FIRST_MEMBERSHIP_SEED
+    elif base:
+        first = base + (first or 0) % FIRST_MEMBERSHIP_SEED
     silence_logs()
     with redirect_stdout(sys.stderr if as_json else sys.stdout):
         if seed is not None:

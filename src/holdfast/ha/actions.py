@@ -36,6 +36,18 @@ class PersistStateVersion:
 
 
 @dataclass(frozen=True, slots=True)
+class PersistVerification:
+    """Store that the WAL of this postmaster is verified, so that it remains so if only the agent restarts."""
+
+    postmaster_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class RejectWal:
+    """Kill a primary that has lost WAL, and make its data directory a new member with foreign WAL."""
+
+
+@dataclass(frozen=True, slots=True)
 class Detach:
     """Stop streaming and verify that the walreceiver has exited."""
 
@@ -217,6 +229,8 @@ Action = (
     | CreateClusterState
     | PersistPromisedEpoch
     | PersistStateVersion
+    | PersistVerification
+    | RejectWal
     | Detach
     | JoinElection
     | StartPostgres

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.ha.durability import WalLossLimit
-from holdfast.ha.quorum import has_enough_standbys
+from holdfast.ha.quorum import has_enough_participants, has_enough_standbys
 from holdfast.model.cluster_state import ElectionParticipant, LeaderConfiguration, Member, NodeChange
 from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition, is_on_history
 
@@ -93,6 +93,8 @@ def _choose_among(
         reason = ChoiceReason.MOST_WAL
     elif best is not None and former_leader is not None and best.position >= former_leader.position:
         reason = ChoiceReason.HAS_ALL_LEADER_WAL
+    if best is not None and not _is_vouched_for(best, committed, participants):
+        reason = None
     allows_async = criteria.policy.allows_async_commit
     if best is not None and reason is not None and (allows_async or _has_follower(best, participants, criteria.policy)):
         return CandidateChoice(best.member, reason)
@@ -105,12 +107,22 @@ def _choose_among(
     if (
         former_leader is not None
         and former_leader.member not in excluded
+        and _is_vouched_for(former_leader, committed, participants)
         and (criteria.allow_former_leader or committed.quorum.num_sync == 0 or needs_former_leader)
     ):
         return CandidateChoice(former_leader.member, ChoiceReason.FORMER_LEADER)
     if best is not None and reason is not None and criteria.allow_former_leader and not excluded:
         return CandidateChoice(best.member, reason)
     return None
+
+
+def _is_vouched_for(
+    candidate: ElectionParticipant, committed: LeaderConfiguration, participants: Sequence[ElectionParticipant]
+) -> bool:
+    """Return whether the candidate has every acknowledged commit even if the unverified participants have lost WAL."""
+    unverified = [r.member for r in participants if not r.is_wal_verified]
+    not_ahead = [r.member for r in participants if r.position <= candidate.position]
+    return not unverified or has_enough_participants(committed, not_ahead, unverified)
 
 
 def is_within_loss_limit(position: WalPosition, loss_limit: WalLossLimit) -> bool:

@@ -121,7 +121,8 @@ def _is_eligible(report: NodeReport, state: ClusterState) -> bool:
 def prevote_passes(o: Observation, state: ClusterState, available: frozenset[Member]) -> bool:
     """Return whether an election now would have enough participants to choose a candidate and confirm its barrier."""
     promotable = [m for m in available if o.policy.is_promotable(m.node)]
-    enough = has_enough_participants(state.committed, available) or any(_is_within_lag(o, state, m) for m in promotable)
+    is_lossless = has_enough_participants(state.committed, available, o.unverified_members)
+    enough = is_lossless or any(_is_within_lag(o, state, m) for m in promotable)
     needed = 0 if o.policy.allows_async_commit else o.policy.synchronous_node_count or 1
     zones = ZoneRule(o.policy, state.data_nodes)
     return enough and any(len(zones.select(m.node, available - {m})) >= needed for m in promotable)
@@ -170,7 +171,7 @@ def _find_blocker(o: Observation, state: ClusterState, since_ms: int) -> Failove
     if o.rebuilding:
         rebuilding.add(o.node)
     available = find_available_members(o, state, since_ms)
-    return explain_prevote_failure(state.committed, available, responding, rebuilding, o.policy)
+    return explain_prevote_failure(state.committed, available, responding, rebuilding, o.policy, o.unverified_members)
 
 
 def _is_reconnecting(peer: PeerState, state: ClusterState) -> bool:
@@ -235,6 +236,8 @@ def _choose(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     unpolled = set(state.data_nodes) - {o.node, *o.peers, *(r.member.node for r in o.participants)}
     if failed and choice.candidate in (*failed, leader) and (unpolled or missing.difference(failed)):
         grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
+    if missing and is_async(state.committed.quorum) and leader in o.unverified_members:
+        grace_ms = o.timeouts.election_timeout_ms  # a standby may have WAL that the former primary has lost
     if choice.candidate != o.member:
         grace_ms += o.timeouts.election_grace_ms
     if waited_ms < grace_ms:

@@ -51,10 +51,12 @@ def explain_prevote_failure(
     responding: RespondingNodes,
     rebuilding: Collection[str],
     policy: Policy,
+    unverified: Collection[Member] = (),
 ) -> FailoverBlocker:
     """Explain a failed pre-vote.
 
     ``available`` are the members that would join the election, and ``rebuilding`` the nodes being rewound or cloned.
+    The WAL of the ``unverified`` members may have gone back in time.
     """
     committed_members = committed.quorum.members | {committed.leader}
     missing = {
@@ -65,6 +67,15 @@ def explain_prevote_failure(
     text, nodes = ", ".join(missing.values()), tuple(name for name in missing if name not in present)
     if not has_enough_participants(committed, available):
         return _explain_missing_participants(committed, text, nodes, rebuilding)
+    if not has_enough_participants(committed, available, unverified):
+        restarted = ", ".join(sorted(m.node for m in available & committed_members if m in unverified))
+        return FailoverBlocker(
+            f"the WAL of {restarted} must be compared with that of all other nodes after a restart, because a disk "
+            f"that was restored from a snapshot would lack acknowledged commits: {text}",
+            nodes,
+            f"{format_restore_hint(nodes)}, or run `holdfast failover --force`, which loses nothing if no disk was "
+            "restored",
+        )
     if not any(policy.is_promotable(m.node) for m in available):
         available_names = ", ".join(sorted(m.node for m in available))
         return FailoverBlocker(

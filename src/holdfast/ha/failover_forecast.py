@@ -287,7 +287,14 @@ def _to_participant(report: NodeReport | None, state: ClusterState) -> ElectionP
     if report.status not in (ServerStatus.STANDBY, ServerStatus.STOPPED) and not promoted:
         return None
     replayed = report.replay_lsn or report.position.lsn
-    return ElectionParticipant(report.member, state.next_epoch, report.position, report.history, replayed)
+    return ElectionParticipant(
+        report.member,
+        state.next_epoch,
+        report.position,
+        report.history,
+        replayed,
+        is_wal_verified=report.is_wal_verified,
+    )
 
 
 def _explain_no_candidate(snapshot: ClusterSnapshot, available: frozenset[Member]) -> str:
@@ -300,6 +307,9 @@ def _explain_no_candidate(snapshot: ClusterSnapshot, available: frozenset[Member
             f"{present} of the {len(quorum.members)} synchronous standbys could join the election, but "
             f"{quorum.participants_needed} are needed to preserve every acknowledged commit"
         )
+    unverified = [r.node for r in snapshot.reports.values() if r and r.member in available and not r.is_wal_verified]
+    if unverified:
+        return f"{', '.join(unverified)} must first catch up with the primary after a restart"
     if ZoneRule(snapshot.policy, snapshot.cluster_state.data_nodes).applies_to(available):
         return "a new primary needs a standby in another zone to confirm its first commit, and too few would be left"
     return "a new primary needs another node to confirm its first commit, and none would be left"

@@ -34,6 +34,7 @@ __all__ = [
 
 SWITCHOVER_GOAL = "switchover"
 """Value of `GoalState.SWITCHOVER`."""
+_SERVING_RULE = "serve.steady"
 _NO_SPACE = ("No space left on device", "Disk quota exceeded")
 
 
@@ -199,6 +200,19 @@ def _check_unreachable(case: DetectionInput) -> str | None:
     if unreachable_ms < case.timeouts.unreachable_timeout_ms:
         return None
     return f"no answer on any path for {unreachable_ms} ms"
+
+
+def _check_not_primary(case: DetectionInput) -> str | None:
+    """Match if the server answers but cannot commit, and its agent is silent or has not noticed."""
+    s = case.evidence
+    if s.is_candidate or s.sql.unwritable_since_ms is None or s.sql.responded_ms is None:
+        return None
+    if s.is_agent_report_fresh and s.agent.report is not None and s.agent.report.rule != _SERVING_RULE:
+        return None
+    duration_ms = s.sql.responded_ms - max(s.sql.unwritable_since_ms, s.since_ms, s.resumed_ms)
+    if duration_ms < case.timeouts.hang_timeout_ms:
+        return None
+    return f"its PostgreSQL {s.sql.unwritable_reason}, which its agent has not corrected in {duration_ms} ms"
 
 
 def _check_starting(case: DetectionInput) -> str | None:
@@ -390,6 +404,7 @@ PEER_RULES: tuple[DetectionRule, ...] = (
     DetectionRule("health.process-gone", _K.DEAD, "the agent reports that PostgreSQL is down", _check_process_gone),
     DetectionRule("health.refused", _K.DEAD, "both PostgreSQL and the agent refuse connections", _check_refused),
     DetectionRule("health.unreachable", _K.UNREACHABLE, "no response on any path", _check_unreachable),
+    DetectionRule("health.not-primary", _K.HUNG, "the server answers, but not as a primary", _check_not_primary),
     DetectionRule("health.starting", _K.HEALTHY, "the candidate is starting or in recovery", _check_starting),
     *_STORAGE_AND_COMMIT_RULES,
     DetectionRule(

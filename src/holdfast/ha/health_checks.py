@@ -31,6 +31,8 @@ class HealthCondition(StrEnum):
     PROXY_UNAVAILABLE = "proxy_unavailable"
     WAL_RECEIVE_STALLED = "wal_receive_stalled"
     WAL_RECEIVE_LAG = "wal_receive_lag"
+    WAL_UNVERIFIED = "wal_unverified"
+    STANDBY_AHEAD = "standby_ahead"
     REPLAY_PAUSED = "replay_paused"
     REPLAY_DELAYED = "replay_delayed"
     REPLAY_CONFLICT = "replay_conflict"
@@ -68,6 +70,15 @@ _TEXTS = {
         "Check its server log, its walreceiver process, the walsender process on the primary and the network.",
     ),
     _C.WAL_RECEIVE_LAG: ("the standby receives WAL too slowly", "Check the network and the standby's WAL storage."),
+    _C.WAL_UNVERIFIED: (
+        "the node has restarted, and its WAL has not been verified against the other nodes",
+        "Start the nodes that are down, and check that the standbys stream. A failover cannot rely on this node.",
+    ),
+    _C.STANDBY_AHEAD: (
+        "a standby has WAL that the primary lacks",
+        "If the primary's disk was restored from a snapshot, restart its agent's service. Otherwise run "
+        "`holdfast node reinit` for the standby.",
+    ),
     _C.REPLAY_PAUSED: (
         "WAL replay is paused",
         "Run pg_wal_replay_resume() on the standby, unless it is about to be restarted with the primary's parameters.",
@@ -191,6 +202,12 @@ class HealthChecks:
         ]
         if unreachable:
             yield _C.PEER_UNREACHABLE.describe(f"No answer from {', '.join(unreachable)}.")
+        committed = o.cluster_state.committed if o.cluster_state is not None else None
+        is_needed = committed is not None and o.member in (committed.leader, *committed.quorum.members)
+        if self._persists("unverified", is_needed and not o.is_wal_verified, now_ms):
+            yield _C.WAL_UNVERIFIED.describe()
+        if o.standbys_ahead:
+            yield _C.STANDBY_AHEAD.describe(f"Ahead: {', '.join(o.standbys_ahead)}.")
         for name, space in (("data", health.data_space), ("WAL", health.wal_space)):
             if space is not None and space.free_bytes < self._thresholds.disk_full_bytes:
                 yield _C.DISK_FULL.describe(f"The {name} file system has {space.free_bytes:,} bytes free.")

@@ -21,7 +21,7 @@ from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition, is_on_history
 from holdfast.model.node_report import HealthStatus, NodeReport
 from holdfast.model.region import RemoteView
-from holdfast.model.server_view import ServerView, Upstream
+from holdfast.model.server_view import ServerStatus, ServerView, Upstream
 
 
 class ClusterStateProblem(StrEnum):
@@ -146,6 +146,24 @@ class Observation:
     """True if the standby streams, and its WAL has grown since it got its present upstream."""
     remote: RemoteView | None = None
     """The other region; None if there is none, or it has not responded since this agent started."""
+    is_wal_verified: bool = True
+    """False if the data directory may have gone back in time; see `holdfast.ha.wal_verification`."""
+    standbys_ahead: tuple[str, ...] = ()
+    """On a running primary: the standbys that have replayed more WAL of its epoch than it has."""
+
+    @property
+    def position(self) -> WalPosition | None:
+        """The end of the local WAL, including WAL that is not replayed yet; None while it is unknown."""
+        return self.stopped_end_of_wal or self.server.position
+
+    @property
+    def unverified_members(self) -> frozenset[Member]:
+        """The members whose WAL is unverified, according to the latest reports."""
+        reports = (peer.report for peer in self.peers.values() if peer.report is not None)
+        members = {r.member for r in reports if r.member is not None and not r.is_wal_verified}
+        if self.member is not None and not self.is_wal_verified:
+            members.add(self.member)
+        return frozenset(members)
 
     @property
     def is_outside_cluster(self) -> bool:
@@ -215,6 +233,7 @@ class Observation:
         if (
             report is not None
             and report.member == leader
+            and report.status is not ServerStatus.STOPPED  # it reports no history, and may yet lose its role
             and report.position is not None
             and report.position.timeline == self.cluster_state.epoch
         ):

@@ -34,7 +34,8 @@ def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
         ):
             return _find_sync_commit_blocker(snapshot, leader_report)
         if not _is_reported_failed(leader, snapshot):
-            return None
+            is_waiting = leader_report is not None and not leader_report.is_wal_verified and leader_report.position
+            return _find_prevote_blocker(snapshot) if is_waiting else None
     subject = leader or state.candidate or state.committed.leader
     if snapshot.policy.paused:
         return FailoverBlocker(
@@ -143,7 +144,9 @@ def _find_prevote_blocker(snapshot: ClusterSnapshot, restored_nodes: Collection[
     if passes:
         return None
     responding = {**_find_responding_nodes(snapshot), **committed_members}
-    return explain_prevote_failure(committed, available, responding, _find_rebuilding_nodes(snapshot), snapshot.policy)
+    rebuilding = _find_rebuilding_nodes(snapshot)
+    unverified = [r.member for r in snapshot.reports.values() if r and r.member and not r.is_wal_verified]
+    return explain_prevote_failure(committed, available, responding, rebuilding, snapshot.policy, unverified)
 
 
 def _merge_blockers(snapshot: ClusterSnapshot, first: FailoverBlocker, second: FailoverBlocker) -> FailoverBlocker:

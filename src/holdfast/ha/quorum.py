@@ -27,8 +27,19 @@ def has_enough_standbys(committed: LeaderConfiguration, participants: Collection
     return len(committed.quorum.members & frozenset(participants)) >= committed.quorum.participants_needed
 
 
-def has_enough_participants(committed: LeaderConfiguration, participants: Collection[Member]) -> bool:
-    return committed.leader in participants or has_enough_standbys(committed, participants)
+def has_enough_participants(
+    committed: LeaderConfiguration, participants: Collection[Member], unverified: Collection[Member] = ()
+) -> bool:
+    """Return whether the participants together have every acknowledged commit of which a copy remains.
+
+    The disk of an ``unverified`` member may have gone back in time, so it counts only if no member is absent. With
+    asynchronous replication no standby is required to have a commit, and there is nothing certain to wait for.
+    """
+    counted = frozenset(participants)
+    is_complete = counted >= committed.quorum.members | {committed.leader}
+    if committed.quorum.num_sync > 0 and not is_complete:
+        counted = counted.difference(unverified)
+    return committed.leader in counted or has_enough_standbys(committed, counted)
 
 
 @dataclass(frozen=True, slots=True)

@@ -173,7 +173,8 @@ def find_external_changes(o: Observation) -> Iterator[HealthFinding]:
             PROMOTED_EXTERNALLY,
             Severity.ALARM,
             "the standby was promoted outside Holdfast",
-            "It cannot take part in a failover, because its WAL has diverged from the cluster's.",
+            "It cannot take part in a failover, because its WAL has diverged from the cluster's. A primary that was "
+            "started on an earlier snapshot of its data is treated likewise.",
             f"It is stopped, captured and rejoined {when}. Use `holdfast switchover` to change the primary.",
         )
     elif o.server.restart_reason is not None and o.server.restart_reason != RESTART_REQUESTED:

@@ -23,6 +23,7 @@ from holdfast.ha.region import (
     may_discard_wal,
 )
 from holdfast.ha.rules import NODE_RULES, NodeRule, expected_quorum
+from holdfast.ha.wal_verification import is_rolled_back_primary
 from holdfast.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase, NodeOperation
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.server_view import ServerStatus
@@ -70,6 +71,10 @@ class GoalState(StrEnum):
     PROMOTE = "promote"
     FOLLOW_CANDIDATE = "follow_candidate"
     LEAD = "lead"
+    VERIFY_WAL = "verify_wal"
+    """This node is named as the primary or candidate, but its disk may have gone back in time."""
+    REJECT_WAL = "reject_wal"
+    """This node runs as the primary although its disk has gone back in time."""
     LEASE_EXPIRED = "lease_expired"
     """This node is an asynchronous primary without the lease."""
     SWITCHOVER = "switchover"
@@ -150,11 +155,16 @@ _ROWS: dict[GoalState, dict[ObservedState, str]] = {
         **dict.fromkeys(_PRIMARIES, "follow.fence"),
     },
     _D.LEAD: {
-        _S.WAL_END_UNKNOWN: "serve.restart", _S.STOPPED: "serve.restart", _S.STARTING: "wait.busy",
+        _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "serve.restart", _S.STARTING: "wait.busy",
         _S.BARRIER_SET: "serve.write-barrier", _S.BARRIER_WRITTEN: "serve.wait",
         _S.BARRIER_REPLICATED: "serve.enable-writes", _S.WRITABLE: "serve.steady",
         _S.UNRESPONSIVE: "serve.unresponsive", **dict.fromkeys(_STANDBYS, "external.stop"),
     },
+    _D.VERIFY_WAL: {
+        **dict.fromkeys(_S, "external.stop"), _S.WAL_END_UNKNOWN: "wal.read-end",
+        **dict.fromkeys((_S.ABSENT, _S.REBUILDING, _S.STOPPED, _S.STARTING, _S.FOREIGN_WAL), "verify.wait"),
+    },
+    _D.REJECT_WAL: dict.fromkeys((*_PRIMARIES, _S.MUST_STOP), "verify.reject"),
     _D.LEASE_EXPIRED: {
         _S.BARRIER_REPLICATED: "lease.await", _S.WRITABLE: "lease.lost", _S.UNRESPONSIVE: "lease.lost",
         _S.MUST_STOP: "lease.lost",
@@ -292,6 +302,8 @@ def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
     local_member = o.member
     is_leader = local_member is not None and o.leader_or_candidate == local_member
     serving = state.phase is EpochPhase.SERVING
+    if is_rolled_back_primary(o):
+        return GoalState.REJECT_WAL  # also while paused, because it would overwrite the standbys' WAL
     if (
         is_leader
         and serving
@@ -309,6 +321,10 @@ def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
     if state.phase is EpochPhase.ELECTING:
         return _get_election_goal(o, state)
     if is_leader:
+        # A primary that was started outside Holdfast already commits, and is verified while it runs.
+        is_committing = serving and observed_state in (ObservedState.WRITABLE, ObservedState.UNRESPONSIVE)
+        if not o.is_wal_verified and not is_committing:
+            return GoalState.VERIFY_WAL
         if state.phase is EpochPhase.PROMOTING:
             return GoalState.PROMOTE
         return GoalState.LEAD if state.switchover_target is None else GoalState.SWITCHOVER

@@ -91,6 +91,8 @@ def decide_lease_action(o: Observation, *, is_leader: bool, in_doubt: bool) -> L
 
 
 def _compute_target_quorum(o: Observation, state: ClusterState) -> Quorum:
+    if not o.is_wal_verified and not is_async(state.committed.quorum):
+        return state.committed.quorum  # a standby that does not stream may have commits that this primary has lost
     caught_up = find_caught_up_members(o, state)
     known = state.committed.quorum.members | caught_up
     available = {m for m in known if not _is_leaving(o, m)}
@@ -147,6 +149,7 @@ def _has_promised_epoch(o: Observation, member: Member, state: ClusterState) -> 
         and report.member == member
         and report.promised_epoch == state.epoch
         and o.has_wal_of_epoch(member)
+        and (report.is_wal_verified or not o.is_wal_verified)
     )
 
 

@@ -424,6 +424,8 @@ class ElectionParticipant(JsonRecord):
     history: TimelineHistory
     replayed_lsn: Lsn = Lsn(0)  # noqa: RUF009 - immutable
     receive_idle_ms: int = 0
+    is_wal_verified: bool = True
+    """False if the member may have confirmed WAL beyond ``position``, before its disk went back in time."""
 
 
 class NodeState(StrEnum):

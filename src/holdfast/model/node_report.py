@@ -182,3 +182,5 @@ class NodeReport(JsonRecord):
     """With ``archive_mode = on``, the newest known position up to which ``archive_command`` has succeeded."""
     region: RegionHealth | None = None
     """None on a witness, and in a cluster without another region."""
+    is_wal_verified: bool = True
+    """False from a restart until a comparison with other nodes shows that the disk has not gone back in time."""

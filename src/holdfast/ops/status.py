@@ -549,7 +549,10 @@ def _build_node_status(
     upstream = reports.get(cluster_state.upstream_node or "") if cluster_state else None
     lag: int | None = None
     if report.status is ServerStatus.STANDBY and upstream is not None and upstream.position and report.position:
-        lag = max(0, int(upstream.position.lsn) - int(report.position.lsn))
+        lag = int(upstream.position.lsn) - int(report.position.lsn)
+        # The reports are not simultaneous, so a standby of a sound primary can appear to be ahead.
+        if upstream.is_wal_verified and find_finding(upstream, {HealthCondition.STANDBY_AHEAD}) is None:
+            lag = max(0, lag)
         if cluster_state is not None and cluster_state.relay is not None:
             lag = (
                 None

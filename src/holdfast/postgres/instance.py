@@ -28,7 +28,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.last_receive_time import WalReceiveTracker
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.lease_watchdog import LeaseWatchdog
-from holdfast.postgres.process import PidFile, Postmaster, StopMode, kill_server_processes
+from holdfast.postgres.process import PidFile, Postmaster, StopMode, kill_server_processes, remove_stale_lock_file
 from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.session import AgentAuthenticationError, ProbeRole, SuperuserSession
 from holdfast.postgres.standby_names_reload import ReloadTracker
@@ -324,6 +324,8 @@ class Instance:
                 f"a server is running in {self.layout.data_dir} (PID {postmaster.pid}): adopt or kill it first"
             )
         await self.kill_processes(self.layout.data_dir, None)
+        for lock_file in (self.layout.data_dir / "postmaster.pid", Path(f"{self.configuration.socket}.lock")):
+            await asyncio.to_thread(remove_stale_lock_file, lock_file)
         await self.remove_salvage_server()
 
     async def remove_stale_staging(self) -> None:
@@ -588,9 +590,6 @@ class Instance:
                 f"postgres.data_dir = {str(self.layout.data_dir)!r} was created by PostgreSQL {major}, and "
                 f"postgres.bin_dir is {self.installation}: use the binaries of version {major}"
             )
-        pid_file = PidFile.read(self.layout.data_dir)
-        if pid_file is not None and Path(f"/proc/{pid_file.pid}").exists() and pid_file.pid != self.postmaster_pid:
-            _log.warning("postmaster.pid names a running process", pid=pid_file.pid, node=self.node)
 
     async def _remove_unreached_histories(self) -> None:
         """Remove history files beyond the end of WAL: placeholders, and the file of an abandoned promotion.

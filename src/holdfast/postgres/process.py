@@ -11,7 +11,7 @@ import subprocess
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Literal
 
@@ -21,7 +21,7 @@ import structlog
 from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.programs import build_environment, build_user_arguments
 from holdfast.system.account import OsUser
-from holdfast.system.disk import DiskExecutor, DiskTimeoutError
+from holdfast.system.disk import BOOT_ID, DiskExecutor, DiskTimeoutError
 from holdfast.system.priority import apply_priority
 from holdfast.system.procfs import read_counters, read_kernel_file, read_process_state
 
@@ -31,6 +31,8 @@ StopMode = Literal["fast", "immediate"]
 _SIGNALS = {"fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 _POLL_S = 0.002
 _POLL_WITHOUT_PIDFD_S = 0.05
+_LOCK_FILE_WRITE_S = 5
+"""Age from which an empty lock file is not one that a starting postmaster is about to fill."""
 _MAX_WATCHED_CHILDREN = 64
 _PROGRESS_SAMPLES = 10
 """Samples of the checkpointer's activity within the timeout of a shutdown."""
@@ -72,6 +74,15 @@ class Postmaster:
     @property
     def pid(self) -> int:
         return self.process.pid
+
+    @cached_property
+    def unique_id(self) -> str | None:
+        """The boot ID, the PID and the start time in clock ticks (proc(5)); None if they cannot be read."""
+        try:
+            start_ticks = read_kernel_file(f"/proc/{self.pid}/stat").rpartition(b")")[2].split()[19]
+            return f"{BOOT_ID.read_text().strip()}:{self.pid}:{int(start_ticks)}"
+        except (OSError, IndexError):
+            return None
 
     @classmethod
     def spawn(
@@ -262,6 +273,28 @@ async def _wait_for_exit(processes: Iterable[psutil.Process], deadline: float, p
             pids = ", ".join(str(p.pid) for p in waiting)
             raise PostgresError(f"processes {pids} did not exit after SIGKILL: the storage may be unresponsive")
         await asyncio.sleep(_POLL_S)
+
+
+def remove_stale_lock_file(path: Path) -> None:
+    """Remove a lock file of PostgreSQL whose PID now belongs to another program, as is common after a reboot.
+
+    PostgreSQL takes any process or thread of its user for the owner, and refuses to start (miscinit.c, CreateLockFile).
+    It removes the file itself if the PID is unused, after a check of the shared memory.
+    """
+    try:
+        lines = path.read_text(errors="replace").splitlines()
+        modified_s = path.stat().st_mtime
+        if not lines or not lines[0].removeprefix("-").isdigit():  # a power loss can leave it empty
+            is_stale = time.time() - modified_s > _LOCK_FILE_WRITE_S
+        else:
+            owner = psutil.Process(abs(int(lines[0])))  # negative in single-user mode
+            is_server = _is_alive(owner) and owner.name().startswith(_PROCESS_NAMES)
+            is_stale = not is_server or not os.path.samefile(owner.cwd(), lines[1])
+        if is_stale:
+            _log.info("removing a stale lock file", path=str(path))
+            path.unlink()
+    except (OSError, IndexError, psutil.Error):
+        return  # PostgreSQL decides
 
 
 def find_server_processes(data_dir: Path) -> list[psutil.Process]:

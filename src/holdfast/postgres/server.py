@@ -36,6 +36,7 @@ from holdfast.postgres.poll import build_server_view, find_wal_position, poll_se
 from holdfast.postgres.process import read_idle_startup_process, read_runnable_ms, read_timeslice_counts
 from holdfast.postgres.role_repair import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
+from holdfast.postgres.unexpected_promotion import record_foreign_wal
 from holdfast.system.disk import read_completed_writes, read_disk_space, read_pressure, write_probe
 from holdfast.system.files import remove_durably
 
@@ -87,6 +88,14 @@ class Server:
     def get_system_identifier(self) -> str | None:
         """Return the system identifier as of the last poll, or None without a complete data directory."""
         return self.instance.system_identifier
+
+    def get_postmaster_id(self) -> str | None:
+        """Return an ID that no other postmaster of this host has in any boot, or None if none is running."""
+        return self.instance.require_postmaster().unique_id if self.instance.running else None
+
+    async def mark_foreign_wal(self) -> None:
+        """Record that the WAL cannot be compared with that of other nodes. Raises OSError and DiskTimeoutError."""
+        await self.instance.run_disk_io("incarnation", partial(record_foreign_wal, self.instance.layout))
 
     async def initialize(self) -> None:
         """Run initdb, create Holdfast's roles and schema, and leave the server stopped and without an incarnation.

@@ -24,6 +24,11 @@ def record_standby(layout: InstanceLayout) -> None:
         write_durably(layout.standby_record, _STANDBY, layout.owner)
 
 
+def record_foreign_wal(layout: InstanceLayout) -> None:
+    """Record that the server has written WAL that is not part of the cluster's history."""
+    write_durably(layout.standby_record, _PROMOTED, layout.owner)
+
+
 def clear_record(layout: InstanceLayout) -> None:
     """Record that the server may leave recovery."""
     remove_durably(layout.standby_record)
@@ -37,7 +42,7 @@ def is_promoted_externally(layout: InstanceLayout) -> bool:
     if (layout.data_dir / "standby.signal").exists() or is_in_recovery(layout.data_dir):
         return False
     with contextlib.suppress(OSError):  # on a full disk, the next call detects it again
-        write_durably(layout.standby_record, _PROMOTED, layout.owner)
+        record_foreign_wal(layout)
     return True
 
 

@@ -29,6 +29,7 @@ class SimulatedDataDirectory:
         "can_stream",
         "complete",
         "flushed_count",
+        "has_foreign_wal",
         "history",
         "incarnation",
         "slots",
@@ -43,6 +44,7 @@ class SimulatedDataDirectory:
         self.incarnation = incarnation
         self.complete = True
         """False during a rewind."""
+        self.has_foreign_wal = False
         self.can_stream = True
         """False once the other nodes have removed the WAL that this directory needs next."""
         self.wal: list[SimulatedWalRecord] = []
@@ -74,6 +76,14 @@ class SimulatedDataDirectory:
         for record in kept:
             self.append(record)
         self.flushed_count = min(self.flushed_count, count)
+
+    def take_snapshot(self) -> SimulatedDataDirectory:
+        """Return a copy of what would survive a power loss now."""
+        copy = SimulatedDataDirectory(self.system_identifier, self.wal[: self.flushed_count], self.incarnation)
+        copy.complete = self.complete
+        copy.has_foreign_wal = self.has_foreign_wal
+        copy.slots = set(self.slots)
+        return copy
 
     def durable_writes(self) -> set[int]:
         return {write_id for write_id, count in self.writes.items() if count <= self.flushed_count}

@@ -100,6 +100,17 @@ def _lose_data(world: World, args: tuple[str, ...]) -> None:
     world.hosts[args[0]].lose_data()
 
 
+def _take_snapshot(world: World, args: tuple[str, ...]) -> None:
+    world.hosts[args[0]].take_snapshot()
+
+
+def _restore_snapshot(world: World, args: tuple[str, ...]) -> Undo:
+    """Restart a host from its last snapshot. ``restore-snapshot n1 data`` keeps the agent's state."""
+    host = world.hosts[args[0]]
+    host.restore_snapshot(with_state="data" not in args)
+    return host.power_on
+
+
 def _cut_links(world: World, pairs: list[tuple[str, str]]) -> Undo:
     for source, target in pairs:
         world.network.cut(source, target)
@@ -295,6 +306,8 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "destroy-host": _destroy_host,
     "lose-disk": _lose_disk,
     "lose-data": _lose_data,
+    "take-snapshot": _take_snapshot,
+    "restore-snapshot": _restore_snapshot,
     "cut": _cut,
     "partition": _partition,
     "isolate": _isolate,

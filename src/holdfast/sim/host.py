@@ -23,6 +23,7 @@ from holdfast.model.cluster_state import Member, NodeRecord
 from holdfast.model.event import HlcTimestamp
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
+from holdfast.sim.data_directory import SimulatedDataDirectory
 from holdfast.sim.dcs import SimulatedDcsClient
 from holdfast.sim.environment import CLUSTER, Environment
 from holdfast.sim.loop import reject_future, resolve_future, wait_with_timeout
@@ -80,6 +81,7 @@ class SimulatedHost(SimulatedMachine):
         self._factory = factory
         self.postgres = SimulatedPostgres(name, env.loop, env.network, env.random, env.checks)
         self.persistent_state: PersistentState | None = None
+        self._snapshot: tuple[SimulatedDataDirectory, PersistentState | None] | None = None
         self.agent: Agent | None = None
         self.region_client: RegionClient | None = None
 
@@ -130,6 +132,24 @@ class SimulatedHost(SimulatedMachine):
         self.env.checks.on_directory_lost(self.name, self.postgres.directory)
         self.postgres.directory = None
         self.env.checks.on_disk_lost(self.name)
+
+    def take_snapshot(self) -> None:
+        """Remember the data directory and the agent's state for `restore_snapshot`."""
+        if self.postgres.directory is not None:
+            self._snapshot = self.postgres.directory.take_snapshot(), self.persistent_state
+
+    def restore_snapshot(self, *, with_state: bool) -> None:
+        """Power off the host and take its data directory, and with ``with_state`` the agent's state, back in time."""
+        self.power_off()
+        if self._snapshot is None:
+            return
+        directory, state = self._snapshot
+        replaced = self.postgres.directory
+        self.postgres.directory = directory.take_snapshot()
+        self.env.checks.on_rolled_back(self.name, replaced)
+        if with_state:
+            self.persistent_state = state
+            self.env.checks.on_disk_lost(self.name)
 
     def lose_data(self) -> None:
         """Remove the data directory but keep the agent's persistent state."""
@@ -264,6 +284,7 @@ class SimulatedSqlProbe:
 
     def __init__(self, host: SimulatedMachine) -> None:
         self._host = host
+        self.unwritable_reason: str | None = None
         self._kept_connection: tuple[str, int] | None = None
         """Node and process generation to which the existing connection was opened."""
 
@@ -296,5 +317,6 @@ class SimulatedSqlProbe:
 
     def _respond(self, target: SimulatedMachine, future: asyncio.Future[bool]) -> None:
         status = self._host.env.servers[target.name].status
+        self.unwritable_reason = "runs as a standby" if status is ServerStatus.STANDBY else None
         ready = status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
         self._host.env.network.send(target.name, self._host.name, resolve_future, future, ready)

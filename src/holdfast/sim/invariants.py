@@ -8,6 +8,7 @@ from typing import Protocol
 
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.model.cluster_state import ClusterState, EpochPhase, Member
+from holdfast.model.server_view import ServerStatus
 from holdfast.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
 from holdfast.sim.loop import SimulatedLoop
 
@@ -61,6 +62,7 @@ class ObservedServer(Protocol):
     host: str
     directory: SimulatedDataDirectory | None
     sync_standbys_defined: bool
+    status: ServerStatus
 
 
 class InvariantViolation(Exception):
@@ -91,6 +93,7 @@ class InvariantChecker:
         self._promised_epochs: dict[str, int] = {}
         self._timelines: dict[int, tuple[str, SimulatedWalRecord]] = {}
         self._writes_of_lost_members: dict[Member, set[int]] = {}
+        self._rolled_back_hosts: set[str] = set()
         self._eligible_history: deque[tuple[float, frozenset[Member]]] = deque()
         self.eligible_members: Callable[[], frozenset[Member]] = frozenset
         """Members that could really join an election now, which a pre-vote tries to estimate."""
@@ -216,12 +219,29 @@ class InvariantChecker:
     def _get_durable_writes(self, member: Member) -> set[int]:
         """Return the writes that a member has flushed, or had flushed when its directory was lost."""
         directory = self.find_directory(member)
-        return directory.durable_writes() if directory is not None else self._writes_of_lost_members.get(member, set())
+        lost = self._writes_of_lost_members.get(member, set())
+        if directory is None:
+            return lost
+        return directory.durable_writes() | (lost if member.node in self._rolled_back_hosts else set())
 
     def on_directory_lost(self, host: str, directory: SimulatedDataDirectory | None) -> None:
         """Remember a directory's writes before it is removed, since they may have counted toward a quorum."""
         if directory is not None and directory.incarnation is not None:
-            self._writes_of_lost_members[Member(host, directory.incarnation)] = directory.durable_writes()
+            member = Member(host, directory.incarnation)
+            self._writes_of_lost_members.setdefault(member, set()).update(directory.durable_writes())
+
+    def on_rolled_back(self, host: str, replaced: SimulatedDataDirectory | None) -> None:
+        """Note that a snapshot has replaced a directory, and give up the writes that no synchronous copy is left of."""
+        self.on_directory_lost(host, replaced)
+        self._rolled_back_hosts.add(host)
+        if self.cluster_state is None:
+            return
+        committed = self.cluster_state.committed
+        standbys = committed.quorum.members if committed.quorum.num_sync else ()
+        copies = [d for member in (committed.leader, *standbys) if (d := self.find_directory(member)) is not None]
+        self.acknowledged_writes[:] = [
+            record for record in self.acknowledged_writes if any(record.write_id in d.writes for d in copies)
+        ]
 
     def on_wal_discarded(self, host: str, directory: SimulatedDataDirectory | None) -> None:
         """Check that a node may rewind or reinitialize its directory."""
@@ -247,7 +267,11 @@ class InvariantChecker:
         if cluster_state is None:
             return None
         leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
-        return None if leader is None else self.find_directory(leader)
+        if leader is None:
+            return None
+        if leader.node in self._rolled_back_hosts and self.servers[leader.node].status is not ServerStatus.PRIMARY:
+            return None  # the cluster state can still name it, but it must not start as a primary without the writes
+        return self.find_directory(leader)
 
     def on_epoch_promised(self, host: str, epoch: int) -> None:
         if epoch < self._promised_epochs.get(host, 0):
@@ -267,7 +291,9 @@ class InvariantChecker:
         self._joined_epochs.pop(host, None)
 
     def sample(self) -> None:
-        """Record which members could join an election now."""
+        """Record which members could join an election now, and check a primary that may have lost WAL."""
+        if self._rolled_back_hosts:
+            self._check_durability(self.acknowledged_writes, "a disk was rolled back")
         now_s = self._loop.time()
         self._eligible_history.append((now_s, self.eligible_members()))
         while self._eligible_history[0][0] < now_s - _MAX_REPORT_AGE_S - _MAX_REQUEST_DELAY_S:

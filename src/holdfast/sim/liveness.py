@@ -95,11 +95,13 @@ class RecoveryChecker:
             return (state.candidate in present or state.candidate.node in returning) and len(alive) >= min_nodes
         eligible = present & required
         reelected = state.candidate if state.candidate == state.committed.leader else None
-        if state.leader in eligible or reelected in eligible:
+        reports = [r for name, r in world.collect_reports().items() if r is not None and name not in returning]
+        unverified = {r.member for r in reports if r.member is not None and not r.is_wal_verified}
+        if {state.leader, reelected} & (eligible - unverified):
             return len(alive) >= min_nodes  # the leader has all writes, and other nodes can be cloned from it
-        if len(voters) <= len(state.voters) // 2:
+        if len(voters) <= len(state.voters) // 2 and state.leader not in eligible:
             return False  # no majority can declare the leader failed
-        return has_enough_participants(state.committed, eligible) and len(eligible) >= min_nodes
+        return has_enough_participants(state.committed, eligible, unverified) and len(eligible) >= min_nodes
 
     def check_status_report(self) -> str | None:
         """Return what is wrong with the status of an unrecoverable cluster, or None if it is accurate.

@@ -24,6 +24,7 @@ from holdfast.ha import (
     rules,
     state_table,
     sync_standbys,
+    wal_verification,
 )
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.observation import ClusterStateProblem, Observation
@@ -68,7 +69,7 @@ class NoQuorumIntersection(Mutant):
 
     patches = (
         (candidate_selection, "has_enough_standbys", lambda committed, participants: bool(participants)),
-        (election, "has_enough_participants", lambda committed, participants: True),
+        (election, "has_enough_participants", lambda committed, participants, unverified: True),
     )
 
 
@@ -320,6 +321,24 @@ class NoMembershipCheck(Mutant):
     patches = ((Observation, "is_outside_cluster", False),)
 
 
+class TrustRestartedPrimary(Mutant):
+    """Restart a primary without comparing its WAL with that of the standbys."""
+
+    patches = ((wal_verification, "_has_most_wal", lambda o, cluster_state: True),)
+
+
+class TrustRestartedStandby(Mutant):
+    """Let a restarted standby vouch for a candidate before it has caught up."""
+
+    patches = ((wal_verification.WalVerifier, "_has_caught_up", lambda self, o, cluster_state, leader: True),)
+
+
+class TrustRestartedCandidate(Mutant):
+    """Promote a restarted node in an epoch that it had joined before the restart."""
+
+    patches = ((wal_verification, "_find_last_old_epoch", lambda o: o.cluster_state.committed.epoch),)
+
+
 MUTANTS: dict[str, Callable[[], Mutant]] = {
     "intersect": NoQuorumIntersection,
     "revoke-first": NoDetachBeforeElection,
@@ -339,6 +358,9 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "lease-first": NoLease,
     "quorum-first": RemoveVoterFirst,
     "voters-only": NoMembershipCheck,
+    "verify-primary": TrustRestartedPrimary,
+    "verify-participant": TrustRestartedStandby,
+    "verify-candidate": TrustRestartedCandidate,
     "pre-vote": NoPreVote,
     "back-off": NoBackoff,
     "drop-unresponsive": KeepUnresponsiveStandbys,

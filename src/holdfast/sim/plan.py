@@ -14,6 +14,8 @@ from holdfast.sim.faults import Fault
 FIRST_FAULT_MS = 1300
 FIRST_MEMBERSHIP_SEED = 1_000_000_000
 """Seeds from this one on change the members of the cluster."""
+FIRST_ROLLBACK_SEED = 2 * FIRST_MEMBERSHIP_SEED
+"""Seeds from this one on instead restore hosts from earlier snapshots of their disks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +38,8 @@ class FaultPlan:
 
 def generate_plan(seed: int) -> FaultPlan:
     """Return the plan for a seed. It depends on nothing else."""
+    if seed >= FIRST_ROLLBACK_SEED:
+        return _generate_rollback_plan(seed)
     if seed >= FIRST_MEMBERSHIP_SEED:
         return _generate_membership_plan(seed)
     # A separate generator, so that adding extra patterns does not change the plans of other seeds.
@@ -90,6 +94,32 @@ def _generate_membership_plan(seed: int) -> FaultPlan:
         at_ms += rng.choice((100, 1500, 4000, 7000)) + rng.randrange(500)
     by_time = tuple(sorted(faults, key=lambda fault: fault.at_ms))
     return FaultPlan(seed, nodes, by_time, pattern="membership_changes", spares=spares)
+
+
+def _generate_rollback_plan(seed: int) -> FaultPlan:
+    """Return a plan in which the disk of a primary, candidate or standby goes back in time during other faults."""
+    rng = random.Random(f"rollback {seed}")
+    names = [f"n{number}" for number in range(1, rng.choices((3, 4, 5, 2), (75, 8, 12, 5))[0] + 1)]
+    pattern = rng.choice((_site_power_loss, _lagging_standbys, _cascading_failures, _faulty_switchover, _random_faults))
+    faults = pattern(rng, names, FIRST_FAULT_MS + rng.randrange(600))
+    # The protocol assumes that one copy of each commit survives, and that the DCS and a disk do not both go back.
+    faults = [fault for fault in faults if fault.kind not in ("lose-disk", "lose-data", "restore-dcs")]
+    at_ms = rng.choice([fault.at_ms for fault in faults] or [FIRST_FAULT_MS])
+    at_ms += rng.choice((0, 0, 50, 150, 2000, 5000)) + rng.randrange(100)
+    for node in rng.sample(names, 2 if len(names) > 3 and rng.random() < 0.3 else 1):
+        faults.append(Fault(max(1, at_ms - rng.choice((30, 300, 1500, 6000))), "take-snapshot", (node,)))
+        args = (node, "data") if rng.random() < 0.3 else (node,)
+        faults.append(Fault(at_ms, "restore-snapshot", args, _random_duration_ms(rng)))
+    if rng.random() < 0.2:
+        faults.append(Fault(700, "policy", (rng.choice(("durability=degrading", "durability=asynchronous")),)))
+    by_time = tuple(sorted(faults, key=lambda fault: fault.at_ms))
+    return FaultPlan(seed, len(names), by_time, pattern="snapshot_rollback")
+
+
+def _site_power_loss(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
+    """Fail all hosts at once while one standby lags."""
+    lag = Fault(at_ms, "partition", ("n1", rng.choice(names[1:])), 1000)
+    return [lag, *(Fault(at_ms + 900, "crash-host", (name,), _random_duration_ms(rng)) for name in names)]
 
 
 def _random_duration_ms(rng: random.Random) -> int:

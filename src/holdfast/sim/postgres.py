@@ -451,7 +451,7 @@ class SimulatedPostgres:
             return ABSENT_SERVER
         status = self.status
         if status is ServerStatus.STOPPED or status is ServerStatus.STARTING:
-            return ServerView(status)
+            return ServerView(status, promoted_externally=directory.has_foreign_wal)
         position = directory.flushed_position()
         standby = status is ServerStatus.STANDBY
         replayed = directory.wal[self.replayed_count - 1].end if standby else None

@@ -59,6 +59,13 @@ class SimulatedServer:
         directory = self.postgres.directory
         return directory.system_identifier if directory is not None and directory.complete else None
 
+    def get_postmaster_id(self) -> str | None:
+        return str(self.postgres.process_generation) if self.postgres.running else None
+
+    async def mark_foreign_wal(self) -> None:
+        if self.postgres.directory is not None:
+            self.postgres.directory.has_foreign_wal = True
+
     async def initialize(self) -> None:
         await self._sleep(200, 400)
         self.postgres.directory = create_initial_directory(f"system-{self.postgres.host}")
@@ -329,6 +336,8 @@ class SimulatedServer:
         if postgres.running or directory is None or not directory.complete:
             raise PostgresError("could not rewind: the server is running or has no complete data directory")
         source_dir = await self._get_source_directory(source)
+        if directory.has_foreign_wal:
+            raise PostgresError("could not rewind: the WAL is not part of the cluster's history, so a clone is needed")
         source_position = source_dir.flushed_position()
         if local_end.timeline == source_position.timeline and local_end.lsn > source_position.lsn:
             raise PostgresError("could not rewind: local WAL is ahead of the source, so a clone is needed")

@@ -85,7 +85,9 @@ class World:
         )
         for name in members:
             host = self.hosts[name]
-            host.persistent_state = PersistentState(CLUSTER, "the-cluster", 1, members[name].incarnation)
+            host.persistent_state = PersistentState(
+                CLUSTER, "the-cluster", 1, members[name].incarnation, verified_postmaster="1"
+            )
             postgres = host.postgres
             postgres.directory = SimulatedDataDirectory("system-n1", wal, members[name].incarnation)
             postgres.directory.slots = set(members) - {name}

@@ -118,4 +118,4 @@ def test_only_standby_is_rewound_only_beside_a_running_asynchronous_primary() ->
     assert evaluate("strict", 1, ServerStatus.PRIMARY) == ("rejoin.wait", ["rebuild_blocked"])
     assert evaluate("degrading", 1, ServerStatus.PRIMARY) == ("rejoin.wait", [])
     assert evaluate("degrading", 0, ServerStatus.PRIMARY) == ("rejoin.rewind", [])
-    assert evaluate("degrading", 0, ServerStatus.STOPPED) == ("rejoin.wait", [])
+    assert evaluate("degrading", 0, ServerStatus.STOPPED) == ("wait.evidence", [])

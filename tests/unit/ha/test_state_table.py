@@ -59,6 +59,8 @@ CLUSTER_STATES = {
     GoalState.PROMOTE: make_state(2, EpochPhase.PROMOTING, N2),
     GoalState.FOLLOW_CANDIDATE: make_state(2, EpochPhase.PROMOTING, N3),
     GoalState.LEAD: LEADER_N2,
+    GoalState.VERIFY_WAL: LEADER_N2,
+    GoalState.REJECT_WAL: LEADER_N2,
     GoalState.LEASE_EXPIRED: LEADER_N2.with_quorum(Quorum(BOTH.members, 0)),
     GoalState.LEASE_GRANTED: make_state(2, EpochPhase.ELECTING),
     GoalState.PAUSED: make_state(),

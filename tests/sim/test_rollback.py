@@ -1,0 +1,122 @@
+"""Disks that go back in time, in the protocol model and in the simulator."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from holdfast.sim.clients import DirectClient
+from holdfast.sim.faults import FAULT_KINDS, Fault
+from holdfast.sim.plan import FIRST_ROLLBACK_SEED, FaultPlan, generate_plan
+from holdfast.sim.run import SimulationResult, run_simulation
+from holdfast.sim.standby_names import quorum_to_names
+from holdfast.sim.world import World
+from tests.support.project_files import ROOT
+
+POWER_LOSS = ("at 3000 crash-host n2 for 500", "at 3000 crash-host n3 for 500")
+
+
+def simulate(*faults: str) -> SimulationResult:
+    result = run_simulation(FaultPlan(1, 3, tuple(map(Fault.parse, faults))))
+    assert result.violation is None
+    assert result.acknowledged > 0
+    return result
+
+
+def format_trace(result: SimulationResult) -> str:
+    return "\n".join(map(str, result.trace))
+
+
+@pytest.mark.parametrize("last_start_ms", [500, 12_000])
+def test_intact_primary_continues_its_epoch_after_a_power_loss(last_start_ms: int) -> None:
+    result = simulate("at 3000 crash-host n1 for 500", POWER_LOSS[0], f"at 3000 crash-host n3 for {last_start_ms}")
+    assert result.recovered
+    assert result.failovers == 0
+
+
+@pytest.mark.parametrize("scope", ["", "data"])
+def test_rolled_back_primary_is_replaced_after_a_power_loss(scope: str) -> None:
+    result = simulate("at 1000 take-snapshot n1", f"at 3000 restore-snapshot n1 {scope} for 100", *POWER_LOSS)
+    assert result.recovered
+    assert result.failovers == 1
+
+
+@pytest.mark.parametrize(("restored", "absent"), [("n1", "n2"), ("n2", "n1")])
+def test_cluster_waits_for_the_only_node_that_has_a_commit(restored: str, absent: str) -> None:
+    faults = (
+        "at 1000 partition n1 n3 for 2100",
+        f"at 1500 take-snapshot {restored}",
+        f"at 3000 restore-snapshot {restored} for 200",
+    )
+    blocked = simulate(*faults, f"at 3000 destroy-host {absent}")
+    assert not blocked.recovered
+    assert f"restart with its existing data: {absent}, or run `holdfast failover --force`" in format_trace(blocked)
+    assert simulate(*faults, f"at 3000 crash-host {absent} for 10000").recovered
+
+
+def test_rolled_back_standby_counts_again_once_it_has_caught_up() -> None:
+    faults = ("at 1000 take-snapshot n2", "at 2000 restore-snapshot n2 for 100", "at 9000 destroy-host n1")
+    assert simulate(*faults).recovered
+
+
+def test_restart_of_only_the_agent_keeps_the_verification() -> None:
+    faults = ("at 1000 kill-postgres n2", "at 5000 kill-agent n2 for 300", "at 5000 destroy-host n1")
+    assert simulate(*faults).recovered
+
+
+@pytest.mark.parametrize("paused", ["false", "true"])
+def test_rolled_back_primary_that_is_started_by_hand_is_rejected(paused: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def replace_files_and_start(world: World, args: tuple[str, ...]) -> None:
+        server = world.servers["n1"]
+        assert server.directory is not None
+        assert world.checks.cluster_state is not None
+        server.terminate()
+        server.directory.truncate(3)
+        server.start(standby=False)
+        server.reload(quorum_to_names(world.checks.cluster_state.committed.quorum))
+
+    # Until its agent notices, the server answers with its old data. Only the earlier commits are guaranteed.
+    monkeypatch.setattr(DirectClient, "start", lambda client: None)
+    monkeypatch.setitem(FAULT_KINDS, "start-by-hand", replace_files_and_start)
+    result = simulate(
+        f"at 1000 policy paused={paused}",
+        "at 5000 kill-agent n1 for 50",
+        "at 5000 partition n1 p1 for 3000",
+        "at 5001 start-by-hand",
+        "at 9000 policy paused=false",
+    )
+    assert result.recovered
+    trace = format_trace(result)
+    assert trace.index("gone back in time") < trace.index("paused=false", trace.index("start-by-hand"))
+    assert "clone.done" in trace
+
+
+def test_primary_that_runs_as_a_standby_beside_a_frozen_agent_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(FAULT_KINDS, "start-standby", lambda world, args: world.servers["n1"].start(standby=True))
+    trace = format_trace(
+        simulate("at 2000 freeze-agent n1 for 15000", "at 2001 kill-postgres n1", "at 2002 start-standby")
+    )
+    assert trace.index("runs as a standby") < trace.index("epoch 2 serving") < trace.index("ended: freeze-agent")
+
+
+@pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 500), marks=pytest.mark.extended)])
+def test_random_rollbacks_violate_no_property(seeds: range) -> None:
+    for seed in seeds:
+        assert run_simulation(generate_plan(FIRST_ROLLBACK_SEED + seed)).violation is None, seed
+
+
+@pytest.mark.parametrize(
+    ("options", "verdict"),
+    [
+        ("--break verify-primary", "violation after"),
+        ("--rollbacks 1 --faults 0 --elections 0", "no violation:"),
+        pytest.param("--break verify-participant", "violation after", marks=pytest.mark.extended),
+        pytest.param("--break verify-candidate", "violation after", marks=pytest.mark.extended),
+        pytest.param("--rollbacks 1 --faults 0", "no violation:", marks=pytest.mark.extended),
+    ],
+)
+def test_model_loses_a_commit_only_without_a_rule(options: str, verdict: str) -> None:
+    command = [sys.executable, "-B", str(ROOT / "docs/internals/protocol_model.py"), *options.split()]
+    assert subprocess.run(command, capture_output=True, text=True, check=False).stdout.startswith(verdict)
