@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.sandbox.layout import ETCD_NAME, LOOPBACK, OPERATOR_NAME, ClusterFile, ClusterLayout
+from holdfast.sandbox.layout import ETCD_NAME, LOOPBACK, OPERATOR_NAME, PROXY_NAME, ClusterFile, ClusterLayout
 from holdfast.security.pki import CA_VALIDITY_DAYS, CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory, write_durably
@@ -11,7 +11,7 @@ from holdfast.system.files import make_directory, write_durably
 def list_certificate_holders(file: ClusterFile) -> tuple[str, ...]:
     if not file.tls:
         return ETCD_NAME, OPERATOR_NAME
-    return (*file.nodes, *filter(None, [file.witness]), *file.proxies, ETCD_NAME, LOOPBACK, OPERATOR_NAME)
+    return (*file.nodes, *filter(None, [file.witness]), PROXY_NAME, ETCD_NAME, LOOPBACK, OPERATOR_NAME)
 
 
 def issue_missing_certificates(layout: ClusterLayout, file: ClusterFile) -> None:
@@ -24,8 +24,7 @@ def issue_missing_certificates(layout: ClusterLayout, file: ClusterFile) -> None
             continue
         authority = CertificateAuthority.load(layout.ca_dir)
         owner = resolve_os_user(file.os_user) if name == ETCD_NAME else None
-        hosts = file.nodes if name == ETCD_NAME else (name,)  # the members share a certificate
-        addresses = () if name == OPERATOR_NAME else (*map(file.address, hosts), LOOPBACK, "localhost")
+        addresses = () if name == OPERATOR_NAME else (LOOPBACK, "localhost")
         # Without [tls], no process would report the expiry.
         issued = authority.issue(name, addresses, CERTIFICATE_VALIDITY_DAYS if file.tls else CA_VALIDITY_DAYS)
         make_directory(tls.cert_file.parent, owner)

@@ -137,7 +137,7 @@ class LocalCluster(ClusterClient):
     def superuser_dsn(self, node: str, database: str) -> str:
         """Return a connection string that bypasses the proxy, for drills and tests. Commands use the agents instead."""
         port = self.file.ports.nodes[node].postgres
-        return self.dsn(port, "postgres", "superuser", database, self.file.address(node))
+        return self.dsn(port, "postgres", "superuser", database)
 
     @property
     def write_dsn(self) -> str:
@@ -152,7 +152,7 @@ class LocalCluster(ClusterClient):
 
         A query on the application's tables can run the application's code, so it must not run as superuser.
         """
-        return self.dsn(self.file.ports.nodes[node].postgres, APP_USER, "app", APP_DATABASE, self.file.address(node))
+        return self.dsn(self.file.ports.nodes[node].postgres, APP_USER, "app", APP_DATABASE)
 
     async def direct_dsn(self, node: str) -> str:
         """Return a superuser connection string for the application's database that bypasses the proxy."""
@@ -330,7 +330,7 @@ class LocalCluster(ClusterClient):
     async def wait_until_proxy_ready(self) -> None:
         """Wait until the proxy accepts connections. Raises `HostEnvironmentError` or, on timeout, `HoldfastError`."""
         deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
-        address = self.file.address(self.file.proxies[0]), self.file.ports.write
+        address = LOOPBACK, self.file.ports.write
         while True:
             with contextlib.suppress(OSError):
                 _, writer = await asyncio.open_connection(*address)

@@ -45,17 +45,12 @@ _HOST_SPECIFIC_KEYS = {
     "api_port",
 }
 _HOST_SPECIFIC_KEYS |= {"endpoints", "host", "name", "nodes", "witnesses", "repository", "s3_endpoint"}
-HOSTS_NETWORK = "10.77.0.0/16"
-"""The private network of clusters that run in network namespaces."""
 
 
-def build_dcs_settings(layout: ClusterLayout, file: ClusterFile, nearest: str | None = None) -> DcsSettings:
-    """Return the etcd endpoints, starting with the member on node ``nearest`` if each node has one."""
-    names = sorted(file.nodes, key=lambda name: name != nearest)
-    addresses = [file.address(name) for name in names] if file.addresses else [LOOPBACK]
-    endpoints = tuple(file.etcd_url(address, file.ports.etcd_client) for address in addresses)
+def build_dcs_settings(layout: ClusterLayout, file: ClusterFile) -> DcsSettings:
+    endpoints = (f"https://{LOOPBACK}:{file.ports.etcd_client}",)
     # Without [tls], all processes share one certificate, which only etcd checks.
-    files = dict(layout.tls_settings(OPERATOR_NAME)) if file.etcd_tls and not file.tls else {}
+    files = {} if file.tls else dict(layout.tls_settings(OPERATOR_NAME))
     return DcsSettings(endpoints=endpoints, **files)
 
 
@@ -63,16 +58,12 @@ def build_topology(file: ClusterFile) -> ClusterTopology:
     """Return the processes that cluster.json defines, which are known even while they are stopped."""
     ports, hostname = file.ports, socket.gethostname()
     addresses = {
-        name: AgentAddress(file.url(file.address(name), ports.nodes[name].api), ports.nodes[name].postgres)
-        for name in file.nodes
+        name: AgentAddress(file.url(LOOPBACK, ports.nodes[name].api), ports.nodes[name].postgres) for name in file.nodes
     }
     if file.witness is not None:
-        addresses[file.witness] = AgentAddress(file.url(file.address(file.witness), ports.witness_api or 0))
-    proxies = tuple(
-        ProxyRecord.build(hostname, file.address(name), ports.write, ports.read, ports.proxy_api, uses_tls=file.tls)
-        for name in file.proxies
-    )
-    return replace(_build_cluster_settings(file).to_topology(), addresses=addresses, proxies=proxies)
+        addresses[file.witness] = AgentAddress(file.url(LOOPBACK, ports.witness_api or 0))
+    proxy = ProxyRecord.build(hostname, LOOPBACK, ports.write, ports.read, ports.proxy_api, uses_tls=file.tls)
+    return replace(_build_cluster_settings(file).to_topology(), addresses=addresses, proxies=(proxy,))
 
 
 def build_client_settings(layout: ClusterLayout, file: ClusterFile) -> ClientSettings:
@@ -87,8 +78,6 @@ def build_client_settings(layout: ClusterLayout, file: ClusterFile) -> ClientSet
 
 def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> NodeSettings:
     ports = file.ports.nodes[name]
-    host: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
-    hba = {"hba": (f"host all all {HOSTS_NETWORK} scram-sha-256",)} if file.addresses else {}
     return NodeSettings(
         cluster=_build_cluster_settings(file),
         node=NodeIdentity(name=name, state_dir=layout.node(name) / "state"),
@@ -101,11 +90,9 @@ def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
             superuser_password_file=layout.secret_file("superuser"),
             replication_password_file=layout.secret_file("replication"),
             parameters=file.parameters,
-            **host,
-            **hba,
         ),
-        api=_build_api_settings(layout, ports.api, **host),
-        dcs=build_dcs_settings(layout, file, nearest=name),
+        api=_build_api_settings(layout, ports.api),
+        dcs=build_dcs_settings(layout, file),
         tls=_build_tls_settings(layout, file, name),
         backup=_build_backup_settings(layout, file, name),
     )
@@ -137,10 +124,10 @@ def _build_tls_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> 
     return layout.tls_settings(name) if file.tls else None
 
 
-def _build_api_settings(layout: ClusterLayout, port: int, **host: Any) -> ApiSettings:
+def _build_api_settings(layout: ClusterLayout, port: int) -> ApiSettings:
     files = {f"{name}_token_file": layout.secret_file(f"{name}-token") for name in ("read", "auth")}
     tokens: dict[str, Any] = {setting: path for setting, path in files.items() if path.exists()}
-    return ApiSettings(port=port, token_file=layout.secret_file("api-token"), **tokens, **host)
+    return ApiSettings(port=port, token_file=layout.secret_file("api-token"), **tokens)
 
 
 def _build_cluster_settings(file: ClusterFile) -> ClusterSettings:
@@ -148,8 +135,8 @@ def _build_cluster_settings(file: ClusterFile) -> ClusterSettings:
     return ClusterSettings(name=file.cluster, nodes=file.nodes, **witnesses)
 
 
-def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = PROXY_NAME) -> ProxySettings:
-    overrides: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
+def build_proxy_settings(layout: ClusterLayout, file: ClusterFile) -> ProxySettings:
+    overrides: dict[str, Any] = {}
     if file.pool_mode != "session":
         overrides["pool_mode"] = file.pool_mode
     if layout.users_file.exists():  # created by an earlier version
@@ -168,7 +155,7 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
             upgrade_config_file=layout.upgrade_target.proxy_config(),
             **overrides,
         ),
-        tls=_build_tls_settings(layout, file, name),
+        tls=_build_tls_settings(layout, file, PROXY_NAME),
         dcs=build_dcs_settings(layout, file),
     )
 
@@ -176,10 +163,9 @@ def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = P
 def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
     """Regenerate every configuration file from cluster.json, and issue the certificates that are missing."""
     layout.backups.mkdir(mode=0o700, exist_ok=True)
-    if file.etcd_tls:
-        from holdfast.sandbox.certificates import issue_missing_certificates
+    from holdfast.sandbox.certificates import issue_missing_certificates
 
-        issue_missing_certificates(layout, file)
+    issue_missing_certificates(layout, file)
     for name in file.nodes:
         text = to_toml(
             build_node_settings(layout, file, name), f"Agent of node {name}: holdfast agent --config {name}.toml"
@@ -189,9 +175,8 @@ def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
         settings = build_witness_settings(layout, file, file.witness, file.ports.witness_api)
         text = to_toml(settings, f"The witness: holdfast witness --config {file.witness}.toml")
         write_atomically(layout.node_config(file.witness), text, None, synced=True)
-    for name in file.proxies:
-        text = to_toml(build_proxy_settings(layout, file, name), f"The proxy: holdfast proxy --config {name}.toml")
-        write_atomically(layout.proxy_config(name), text, None, synced=True)
+    text = to_toml(build_proxy_settings(layout, file), f"The proxy: holdfast proxy --config {PROXY_NAME}.toml")
+    write_atomically(layout.proxy_config(), text, None, synced=True)
     text = to_toml(build_client_settings(layout, file), "The commands: holdfast status --config client.toml")
     write_atomically(layout.client_config, text, None, synced=True)
 

@@ -123,8 +123,6 @@ class ClusterFile:
     parameters: dict[str, str] = field(default_factory=dict)
     complete: bool = False
     format: int = FORMAT_VERSION
-    addresses: dict[str, str] = field(default_factory=dict)
-    """Addresses of nodes and proxies in separate network namespaces, by name; empty if all use loopback."""
     witness: NodeName | None = None
     pool_mode: PoolMode = "session"
     tls: bool = False
@@ -132,23 +130,8 @@ class ClusterFile:
     """Settings of ``[backup]`` that replace the defaults: the directory `ClusterLayout.backups`, and no schedule."""
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
 
-    def address(self, name: str) -> str:
-        return self.addresses.get(name, LOOPBACK)
-
     def url(self, address: str, port: int) -> str:
         return f"{'https' if self.tls else 'http'}://{address}:{port}"
-
-    @property
-    def etcd_tls(self) -> bool:
-        """True if etcd requires a client certificate, as it always does on ports that other local users can reach."""
-        return self.tls or not self.addresses
-
-    def etcd_url(self, address: str, port: int) -> str:
-        return f"{'https' if self.etcd_tls else 'http'}://{address}:{port}"
-
-    @property
-    def proxies(self) -> tuple[str, ...]:
-        return tuple(name for name in self.addresses if name not in self.nodes) or (PROXY_NAME,)
 
     @classmethod
     def from_json(cls, text: str, origin: Path) -> ClusterFile:
@@ -157,7 +140,8 @@ class ClusterFile:
             raw = json.loads(text)
             if isinstance(raw, dict):
                 _check_format(raw.get("format"), origin)
-            file = _CLUSTER_FILE.validate_json(text)
+                raw.pop("addresses", None)  # written by an earlier version
+            file = _CLUSTER_FILE.validate_json(json.dumps(raw))
         except json.JSONDecodeError as error:
             raise ConfigurationError(f"{origin} is not JSON ({error}): {_REPAIR_HINT}") from error
         except ValidationError as error:
@@ -180,7 +164,7 @@ class ClusterFile:
         if set(self.ports.nodes) != set(self.nodes):
             return f"ports.nodes has {', '.join(self.ports.nodes) or 'none'}, and nodes has {', '.join(self.nodes)}"
         labels_by_port: dict[int, str] = {}
-        for label, port in () if self.addresses else self.ports.iter_labelled():
+        for label, port in self.ports.iter_labelled():
             if port in labels_by_port:
                 return f"{labels_by_port[port]} and {label} are both {port}"
             labels_by_port[port] = label

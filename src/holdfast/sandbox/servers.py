@@ -53,11 +53,10 @@ def make_plan(layout: ClusterLayout, file: ClusterFile, timeouts: LocalTimeouts)
 
 
 def build_etcd_tls_arguments(layout: ClusterLayout, file: ClusterFile) -> tuple[str, ...]:
-    """Return the arguments that make etcd require TLS and client certificates; see `ClusterFile.etcd_tls`."""
-    if not file.etcd_tls:
-        return ()
-    tls, client = layout.tls_settings(ETCD_NAME), file.etcd_url(LOOPBACK, file.ports.etcd_client)
-    peer = file.etcd_url(LOOPBACK, file.ports.etcd_peer)
+    """Return the arguments that make etcd require TLS and client certificates, because other users can reach it."""
+    tls = layout.tls_settings(ETCD_NAME)
+    client = f"https://{LOOPBACK}:{file.ports.etcd_client}"
+    peer = f"https://{LOOPBACK}:{file.ports.etcd_peer}"
     files = {"cert-file": tls.cert_file, "key-file": tls.key_file, "trusted-ca-file": tls.ca_file}
     return (
         *(f"--{option}={client}" for option in ("listen-client-urls", "advertise-client-urls")),
@@ -113,7 +112,7 @@ def build_proxy_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeou
         name,
         # replaces a manually started proxy
         _build_command("proxy", "--config", str(layout.proxy_config(name)), "--take-over"),
-        log_file=str(layout.proxy_log if name == PROXY_NAME else layout.node(name) / "proxy.log"),
+        log_file=str(layout.proxy_log),
         stage=PROXY_STAGE,
         stop_ms=timeouts.local_stop_timeout_ms,
         # The proxy is not needed until the first standby is up.

@@ -87,7 +87,7 @@ async def kept_from_streaming(cluster: LocalCluster, node: str, leader: str, dir
     command = [
         str(Path(cluster.file.postgresql.path) / "pg_receivewal"), "-D", str(directory), "-S", slot,
         "--status-interval=1",
-        "-h", cluster.file.address(leader), "-p", str(ports[leader].postgres), "-U", REPLICATION_ROLE, "--no-password",
+        "-h", "127.0.0.1", "-p", str(ports[leader].postgres), "-U", REPLICATION_ROLE, "--no-password",
     ]  # fmt: skip
     environment = {**os.environ, "PGPASSWORD": cluster.layout.read_secret("replication")}
     async with await connect(cluster.superuser_dsn(leader, "app")) as connection:
