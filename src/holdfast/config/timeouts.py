@@ -397,6 +397,8 @@ class DrillTimeouts(BaseModel):
     """Time for a new primary to accept writes; twice ``hold_timeout_ms``."""
     rejoin_timeout_s: float = Field(60.0, gt=0)
     """Time for the former primary to rejoin as a standby, even if it is cloned."""
+    recovery_timeout_s: float = Field(120.0, gt=0)
+    """Time for the cluster to become healthy after several hosts have booted: a failover and a rejoin."""
     region_step_timeout_s: float = Field(120.0, gt=0)
     """Time for one step of a region drill, which may include a clone over the link between the regions."""
     replay_timeout_s: float = Field(15.0, gt=0)

@@ -26,11 +26,13 @@ from holdfast.drill.faults.machines import (
 )
 from holdfast.drill.faults.membership import ChangeNode
 from holdfast.drill.faults.storage import FillDisk, FreeDisk, StallStorage, ThawStorage, WipeDisk
+from holdfast.drill.host_reboot import HOST_REBOOT
 from holdfast.drill.hosts.namespaces import TrafficDirection
 from holdfast.drill.hosts.volumes import Volume, VolumeKind
 from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.primary_crash import PRIMARY_CRASH
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
+from holdfast.drill.snapshot_rollback import SNAPSHOT_ROLLBACK
 from holdfast.drill.zone_loss import ZONE_LOSS
 from holdfast.model.cluster_state import NodeOperation
 
@@ -509,6 +511,8 @@ CATALOGUE: dict[str, Drill] = {
         *SESSION_DRILLS,
         *POLICY_DRILLS,
         ZONE_LOSS,
+        HOST_REBOOT,
+        SNAPSHOT_ROLLBACK,
         *OVERLOAD_DRILLS,
     )
 }

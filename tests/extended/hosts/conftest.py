@@ -21,7 +21,7 @@ def network() -> Iterator[None]:
 
 @pytest.fixture
 async def cluster(network: None) -> AsyncIterator[HostCluster]:
-    """Provide a new, healthy cluster of three hosts. The output of a failed test includes their journals."""
+    """Provide a new, healthy cluster of three hosts. The output of a failed test includes their logs."""
     async with host_cluster(progress=print) as cluster:
         yield cluster
-        print(cluster.bed.format_journals(80))
+        print(cluster.bed.format_logs(80))

@@ -83,7 +83,7 @@ async def trial() -> dict[str, object]:
     assert wired.tap_link is not None
     wires = LinkDelayProcess([wired.tap_link], 0.0, seed=1)
     fourth = serve(wired)
-    await round_trip_ms(wired.address)
+    await probe_until_reachable(wired)  # the delay process may still be starting
     result["quick_ms"] = [await round_trip_ms(wired.address) for _ in range(10)]
     wires.set_jitter(40.0)
     await asyncio.sleep(0.2)  # let the setting reach the delay process

@@ -41,7 +41,7 @@ def _get_new_ca_dir(cluster: HostCluster) -> Path:
 
 def _list_copies(cluster: HostCluster, name: str) -> list[Path]:
     """Return the operator's file of this name, and those that are installed on the hosts."""
-    installed = [path for host in cluster.hosts.values() for path in host.disk.glob(f"etc/holdfast*/**/{name}")]
+    installed = [path for host in cluster.hosts.values() for path in host.disk.glob(f"etc/holdfast/{name}")]
     return [*cluster.directory.glob(f"operator/{name}"), *installed]
 
 
@@ -102,7 +102,7 @@ class RenewCertificates(DrillAction):
     async def perform(self, context: DrillContext) -> None:
         cluster = context.host_cluster
         authority = CertificateAuthority.load(_get_new_ca_dir(cluster))
-        for path in _list_copies(cluster, "tls.crt"):
+        for path in (*_list_copies(cluster, "tls.crt"), *_list_copies(cluster, "proxy.crt")):
             await asyncio.to_thread(CertificateFile.read(path).write, authority)
 
     async def verify(self, context: DrillContext) -> str:

@@ -9,15 +9,19 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
+from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.cluster import POSTGRES_PORT
 from holdfast.drill.hosts.namespaces import FrozenProcesses
 from holdfast.drill.hosts.probes import expect_connection_result, expect_stopped, wait_until
+from holdfast.drill.load.history import WriteOutcome
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.postgres.process import read_child_titles
 from holdfast.sandbox.processes import ProcessHandle, find_descendants
+
+_AWAITED_WRITES = 50
 
 
 def postgres_address(context: DrillContext, node: str) -> tuple[str, int]:
@@ -66,6 +70,18 @@ class PowerOff(DrillAction):
 
     async def verify(self, context: DrillContext) -> str:
         return await expect_connection_result("timeout", *postgres_address(context, str(context.saved["host"])))
+
+
+@dataclass(frozen=True, slots=True)
+class PowerOffAllHosts(DrillAction):
+    """Simultaneous power loss of the whole cluster."""
+
+    description = "power loss of all hosts"
+
+    async def perform(self, context: DrillContext) -> None:
+        hosts = context.host_cluster.hosts.values()
+        if not all(await asyncio.gather(*(asyncio.to_thread(host.power_off) for host in hosts))):
+            raise FaultInjectionError("no process was running on one of the hosts")
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,6 +321,42 @@ class WaitUntilHealthy(DrillAction):
             raise FaultInjectionError(
                 f"the cluster did not become healthy within {self.timeout_s:g} s between two steps"
             )
+
+
+@dataclass(frozen=True, slots=True)
+class WaitForRecovery(DrillAction):
+    """Wait between two faults, so that the clients have written between them."""
+
+    description = "wait for recovery"
+
+    async def perform(self, context: DrillContext) -> None:
+        await wait_for_recovery(context)
+
+
+async def wait_for_recovery(context: DrillContext) -> None:
+    """Wait until the cluster is healthy and acknowledges writes. Raises `FaultInjectionError` on timeout."""
+    await WaitUntilHealthy(DrillTimeouts().recovery_timeout_s).perform(context)
+    await wait_for_writes(context)
+
+
+async def wait_for_writes(context: DrillContext) -> int:
+    """Wait until writes that begin after this call are acknowledged, and return their number.
+
+    Raises `FaultInjectionError` on timeout.
+    """
+    since_ms = context.now_ms()
+    timeout_s = DrillTimeouts().recovery_timeout_s
+
+    def count() -> int:
+        attempts = context.workload.history.iter_since(since_ms)
+        return sum(attempt.outcome is WriteOutcome.ACKNOWLEDGED for attempt in attempts if attempt.start_ms > since_ms)
+
+    async def has_written() -> bool:
+        return count() >= _AWAITED_WRITES
+
+    if not await wait_until(has_written, timeout_s, interval_s=0.1):
+        raise FaultInjectionError(f"only {count()} writes were acknowledged within {timeout_s:g} s between two steps")
+    return count()
 
 
 @dataclass(frozen=True, slots=True)

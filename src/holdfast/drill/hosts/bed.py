@@ -17,8 +17,13 @@ from holdfast.drill.hosts import namespaces
 from holdfast.drill.hosts.cleanup import claim_directory, list_cgroups, remove_leftovers
 from holdfast.drill.hosts.disk import PACKAGE_DIR, create_disk, list_program_paths
 from holdfast.drill.hosts.host import SUBSTITUTE_COMMAND, BootOptions, Host, ServiceManager
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.postgres.installation import ENVIRONMENT_VARIABLE, find_installation
+from holdfast.model.errors import ConfigurationError
+from holdfast.postgres.installation import (
+    ENVIRONMENT_VARIABLE,
+    Installation,
+    find_default_installation,
+    find_installation,
+)
 from holdfast.sandbox.etcd_installation import find_etcd
 
 MANAGER_VARIABLE = "HOLDFAST_DRILL_SERVICE_MANAGER"
@@ -34,7 +39,7 @@ class Bed:
         self.shared = root / "shared"
         """The directory /usr/local of all hosts."""
         self.manager = _choose_manager(root)
-        self.postgresql = find_installation(bin_dirs[0] if bin_dirs else None, os_user="root")
+        self.postgresql = _find_postgresql(bin_dirs)
         self.etcd = find_etcd()
         bin_dir = self.postgresql.bin_dir
         self._service_environment = {ENVIRONMENT_VARIABLE: str(bin_dir)}
@@ -50,6 +55,9 @@ class Bed:
         self.install_script("holdfast", f'exec {shlex.quote(sys.executable)} -P -m holdfast.cli "$@"')
         if self.manager is ServiceManager.SUBSTITUTE:
             self.install_script("systemctl", f'exec {shlex.join(SUBSTITUTE_COMMAND)} "$@"')
+        if os.geteuid() != 0:
+            # install.sh asks for root, whose capabilities this user has in its user namespace.
+            self.install_script("id", 'if [ "$*" = -u ]; then echo 0; else exec /usr/bin/id "$@"; fi')
         # As pip does. The hosts cannot write bytecode, and would compile the modules at every start.
         compileall.compile_dir(PACKAGE_DIR, quiet=2)
 
@@ -73,11 +81,11 @@ class Bed:
         host.power_on()
         return host
 
-    def format_journals(self, lines: int) -> str:
-        """Return the last `lines` lines of each host's journal."""
+    def format_logs(self, lines: int) -> str:
+        """Return the last `lines` lines of each host's log."""
         output = []
         for host in self.hosts.values():
-            output += [f"--- {host.name}", *host.read_journal().splitlines()[-lines:]]
+            output += [f"--- {host.name}", *host.read_log().splitlines()[-lines:]]
         return "\n".join(output)
 
     def close(self) -> None:
@@ -85,11 +93,21 @@ class Bed:
             host.close()
 
 
+def _find_postgresql(bin_dirs: Sequence[Path]) -> Installation:
+    if bin_dirs:
+        return find_installation(bin_dirs[0])
+    if os.environ.get(ENVIRONMENT_VARIABLE):
+        return find_installation(None)
+    return find_default_installation()  # a download in a private directory needs no copy, because the hosts mount it
+
+
 def _choose_manager(root: Path) -> ServiceManager:
     if name := os.environ.get(MANAGER_VARIABLE):
         if name not in (ServiceManager.SYSTEMD, ServiceManager.SUBSTITUTE):
             raise ConfigurationError(f'invalid value "{name}" for {MANAGER_VARIABLE}: use systemd or substitute')
         return ServiceManager(name)
+    if os.geteuid() != 0:
+        return ServiceManager.SUBSTITUTE
     has_cgroups = any(os.access(cgroup.parent, os.W_OK) for cgroup in list_cgroups(root))
     if has_cgroups and shutil.which("systemd-nspawn"):
         return ServiceManager.SYSTEMD
@@ -103,8 +121,6 @@ def open_bed(progress: Callable[[str], None], *, region: int = 0, bin_dirs: Sequ
     The caller is on the hosts' network, so it must be in `namespaces.enter_namespace` or `namespaces.private_network`.
     `bin_dirs` are the installations of PostgreSQL on the hosts, of which the first replaces the default one.
     """
-    if os.geteuid() != 0:
-        raise HostEnvironmentError(f"could not create hosts: run as root. {namespaces.LOOPBACK_HINT}")
     remove_leftovers(progress)
     namespaces.create_network(region)
     try:

@@ -104,7 +104,7 @@ class HostCluster(ClusterClient):
             await self._create_app_database()
             is_ready = await wait_until(self._accepts_clients, timeout_s, interval_s=0.3)
         if not is_ready:
-            raise HoldfastError(f"the cluster did not start within {timeout_s:g} s:\n{self.bed.format_journals(10)}")
+            raise HoldfastError(f"the cluster did not start within {timeout_s:g} s:\n{self.bed.format_logs(10)}")
         await self.discover()
 
     async def _has_formed(self) -> bool:
@@ -260,11 +260,11 @@ class HostCluster(ClusterClient):
         return None
 
     def collect_logs(self) -> Path:
-        """Return a directory with a copy of each host's journal and PostgreSQL logs, as ``HOST/NAME.log``."""
+        """Return a directory with a copy of each host's service and PostgreSQL logs, as ``HOST/NAME.log``."""
         directory = self.bed.root / "logs"
         for name, host in self.hosts.items():
             (directory / name).mkdir(parents=True, exist_ok=True)
-            (directory / name / "journal.log").write_text(host.read_journal())
+            (directory / name / "services.log").write_text(host.read_log())
             volume = host.path(VOLUME_DIR)
             for log in (*volume.glob("*/*.log"), *volume.glob("*/log/*.log")):
                 shutil.copy(log, directory / name)

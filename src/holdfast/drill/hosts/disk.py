@@ -22,6 +22,7 @@ _COPIED_FROM_ETC = (
     *("alternatives", "group", "ld.so.cache", "locale.alias", "localtime", "login.defs", "nsswitch.conf"),
     *("passwd", "protocols", "services"),
 )
+_ACCOUNTS = ("postgres", "holdfast-proxy", "root")
 _PAM_RULES = "auth required pam_rootok.so\naccount required pam_permit.so\nsession required pam_permit.so\n"
 _MASKED_SERVICES = (
     *("console-getty", "ldconfig", "systemd-binfmt", "systemd-firstboot", "systemd-logind", "systemd-modules-load"),
@@ -62,6 +63,10 @@ def create_disk(disk: Path, programs: Iterable[Path], environment: Mapping[str, 
     (disk / "var/run").symlink_to("../run")
     copied = [f"/etc/{name}" for name in _COPIED_FROM_ETC if os.path.exists(f"/etc/{name}")]
     subprocess.run(["cp", "-dR", "--preserve=mode", *copied, disk / "etc"], check=True)
+    if os.geteuid() != 0:
+        # A user namespace has only one user ID, so all accounts are names for it.
+        _write(disk / "etc/passwd", "".join(f"{name}:x:{os.geteuid()}:{os.getegid()}::/:\n" for name in _ACCOUNTS))
+        _write(disk / "etc/group", "".join(f"{name}:x:{os.getegid()}:\n" for name in _ACCOUNTS))
     shutil.copy("/etc/os-release", disk / "etc")
     _write(disk / "etc/machine-id", "")
     _write(disk / "etc/pam.d/other", _PAM_RULES)
@@ -73,7 +78,7 @@ def create_disk(disk: Path, programs: Iterable[Path], environment: Mapping[str, 
     if any(path.parts[1] in ("home", "root") for path in programs):
         # The units hide the home directories, where an installation on a real host has no files.
         _write(disk / "etc/tmpfiles.d/provision.conf", "d /root 0755\n")
-        for service in ("proxy", "witness"):
+        for service in ("etcd", "proxy", "witness"):
             write_drop_in(disk, service, "programs", "[Service]\nProtectHome=read-only\n")
 
 

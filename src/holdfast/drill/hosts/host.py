@@ -50,7 +50,7 @@ class ServiceManager(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class BootOptions:
-    """What the hosts of a test bed have in common."""
+    """Settings that the hosts of a test bed share."""
 
     manager: ServiceManager
     root: Path
@@ -223,7 +223,7 @@ class Host(NamespaceHost):
             return None
         return self.find_process(int(self.run(f"systemctl show --property=MainPID --value {unit}")))
 
-    def read_journal(self) -> str:
+    def read_log(self) -> str:
         """Return the output of Holdfast's services in all boots, also while the host has no power."""
         if self._options.manager is not ServiceManager.SYSTEMD:
             return self._console.read_text(errors="replace") if self._console.exists() else ""

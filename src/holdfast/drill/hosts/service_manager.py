@@ -86,15 +86,16 @@ class Service:
                 env=environment,
                 user=user.pw_uid,
                 group=user.pw_gid,
-                extra_groups=os.getgrouplist(user.pw_name, user.pw_gid),
+                extra_groups=os.getgrouplist(user.pw_name, user.pw_gid) if os.geteuid() == 0 else None,
                 start_new_session=True,
             )
             self.main_pid = self._process.pid
 
     def record_exit(self, code: int) -> None:
         self.main_pid = 0
-        if code not in _CLEAN_EXITS:
-            threading.Timer(float(self.read_unit()["RestartSec"]), self._start_if_wanted).start()
+        unit = self.read_unit()
+        if unit["Restart"] == "always" or code not in _CLEAN_EXITS:
+            threading.Timer(float(unit["RestartSec"]), self._start_if_wanted).start()
 
     def send_signal(self, number: signal.Signals) -> None:
         with _SPAWN_LOCK:

@@ -12,7 +12,7 @@ from pathlib import Path
 from holdfast.drill.errors import FaultInjectionError
 
 VOLUME_DIR = "/var/lib/holdfast"
-"""Where a host keeps the data directory and the agent's state."""
+"""The directory in which a host keeps the data directory and the agent's state."""
 
 
 class VolumeKind(StrEnum):
@@ -36,7 +36,7 @@ def mount(volume: Volume, disk: Path) -> None:
     mount_point = Path(f"{disk}{VOLUME_DIR}")
     _mount_file_system(volume, mount_point)
     if volume.with_agent:
-        _bind(mount_point / "journal", disk / "var/log/journal")
+        _bind(mount_point / "log", disk / "var/log/journal")
     else:
         _bind(disk / "var/lib/holdfast-state", mount_point / "state")
 
