@@ -8,6 +8,7 @@ import resource
 import secrets
 import select
 import socket
+import ssl
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from dataclasses import dataclass
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
 from holdfast.pgwire.scram import MECHANISM, ScramClient, ScramKeys, derive_keys
+from holdfast.pgwire.startup import TLS_REQUEST
 
 SPARE_FILES = 200
 """File descriptors needed in addition to the client connections."""
@@ -76,7 +78,9 @@ class _SwarmClient:
 class ScramLogin:
     """SCRAM authentication for one user, with the derived keys cached across connections."""
 
-    def __init__(self, user: str, password: str, database: str, application: str) -> None:
+    def __init__(self, user: str, password: str, database: str, application: str, ca_file: str | None = None) -> None:
+        """With `ca_file`, connections use TLS."""
+        self._tls = None if ca_file is None else ssl.create_default_context(cafile=ca_file)
         self._startup_message = m.startup_message({"user": user, "database": database, "application_name": application})
         self._password = password
         self._keys: dict[tuple[bytes, int], ScramKeys] = {}
@@ -86,6 +90,11 @@ class ScramLogin:
         sock = socket.create_connection((host, port), timeout_s)
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if self._tls is not None:
+                sock.sendall(TLS_REQUEST)
+                if sock.recv(1) != b"S":
+                    raise ConnectionRefusedError("the server does not accept TLS")
+                sock = self._tls.wrap_socket(sock, server_hostname=host)
             self._log_in(sock)
         except BaseException:
             sock.close()

@@ -227,9 +227,10 @@ def main() -> None:
     parser.add_argument("--proxy", action="append", required=True, help="HOST:PORT of a proxy; can be repeated")
     parser.add_argument("--rate", type=float, default=1000.0, help="total statements per second [1000]")
     parser.add_argument("--clients", type=int, default=24, help="[24]")
+    parser.add_argument("--ca-file", help="use TLS, and verify the proxies with this CA")
     arguments = parser.parse_args()
     addresses = [(host, int(port)) for host, _, port in (proxy.rpartition(":") for proxy in arguments.proxy)]
-    login = ScramLogin(APP_USER, sys.stdin.readline().strip(), APP_DATABASE, "response_check")
+    login = ScramLogin(APP_USER, sys.stdin.readline().strip(), APP_DATABASE, "response_check", arguments.ca_file)
     stopping, stats = threading.Event(), [NonceStats() for _ in range(arguments.clients)]
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     threading.Thread(target=stop_at_end_of_input, args=(stopping,), daemon=True).start()

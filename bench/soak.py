@@ -190,6 +190,7 @@ class Soak:
             str(RESPONSE_CHECK),
             *address_args,
             f"--rate={rate}",
+            f"--ca-file={self._cluster.directory}/operator/ca.crt",
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )
@@ -388,10 +389,13 @@ def print_summary(results: SoakResults, check_result: HistoryCheckResult, *, pas
 
 
 async def run_soak(options: argparse.Namespace) -> int:
-    jitter_ms = options.jitter_ms / 2 if options.no_faults else 0.0
+    has_jitter = options.no_faults and options.jitter_ms > 0
     began = time.strftime("%Y-%m-%dT%H:%M:%S")
     pooling: PoolMode = "transaction" if options.statements else "session"
-    async with host_cluster(progress=print_status, with_link_delay=jitter_ms > 0, pooling=pooling) as cluster:
+    # The proxies must run for the whole time, so that a growth of their memory shows.
+    async with host_cluster(
+        separate_proxies=True, progress=print_status, with_link_delay=has_jitter, pooling=pooling
+    ) as cluster:
         run = Soak(cluster, options)
         try:
             check_result = await run.run()
