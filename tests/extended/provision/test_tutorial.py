@@ -16,11 +16,11 @@ import pytest
 import trustme
 
 from holdfast.backup.engines.programs import find_pgbackrest_problem, find_program
+from holdfast.drill.hosts.bed import Bed
 from holdfast.security.pki import CertificateAuthority
 from tests.support.installations import oldest_and_newest
 from tests.support.project_files import ROOT
 from tests.support.provision import commands
-from tests.support.provision.machines import Machines
 from tests.support.provision.workstation import (
     INSTALL,
     STEPS,
@@ -43,6 +43,7 @@ PSQL = "PGPASSWORD=change-me psql -U app -Atc"
 INSTALL_PYRAGE = "/usr/local/lib/holdfast/bin/pip install --no-index /usr/local/wheels/pyrage-*.whl"
 OPERATOR, READER, FOREIGN = "cluster/operator", "cluster/reader", "/usr/local/foreign"
 PUT = {"key": b64encode(b"/holdfast/main/intruder").decode(), "value": ""}
+KILL_ETCD = "systemctl kill --signal=KILL holdfast-etcd; systemctl stop holdfast-etcd"
 HAS_IPV6 = Path("/proc/sys/net/ipv6").exists()
 IPV6_MACHINES = {"pg1": "fd00:1::10", "pg2": "fd00:2::10", "w": "fd00:3::10", "laptop": "fd00:9::10"}
 IPV6_NAMES = {"pg1": "pg1", "pg2": "fd00:2::10", "w": "w.example.test"}
@@ -50,21 +51,21 @@ IPV6_NAMES = {"pg1": "pg1", "pg2": "fd00:2::10", "w": "w.example.test"}
 
 
 @pytest.fixture(scope="module")
-def machines() -> Iterator[Machines]:
+def bed() -> Iterator[Bed]:
     addresses = {**HOSTS, ADDED: "10.0.4.10", WORKSTATION: "10.0.9.10", **(IPV6_MACHINES if HAS_IPV6 else {})}
-    with install_holdfast(addresses) as machines:
-        yield machines
+    with install_holdfast(addresses, (WORKSTATION, "laptop")) as bed:
+        yield bed
 
 
 @pytest.fixture(scope="module")
-def workstation(machines: Machines) -> Workstation:
-    machines.run(WORKSTATION, "".join(STEPS))
-    authority, directory = CertificateAuthority.create("main"), machines.shared / "foreign"
+def workstation(bed: Bed) -> Workstation:
+    bed.hosts[WORKSTATION].run("".join(STEPS))
+    authority, directory = CertificateAuthority.create("main"), bed.shared / "foreign"
     authority.save(directory)
     issued = authority.issue("operator", [])
     (directory / "tls.crt").write_text(issued.certificate_pem)
     (directory / "tls.key").write_text(issued.key_pem)
-    return Workstation(machines)
+    return Workstation(bed)
 
 
 def run_commands(workstation: Workstation, lines: Sequence[tuple[str, str]]) -> None:
@@ -88,7 +89,7 @@ def test_tutorial_needs_at_most_ten_commands_and_serves(workstation: Workstation
     assert (status["primary"], len(status["proxies"])) == ("pg-prod-02", 3)
     assert workstation.run(f"{PSQL} 'select count(*) from greetings'") == "2\n"
     assert workstation.attempt("test -e /etc/holdfast -o -e /var/lib/holdfast").returncode == 1
-    assert json.loads(workstation.machines.attempt(FIRST, "holdfast status --json").stdout)["dcs_reachable"]
+    assert json.loads(workstation.bed.hosts[FIRST].attempt("holdfast status --json").stdout)["dcs_reachable"]
 
 
 def test_systemd_accepts_the_units(workstation: Workstation) -> None:
@@ -126,7 +127,7 @@ def test_http_port_refuses_plaintext_and_foreign_certificates(workstation: Works
         url = f"https://{address}:{port}{path}"
         if port == 2380:  # etcd also checks that a member connects from the address in its certificate
             request = json.dumps([[url, "/etc/holdfast", "/etc/holdfast"]])
-            [(status, _)] = json.loads(workstation.machines.run(FIRST, f"python3 -I /usr/local/probe.py '{request}'"))
+            [(status, _)] = json.loads(workstation.bed.hosts[FIRST].run(f"python3 -I /usr/local/probe.py '{request}'"))
         else:
             [(status, _)] = workstation.send((url, OPERATOR, OPERATOR))
         assert status == 200
@@ -168,33 +169,33 @@ def test_postgresql_port_refuses_plaintext_and_foreign_ca(workstation: Workstati
 
 
 def test_replication_requires_tls(workstation: Workstation) -> None:
-    machines = workstation.machines
+    bed = workstation.bed
     primary = HOSTS[workstation.wait_until_healthy()["primary"]]
     query = "select ssl from pg_stat_replication join pg_stat_ssl using (pid)"
     assert workstation.run(f"PGPASSWORD=$(cat cluster/operator/superuser) psql -U postgres -Atc '{query}'") == "t\nt\n"
     connection = f"host={primary} user=holdfast_replication replication=true"
     for host in HOSTS:
         command = f"PGPASSWORD=$(cat /etc/holdfast/replication) psql '{connection} sslmode=disable' -c IDENTIFY_SYSTEM"
-        assert "no encryption" in machines.attempt(host, command).stderr
+        assert "no encryption" in bed.hosts[host].attempt(command).stderr
     consumer = "PGPASSWORD=$(cat cluster/operator/superuser) psql 'user=postgres dbname=app replication=database'"
     assert workstation.run(f"{consumer} -Atc IDENTIFY_SYSTEM").endswith("|app\n")  # through a proxy
 
 
 def test_postgresql_survives_a_crash_of_its_agent(workstation: Workstation) -> None:
-    machines = workstation.machines
+    bed = workstation.bed
     workstation.wait_until_healthy()
     read_pid = "head -1 /var/lib/holdfast/data/postmaster.pid"
-    before = machines.run(FIRST, read_pid)
-    machines.run(FIRST, "systemctl kill holdfast-agent; systemctl start holdfast-agent")
+    before = bed.hosts[FIRST].run(read_pid)
+    bed.hosts[FIRST].run("systemctl kill --kill-who=main --signal=KILL holdfast-agent")
     workstation.wait_until_healthy()
-    assert machines.run(FIRST, read_pid) == before
+    assert bed.hosts[FIRST].run(read_pid) == before
 
 
 def test_bootstrap_cannot_be_repeated(workstation: Workstation) -> None:
-    machines = workstation.machines
-    assert machines.attempt(FIRST, "test -e /var/lib/holdfast/state/bootstrap").returncode == 1
-    assert "no cluster is created" in machines.attempt(FIRST, f"{FIRST}/install.sh --bootstrap").stderr
-    machines.run(FIRST, f"{FIRST}/install.sh")
+    bed = workstation.bed
+    assert bed.hosts[FIRST].attempt("test -e /var/lib/holdfast/state/bootstrap").returncode == 1
+    assert "no cluster is created" in bed.hosts[FIRST].attempt(f"{FIRST}/install.sh --bootstrap").stderr
+    bed.hosts[FIRST].run(f"{FIRST}/install.sh")
 
 
 def test_configuration_is_changed_from_another_machine(workstation: Workstation) -> None:
@@ -219,7 +220,7 @@ def test_host_is_added_as_documented_and_removed(workstation: Workstation) -> No
     assert (len(status["nodes"]), len(status["proxies"])) == (4, 4)
     assert workstation.run(f"PGHOST=10.0.4.10 {PSQL} 'select min(text) is not null from greetings'") == "t\n"
     run_commands(workstation, commands.ADDED_HOST)
-    workstation.machines.run(ADDED, "systemctl stop holdfast-proxy holdfast-agent")
+    workstation.bed.hosts[ADDED].run("systemctl stop holdfast-proxy holdfast-agent")
     assert [node["name"] for node in workstation.wait_until_healthy()["nodes"]] == list(HOSTS)
 
 
@@ -235,14 +236,14 @@ def test_status_and_rebuild_work_after_the_loss_of_etcd(workstation: Workstation
     epoch = workstation.wait_until_healthy()["epoch"]
     rows = workstation.run(f"{PSQL} 'table greetings'")
     for host in HOSTS:
-        workstation.machines.run(host, "systemctl kill holdfast-etcd; rm -r /var/lib/holdfast-etcd")
+        workstation.bed.hosts[host].run(f"{KILL_ETCD}; rm -r /var/lib/holdfast-etcd")
     check_status(is_reachable=False)
     run_commands(
         workstation, [("! dcs rebuild --dry-run", "no etcd endpoint answers"), ("! doctor", "cannot read the")]
     )
     assert workstation.run(f"{PSQL} 'table greetings'") == rows
     for host in HOSTS:
-        workstation.machines.run(host, "systemctl start holdfast-etcd")
+        workstation.bed.hosts[host].run("systemctl start holdfast-etcd")
     check_status(is_reachable=True)
     workstation.run("holdfast dcs rebuild --yes")
     assert workstation.wait_until_healthy()["epoch"] > epoch
@@ -253,15 +254,15 @@ def test_status_and_rebuild_work_after_the_loss_of_etcd(workstation: Workstation
 def test_shared_repository_recovers_a_dropped_table_and_a_lost_cluster(workstation: Workstation) -> None:
     if problem := find_pgbackrest_problem(oldest_and_newest()[-1].major):
         pytest.skip(problem)
-    machines = workstation.machines
-    shutil.copy(str(find_program("pgbackrest", "pgbackrest")), machines.shared / "bin")
+    bed = workstation.bed
+    shutil.copy(str(find_program("pgbackrest", "pgbackrest")), bed.shared / "bin")
     workstation.run(f"{INSTALL_PYRAGE}; install -d -o postgres -g postgres -m 700 /usr/local/backups")
     configure = """
         cd /etc/holdfast
         echo passphrase > backup-key; chown postgres: backup-key; chmod 600 backup-key
         printf '\\n[backup]\\nrepository = "/usr/local/backups"\\nkey_file = "%s"\\n' $PWD/backup-key >> agent.toml"""
     for host in HOSTS:
-        machines.run(host, configure)
+        bed.hosts[host].run(configure)
     workstation.wait_until_healthy()
     workstation.run("holdfast restart --rolling --agents")
     workstation.wait_until_healthy()
@@ -275,18 +276,18 @@ def test_shared_repository_recovers_a_dropped_table_and_a_lost_cluster(workstati
 
     former = workstation.wait_until_healthy()
     for host in sorted(HOSTS, key=lambda name: name == former["primary"]):  # the primary last, to avoid switchovers
-        machines.run(host, "systemctl stop holdfast-agent holdfast-proxy")
+        bed.hosts[host].run("systemctl stop holdfast-agent holdfast-proxy")
     for host in HOSTS:
-        machines.run(host, "systemctl kill holdfast-etcd; rm -r /var/lib/holdfast /var/lib/holdfast-etcd")
+        bed.hosts[host].run(f"{KILL_ETCD}; rm -r /var/lib/holdfast /var/lib/holdfast-etcd")
     for host in HOSTS:
-        machines.run(host, "install -d -o postgres -g postgres -m 700 /var/lib/holdfast{,/state}")
-        machines.run(host, "systemctl start holdfast-etcd")
+        bed.hosts[host].run("install -d -o postgres -g postgres -m 700 /var/lib/holdfast{,/state}")
+        bed.hosts[host].run("systemctl start holdfast-etcd")
     restore = "holdfast restore --config /etc/holdfast/agent.toml"
-    assert "sudo -u postgres" in machines.attempt(FIRST, restore).stderr
-    assert "Nothing was changed" in machines.run(FIRST, f"runuser -u postgres -- {restore} --dry-run")
-    machines.run(FIRST, f"runuser -u postgres -- {restore}")
+    assert "sudo -u postgres" in bed.hosts[FIRST].attempt(restore).stderr
+    assert "Nothing was changed" in bed.hosts[FIRST].run(f"runuser -u postgres -- {restore} --dry-run")
+    bed.hosts[FIRST].run(f"runuser -u postgres -- {restore}")
     for host in HOSTS:
-        machines.run(host, "systemctl start holdfast-agent holdfast-proxy")
+        bed.hosts[host].run("systemctl start holdfast-agent holdfast-proxy")
     status = workstation.wait_until_healthy()
     assert (status["primary"], status["epoch"]) == (FIRST, former["epoch"] + 1)
     assert workstation.run(f"{PSQL} 'table rescued.greetings'") == rows
@@ -309,21 +310,21 @@ def write_certificates(directory: Path) -> None:
 
 
 @pytest.mark.skipif(not HAS_IPV6, reason="the kernel has no IPv6")
-def test_cluster_with_dns_names_ipv6_and_own_intermediate_ca_serves(machines: Machines) -> None:
+def test_cluster_with_dns_names_ipv6_and_own_intermediate_ca_serves(bed: Bed) -> None:
     for host in HOSTS:  # this is the last test, and two clusters would overload a small machine
-        machines.run(host, "systemctl kill holdfast-proxy holdfast-agent holdfast-etcd")
-    workstation = Workstation(machines, "laptop")
-    write_certificates(machines.shared / "own")
+        bed.hosts[host].power_off()
+    workstation = Workstation(bed, "laptop")
+    write_certificates(bed.shared / "own")
     hosts = "--node pg1 --node pg2=fd00:2::10 --witness w=w.example.test"
     done = workstation.attempt(f"holdfast init cluster {hosts} --certificates /usr/local/own")
     assert (done.returncode, done.stderr) == (0, "")
     workstation.run("for host in pg1 pg2 w; do scp -r cluster/hosts/$host root@$host:; done")
-    refused = machines.attempt("pg1", "echo 127.0.1.1 pg1 > /etc/hosts; pg1/install.sh --bootstrap")
+    refused = bed.hosts["pg1"].attempt("echo 127.0.1.1 pg1 > /etc/hosts; pg1/install.sh --bootstrap")
     assert "pg1 does not resolve to an address that other hosts can reach" in refused.stderr
     for name in IPV6_MACHINES:
-        machines.run(name, r"printf '127.0.0.1 localhost\nfd00:1::10 pg1\nfd00:3::10 w.example.test\n' > /etc/hosts")
+        bed.hosts[name].run(r"printf '127.0.0.1 localhost\nfd00:1::10 pg1\nfd00:3::10 w.example.test\n' > /etc/hosts")
     for name in IPV6_NAMES:
-        machines.run(name, f"{name}/install.sh {'--bootstrap' if name == 'pg1' else ''}")
+        bed.hosts[name].run(f"{name}/install.sh {'--bootstrap' if name == 'pg1' else ''}")
     workstation.run("until holdfast policy set durability=degrading; do sleep 1; done")
     workstation.wait_until_healthy()
     workstation.run_doctor()

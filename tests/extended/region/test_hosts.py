@@ -8,8 +8,7 @@ import time
 
 import pytest
 
-from tests.support.provision.machines import DEADLINE_S
-from tests.support.provision.workstation import STEPS, TUTORIAL, WORKSTATION, Workstation, install_holdfast
+from tests.support.provision.workstation import DEADLINE_S, STEPS, TUTORIAL, WORKSTATION, Workstation, install_holdfast
 from tests.support.regions import read_commands
 
 pytestmark = [
@@ -29,21 +28,21 @@ def test_documented_steps_add_a_region_and_recover_from_its_loss() -> None:
     (remove,) = read_commands("admin/regions.md", "Removing a region")
     select, status, decide, promote, rejoin, show, move_back = read_commands("runbooks/disaster-recovery.md")
     addresses = dict(re.findall(r"--node ([\w-]+)=([\d.]+)", TUTORIAL + add))
-    with install_holdfast({**addresses, WORKSTATION: "10.0.9.10"}) as machines:
-        workstation = Workstation(machines)
+    with install_holdfast({**addresses, WORKSTATION: "10.0.9.10"}) as bed:
+        workstation = Workstation(bed)
 
         def wait_for_status(text: str) -> None:
             deadline = time.monotonic() + DEADLINE_S / 2
             while text not in (done := workstation.attempt(select + status)).stdout:
                 assert time.monotonic() < deadline, done.stdout + done.stderr
 
-        machines.run(WORKSTATION, "".join(STEPS[:4]))
+        bed.hosts[WORKSTATION].run("".join(STEPS[:4]))
         print(workstation.run(add))
         wait_for_status("Both regions are healthy")
 
         workstation.run(DISCONNECT)
         variables = "PGHOST=10.0.1.10 PGPORT=6432 PGSSLMODE=require"
-        machines.run("pg-prod-01", f"{variables} {PSQL} \"insert into greetings values ('lost')\"")
+        bed.hosts["pg-prod-01"].run(f"{variables} {PSQL} \"insert into greetings values ('lost')\"")
         wait_for_status("main: unreachable")
         refused = workstation.attempt(f"{select}holdfast region promote")
         assert (refused.returncode, "--fencing-command" in refused.stderr) == (1, True)

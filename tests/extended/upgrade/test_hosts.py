@@ -27,12 +27,13 @@ PSQL = "PGPASSWORD=change-me psql -U app -Atqc"
 
 def test_documented_steps_move_the_data_and_the_clients() -> None:
     addresses = dict(re.findall(r"--node ([\w-]+)=([\d.]+)", TUTORIAL + SECTION))
-    with install_holdfast({**addresses, WORKSTATION: "10.0.9.10"}) as machines:
-        workstation = Workstation(machines)
+    old_bin_dir = readable(VERSIONS[0]).bin_dir
+    with install_holdfast({**addresses, WORKSTATION: "10.0.9.10"}, bin_dirs=[old_bin_dir]) as bed:
+        workstation = Workstation(bed)
         create, install, wait, connect = STEPS[:4]
-        setting = f'bin_dir = "{readable(VERSIONS[0]).bin_dir}"\\nparameters.wal_level = "logical"'
+        setting = f'bin_dir = "{old_bin_dir}"\\nparameters.wal_level = "logical"'
         old_version = f"sed -i '/^\\[postgres]/a {setting}' cluster/hosts/*/config/agent.toml\n"
-        machines.run(WORKSTATION, create + old_version + install + wait + connect)
+        bed.hosts[WORKSTATION].run(create + old_version + install + wait + connect)
         workstation.run(f"{PSQL} 'alter table greetings add primary key (text)'")
         *preparation, cutover = re.findall(r"```sh\n(.*?)```", SECTION, re.DOTALL)
 

@@ -18,27 +18,35 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+from holdfast.drill.hosts.bed import Bed, open_bed
+from holdfast.drill.hosts.namespaces import private_network
+from tests.support.installations import any_bin_dir
 from tests.support.project_files import ROOT
-from tests.support.provision.machines import DEADLINE_S, Machines, create_machines
 
+DEADLINE_S = 300
 WORKSTATION = "workstation"
 TUTORIAL = (ROOT / "docs/tutorial/three-hosts.md").read_text()
 INSTALL, *STEPS = re.findall(r"```sh\n(.*?)```", TUTORIAL, re.DOTALL)
 _EXPORTS = "".join(re.findall(r"^export .*\n", "".join(STEPS), re.MULTILINE))
+_PROGRAMS = {
+    "ssh": 'host=${1#root@}; shift; exec "on-$host" "$*"',
+    "scp": '[ "$1" = -r ] && tar -C "$(dirname "$2")" -c "$(basename "$2")" | ssh "${3%:}" tar -x',
+    "python3": f'exec {sys.base_prefix}/bin/python3.{sys.version_info.minor} "$@"',
+}
 
 
 @dataclass(frozen=True)
 class Workstation:
     """A shell with the variables that the tutorial exports."""
 
-    machines: Machines
+    bed: Bed
     name: str = WORKSTATION
 
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
-        return self.machines.attempt(self.name, _EXPORTS + script)
+        return self.bed.hosts[self.name].attempt(_EXPORTS + script)
 
     def run(self, script: str) -> str:
-        return self.machines.run(self.name, _EXPORTS + script)
+        return self.bed.hosts[self.name].run(_EXPORTS + script)
 
     def send(self, *requests: Sequence[object]) -> list[tuple[int, str]]:
         """Send HTTP requests; see `tests.support.provision.probe.send`."""
@@ -70,16 +78,31 @@ class Workstation:
 
 
 @contextmanager
-def install_holdfast(addresses: Mapping[str, str]) -> Iterator[Machines]:
-    """Start the machines, which include `WORKSTATION`. One installation serves all, because they share /usr/local."""
-    shared = Path(tempfile.mkdtemp(prefix="holdfast-test-"))
-    try:
-        _build_wheels(shared / "wheels")
-        with create_machines(shared, addresses) as machines:
-            machines.run(WORKSTATION, f"cd /usr/local/wheels\nexport PIP_NO_INDEX=1 PIP_FIND_LINKS=$PWD\n{INSTALL}")
-            yield machines
-    finally:
-        shutil.rmtree(shared)
+def install_holdfast(
+    addresses: Mapping[str, str], workstations: Sequence[str] = (WORKSTATION,), bin_dirs: Sequence[Path] = ()
+) -> Iterator[Bed]:
+    """Boot a host for each address, and print their logs at the end.
+
+    ``ssh`` works on the `workstations`. One installation serves all hosts, because they share /usr/local.
+    """
+    bin_dir = any_bin_dir()
+    assert bin_dir is not None
+    with tempfile.TemporaryDirectory() as wheels:
+        _build_wheels(Path(wheels))  # needs this machine's network
+        with private_network(), open_bed(print, bin_dirs=[bin_dir, *bin_dirs]) as bed:
+            shutil.copytree(wheels, bed.shared / "wheels")
+            shutil.copy(Path(__file__).with_name("probe.py"), bed.shared)
+            (bed.shared / "bin/holdfast").unlink()
+            for name, script in _PROGRAMS.items():
+                bed.install_script(name, script)
+            for name, address in addresses.items():
+                host = bed.add_host(name, address, has_services=name not in workstations)
+                bed.install_script(f"on-{name}", f'exec {shlex.join(host.build_shell_command())} "$1"')
+            bed.hosts[WORKSTATION].run(f"cd /usr/local/wheels\nexport PIP_NO_INDEX=1 PIP_FIND_LINKS=$PWD\n{INSTALL}")
+            try:
+                yield bed
+            finally:
+                print(bed.format_logs(120))
 
 
 def _build_wheels(directory: Path) -> None:
