@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
+import subprocess
 from collections.abc import AsyncIterator
 
 import pytest
@@ -103,6 +105,31 @@ async def test_asynchronous_primary_restarted_in_a_pause_keeps_its_lease(
         await asyncio.sleep(1.2 * Timeouts().leader_lease_ms / 1000)  # a server without a lease is killed in this time
         assert _is_alive(server)
         await fetch(policy_cluster.write_dsn, "CREATE TABLE under_lease ()")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_started_by_hand", [False, True])
+async def test_primary_that_is_rolled_back_in_a_pause_is_replaced(
+    cluster: LocalCluster, installation: Installation, is_started_by_hand: bool
+) -> None:
+    leader = await current_leader(cluster)
+    data_dir = cluster.layout.data_dir(leader)
+    snapshot = data_dir.with_name("snapshot")
+    table = f"after_snapshot_{is_started_by_hand}"
+    async with paused(cluster):
+        await pg_ctl(cluster, installation, leader, "stop")
+        await asyncio.to_thread(subprocess.run, ["cp", "-a", data_dir, snapshot], check=True)
+        await pg_ctl(cluster, installation, leader, "restart")
+        await fetch(cluster.write_dsn, f"CREATE TABLE {table} AS SELECT generate_series(1, 10000)")
+        await pg_ctl(cluster, installation, leader, "stop")
+        shutil.rmtree(data_dir)
+        snapshot.rename(data_dir)
+        if is_started_by_hand:
+            await pg_ctl(cluster, installation, leader, "--no-wait", "restart")
+            await wait_for_report(cluster, leader, lambda report: report.observed_state == "foreign-wal")
+    await wait_for_state(cluster, lambda state: state.leader is not None and state.leader.node != leader)
+    await wait_until_healthy(cluster)
+    assert await fetch(cluster.write_dsn, f"SELECT count(*) FROM {table}") == 10_000
 
 
 async def test_externally_promoted_standby_is_not_elected_over_acknowledged_commits(

@@ -46,16 +46,17 @@ at 2500 destroy-host n1
 at 2500 kill-postgres n5
 """
 PROMOTION_CRASHES_AND_AGENTS_RESTART = """
-at 1400 fail-at n3 promotion for 14000
+at 1400 fail-at n4 promotion for 14000
 at 1500 destroy-host n1
 at 4500 kill-agent n2 for 200
 at 4500 kill-agent n3 for 200
+at 4500 kill-agent n4 for 200
 """
 
 
 @pytest.mark.parametrize(
     ("nodes", "script"),
-    [(5, MOST_WAL_CANNOT_START), (3, PROMOTION_CRASHES_AND_AGENTS_RESTART)],
+    [(5, MOST_WAL_CANNOT_START), (4, PROMOTION_CRASHES_AND_AGENTS_RESTART)],
     ids=["start", "promotion"],
 )
 def test_second_election_chooses_another_candidate(nodes: int, script: str) -> None:

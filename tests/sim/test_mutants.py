@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from holdfast.sim.campaign import create_factory
+from holdfast.sim.faults import Fault
 from holdfast.sim.invariants import PROPERTIES
 from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
-from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED, generate_plan
+from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED, FaultPlan, generate_plan
 from holdfast.sim.run import run_simulation
 
 SEED_BY_RULE = {
@@ -17,7 +18,6 @@ SEED_BY_RULE = {
     "revoke-first": 44,
     "best-log": 211,
     "successor": 1297,
-    "barrier": 188,
     "closed-until-serving": 11,
     "promise": 261,
     "generation": 261,
@@ -37,19 +37,26 @@ SEED_BY_RULE = {
     "pre-vote": 123,
     "back-off": 1154,
     "drop-unresponsive": 644,
-    "discard-wal": 1662,
     "report-blocker": 2,
 }
+SCRIPT_BY_RULE = {
+    "barrier": ("at 500 slow-replay n3 900 for 7000", "at 1400 partition n1 n3 for 6000", "at 2500 destroy-host n1"),
+    "discard-wal": ("at 1400 isolate n1 for 2500", "at 3320 destroy-host n2"),
+}
+"""Faults on three nodes, for the rules that few seeds need."""
 
 
 def test_every_rule_has_a_seed() -> None:
-    assert set(SEED_BY_RULE) == set(MUTANT_DESCRIPTIONS)
+    assert {*SEED_BY_RULE, *SCRIPT_BY_RULE} == set(MUTANT_DESCRIPTIONS)
 
 
-@pytest.mark.parametrize("rule", SEED_BY_RULE)
+@pytest.mark.parametrize("rule", MUTANT_DESCRIPTIONS)
 def test_disabled_rule_causes_violation(rule: str) -> None:
     """Replay the seed's faults under other schedules too, because code changes can alter the order of events."""
-    plan = generate_plan(SEED_BY_RULE[rule])
+    if rule in SCRIPT_BY_RULE:
+        plan = FaultPlan(5, 3, tuple(map(Fault.parse, SCRIPT_BY_RULE[rule])))
+    else:
+        plan = generate_plan(SEED_BY_RULE[rule])
     tried = (replace(plan, seed=seed) for seed in (plan.seed, *range(40)))
     caught = next(
         (run_ for p in tried if (run_ := run_simulation(p, create_factory(rule))).violation is not None), None
