@@ -24,6 +24,7 @@ from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnviron
 from holdfast.model.lsn import TimelineHistory, WalPosition
 from holdfast.model.outcome import EpochStart
 from holdfast.postgres.config import ConfigWriter, RuntimeConfig, read_secret
+from holdfast.postgres.environment import build_server_environment
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.last_receive_time import WalReceiveTracker
 from holdfast.postgres.layout import InstanceLayout
@@ -185,7 +186,8 @@ class Instance:
             str(self.layout.data_dir),
             *options,
         ]
-        return Postmaster.spawn(command, self.layout.startup_log, self.user, self.layout.data_dir, exited)
+        environment = build_server_environment(self.user)
+        return Postmaster.spawn(command, self.layout.startup_log, self.user, self.layout.data_dir, exited, environment)
 
     async def adopt(self) -> bool:
         """Take over a running postmaster, and return whether there is one."""

@@ -13,6 +13,7 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.errors import PostgresError
+from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import PidFile, Postmaster, kill_server_processes
 from holdfast.postgres.session import connect
@@ -74,7 +75,7 @@ class IsolatedServer:
         command += [*(f"--{name}={value}" for name, value in merged.items()), *options]
         variables = {} if self.may_connect else _NO_CONNECTIONS
         self.postmaster = Postmaster.spawn(
-            command, self.log_file, self.user, self.data_dir, asyncio.Event(), **variables
+            command, self.log_file, self.user, self.data_dir, asyncio.Event(), build_environment(**variables)
         )
         return self.postmaster
 

@@ -9,7 +9,7 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
@@ -19,7 +19,7 @@ import psutil
 import structlog
 
 from holdfast.model.errors import HostEnvironmentError, PostgresError
-from holdfast.postgres.programs import build_environment, build_user_arguments
+from holdfast.postgres.programs import build_user_arguments
 from holdfast.system.account import OsUser
 from holdfast.system.disk import BOOT_ID, DiskExecutor, DiskTimeoutError
 from holdfast.system.priority import apply_priority
@@ -87,9 +87,9 @@ class Postmaster:
     @classmethod
     def spawn(
         cls, arguments: Sequence[str], log_file: Path, user: OsUser | None, working_dir: Path, exited: asyncio.Event,
-        **variables: str,
+        environment: Mapping[str, str],
     ) -> Postmaster:  # fmt: skip
-        """Start a postmaster in a new process session, with ``variables``. Raises `HostEnvironmentError`."""
+        """Start a postmaster in a new process session, with only ``environment``. Raises `HostEnvironmentError`."""
         try:
             descriptor = os.open(log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
             try:
@@ -99,7 +99,7 @@ class Postmaster:
                     stdout=descriptor,
                     stderr=descriptor,
                     cwd=working_dir,
-                    env=build_environment(**variables),
+                    env=environment,
                     start_new_session=True,
                     **build_user_arguments(user),
                 )

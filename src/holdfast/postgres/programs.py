@@ -16,6 +16,7 @@ from typing import Any
 import structlog
 
 from holdfast.model.errors import HostEnvironmentError
+from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.system.account import OsUser
 from holdfast.system.priority import apply_priority
@@ -42,11 +43,6 @@ class ProgramResult:
         """The last line of standard error that is not a progress report."""
         lines = [line.strip() for line in self.stderr.splitlines() if line.strip() and "kB (" not in line]
         return lines[-1] if lines else f"exit status {self.status}"
-
-
-def build_environment(**extra: str) -> dict[str, str]:
-    """Return a minimal environment, with messages in English."""
-    return {"PATH": os.environ.get("PATH", "/usr/bin:/bin"), "LC_ALL": "C", "LANG": "C", **extra}
 
 
 def build_user_arguments(user: OsUser | None) -> dict[str, Any]:
@@ -79,7 +75,7 @@ async def run_executable(
     input_fd: int = subprocess.DEVNULL,
     output_fd: int = subprocess.PIPE,
 ) -> ProgramResult:
-    """Run a program with only the environment ``variables``. On cancellation, kill its process group.
+    """Run a program with `build_environment` and ``variables``. On cancellation, kill its process group.
 
     `on_line` receives each line of standard error. ``input_fd`` and ``output_fd`` replace standard input and output.
     Raises `HostEnvironmentError` if the program cannot be started.

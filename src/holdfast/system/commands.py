@@ -9,6 +9,8 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from holdfast.system.systemd import PROTOCOL_VARIABLES
+
 _MAX_OUTPUT_BYTES = 4096
 LAUNCHER_SAFE_PATH = "holdfast"
 """Value of ``PYTHONSAFEPATH`` that shows that the launcher set it, not the operator."""
@@ -23,11 +25,12 @@ class CommandResult:
 
 
 def get_operator_environment() -> dict[str, str]:
-    """Return this process's environment without the launcher's ``PYTHONSAFEPATH``.
+    """Return this process's environment without the variables that are meant for it alone.
 
-    That variable would keep an operator's Python script from importing the modules in its own directory.
+    The launcher's ``PYTHONSAFEPATH`` would keep an operator's script from importing the modules in its own directory.
     """
-    return dict(os.environ.items() - {("PYTHONSAFEPATH", LAUNCHER_SAFE_PATH)})
+    variables = os.environ.items() - {("PYTHONSAFEPATH", LAUNCHER_SAFE_PATH)}
+    return {name: value for name, value in variables if name not in PROTOCOL_VARIABLES}
 
 
 async def run_command(command: Sequence[str], env: Mapping[str, str], timeout_s: float, kill_ms: int) -> CommandResult:

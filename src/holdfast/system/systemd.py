@@ -9,6 +9,11 @@ import structlog
 
 log = structlog.get_logger(__name__)
 
+PROTOCOL_VARIABLES = frozenset(
+    {"NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"}
+)
+"""Variables for the main process only (systemd.exec(5)). With them, PostgreSQL would report its own state."""
+
 _last_status = ""
 
 

@@ -54,8 +54,8 @@ from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironme
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier
 from holdfast.model.session_options import build_options
+from holdfast.postgres.environment import build_environment
 from holdfast.postgres.isolated_server import Connection, IsolatedServer
-from holdfast.postgres.programs import build_environment
 from holdfast.postgres.volumes import read_tablespace_links
 from holdfast.system.files import make_directory
 from holdfast.system.threads import run_in_thread

@@ -20,9 +20,10 @@ import tomlkit
 from psycopg.conninfo import make_conninfo
 
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.process import PidFile, find_server_processes
-from holdfast.postgres.programs import build_environment, build_user_arguments, run_program
+from holdfast.postgres.programs import build_user_arguments, run_program
 from holdfast.sandbox.etcd_installation import find_etcd
 from holdfast.sandbox.etcd_server import PrivateEtcd
 from holdfast.sandbox.ports import iter_free_ports

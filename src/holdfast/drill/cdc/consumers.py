@@ -20,8 +20,9 @@ from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.cdc.checks import Change
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import fetch
+from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import find_installation
-from holdfast.postgres.programs import build_environment, build_user_arguments, run_program
+from holdfast.postgres.programs import build_user_arguments, run_program
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import make_directory

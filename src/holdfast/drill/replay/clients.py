@@ -22,7 +22,8 @@ from psycopg.conninfo import conninfo_to_dict
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.replay.checks import Attempt, Replay, parse_pgbench_run
 from holdfast.model.errors import HostEnvironmentError
-from holdfast.postgres.programs import build_environment, run_executable
+from holdfast.postgres.environment import build_environment
+from holdfast.postgres.programs import run_executable
 from holdfast.postgres.session import ClosableConnection
 
 _PGBENCH_MODES: Final = ("simple", "extended", "prepared")

@@ -21,6 +21,7 @@ from holdfast.forensics.capture import repository
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.storage.s3 import S3Bucket, S3Credentials
+from holdfast.system.commands import get_operator_environment
 
 _SSH_OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=10", "ServerAliveCountMax=3")
 _MAX_LINE_LENGTH = 4096
@@ -148,7 +149,7 @@ class SftpDestination:
         try:
             return await asyncio.create_subprocess_exec(
                 *self._command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.STDOUT, start_new_session=True,
+                stderr=asyncio.subprocess.STDOUT, env=get_operator_environment(), start_new_session=True,
             )  # fmt: skip
         except OSError as error:
             raise HostEnvironmentError(f"could not run sftp: {error.strerror}. Install the OpenSSH client") from error

@@ -14,8 +14,9 @@ import subprocess
 from collections.abc import AsyncIterator, Callable
 
 from holdfast.model.errors import HostEnvironmentError
+from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.programs import build_environment, build_user_arguments
+from holdfast.postgres.programs import build_user_arguments
 from holdfast.system.account import OsUser
 
 MAX_RECORD_TEXT_BYTES = 4 * 1024 * 1024
