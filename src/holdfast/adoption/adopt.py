@@ -321,8 +321,8 @@ class _NodeAdoption:
         sources = "the local subnets and cascading standbys" if facts.is_standby else "any address until the last run"
         overrides = [
             f"pg_hba.conf: rules come first that admit {REPLICATION_ROLE}, with its password, from {sources}",
-            "pg_hba.conf: role postgres needs its password on the Unix socket; put it in ~postgres/.pgpass for "
-            "backups and scripts that used peer or trust authentication",
+            "pg_hba.conf: on the Unix socket, role postgres uses peer authentication once the agent runs as the user "
+            "postgres; otherwise it needs its password, which backups and scripts can read from ~postgres/.pgpass",
         ]
         if tls is not None:
             current = self.server.instance.layout.data_dir / facts.get_value("ssl_cert_file")

@@ -24,6 +24,7 @@ from holdfast.model.server_view import Upstream
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.tls import ServerTlsFiles, build_verification_options
+from holdfast.system.account import is_running_as
 from holdfast.system.files import make_directory, write_atomically, write_if_changed
 
 _log = structlog.get_logger(__name__)
@@ -32,6 +33,8 @@ CONF_FILE = "holdfast.conf"
 REPLICATION_ROLE = "holdfast_replication"
 BARRIER = f"ANY 1 ({BARRIER_NAME})"
 SLOT_PREFIX = "holdfast_"
+PEER_RULE = "local all postgres peer"
+PASSWORD_RULE = "local all postgres scram-sha-256"
 MAX_SOCKET_PATH_BYTES = 107
 """The size of `sun_path` (unix(7)), excluding the terminator."""
 
@@ -165,6 +168,8 @@ class ConfigWriter:
             self.peer_addresses = [str(ip_address(line)) for line in self._peers_file.read_text().split()]
         self.isolation_hba: Collection[str] | None = None
         """Rules that replace `postgres.hba` while the node is isolated."""
+        # The agent logs in through this rule too, so peer authentication requires that it runs as postgres.
+        self._superuser_rule = PEER_RULE if is_running_as("postgres") else PASSWORD_RULE
         self.agent_user: str | None = None
         """OS user for peer authentication of the agent, set while the superuser password does not match its file."""
         self.needs_feedback = False
@@ -305,8 +310,8 @@ class ConfigWriter:
 
     def _build_managed_hba(self, extra_peers: Collection[str] = ()) -> list[str]:
         peers = ["samenet", "127.0.0.1/32", "::1/128", *map(_to_cidr, (*self.peer_addresses, *extra_peers))]
-        method = "scram-sha-256" if self.agent_user is None else f"peer map={_IDENT_MAP}"
-        managed = [f"local all postgres {method}", f"local replication {REPLICATION_ROLE} scram-sha-256"]
+        superuser_rule = self._superuser_rule if self.agent_user is None else f"{PEER_RULE} map={_IDENT_MAP}"
+        managed = [superuser_rule, f"local replication {REPLICATION_ROLE} scram-sha-256"]
         kind = "host" if self._settings.tls is None else "hostssl"
         if self._settings.tls is not None:
             roles = "all" if self._settings.require_tls else REPLICATION_ROLE
@@ -327,7 +332,11 @@ class ConfigWriter:
         """Put Holdfast's own rules first in ``pg_hba.conf``, keeping the operator's. Raises OSError."""
         managed = [line.encode() for line in self._build_managed_hba()]
         previous = [line.encode() for line in self._build_managed_hba(self._previous_peers)]
-        rest = [line for line in self._hba_file.read_bytes().splitlines() if line not in managed + previous]
+        previous.append(PASSWORD_RULE.encode())  # written by `holdfast adopt`, which may run as root
+        lines = self._hba_file.read_bytes().splitlines()
+        # Below this heading, a rule is the operator's even if it equals one of Holdfast's.
+        end = lines.index(b"# postgres.hba") if b"# postgres.hba" in lines else len(lines)
+        rest = [line for line in lines[:end] if line not in managed + previous] + lines[end:]
         write_atomically(self._hba_file, b"\n".join([*managed, *rest, b""]), self._layout.owner)
 
     def write_hba(self) -> bool:

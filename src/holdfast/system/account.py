@@ -18,6 +18,13 @@ class OsUser:
     gid: int
 
 
+def is_running_as(name: str) -> bool:
+    try:
+        return pwd.getpwuid(os.geteuid()).pw_name == name
+    except KeyError:
+        return False
+
+
 def resolve_os_user(os_user: str | None) -> OsUser | None:
     """Return None unless running as root; otherwise ``os_user``, or by default ``postgres`` or ``nobody``.
 
