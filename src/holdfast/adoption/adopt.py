@@ -269,6 +269,9 @@ class _NodeAdoption:
         facts, postgres, shared = self.facts, self.settings.postgres, self.record.config.parameters
         kept = {n: v for n, v in rules.select_parameters(facts, DEFAULTS).items() if v != shared.get(n)}
         values: dict[str, Any] = {}
+        listening = tuple(address.strip() for address in facts.get_value("listen_addresses").split(","))
+        if not postgres.listen_addresses and listening != (postgres.host,):
+            values["listen_addresses"] = ("*",) if "*" in listening else listening
         if postgres.tls is not None:
             kept["ssl_ca_file"] = facts.get_value("ssl_ca_file") if facts.get_value("ssl") == "on" else ""
             values["require_tls"] = postgres.require_tls and "require_tls" in postgres.model_fields_set

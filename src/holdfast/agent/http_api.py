@@ -151,13 +151,14 @@ class AgentApi:
     async def start(self) -> None:
         """Start listening. Raises HostEnvironmentError if the address is unavailable."""
         tls = get_server_context(self._settings.tls)
+        addresses = self._settings.bound_addresses
         try:
-            await self.server.start(await listen(self._settings.host, self._settings.port, LISTEN_BACKLOG), tls)
+            await self.server.start(await listen(addresses, self._settings.port, LISTEN_BACKLOG), tls)
         except OSError as error:
             await self.stop()
             raise HostEnvironmentError(
-                f"api.host and api.port: cannot listen on {self._settings.host}:{self._settings.port} "
-                f"({error.strerror}): stop the process that uses it, or choose another api.port"
+                f"api.host and api.port: cannot listen on {','.join(addresses)}:{self._settings.port} "
+                f"({error.strerror}): stop the process that uses it, choose another api.port, or set api.listen_addresses"
             ) from error
 
     async def stop(self) -> None:

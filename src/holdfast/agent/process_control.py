@@ -32,6 +32,7 @@ _RELOADABLE: Final = ("postgres.parameters", "postgres.hba", "postgres.bin_dir",
 _IDENTITY: Final = frozenset(
     {"cluster.name", "node.name", "node.state_dir", "witness.name", "api.host", "api.port"}
     | {"postgres.data_dir", "postgres.host", "postgres.port", "postgres.socket_dir", "postgres.os_user"}
+    | {"postgres.listen_addresses", "api.listen_addresses"}
 )
 """Settings with which a restarted process would not find its running server, or would not be found by its peers."""
 _STOP_AND_START_HINT: Final = "Stop the service and start it again, which also restarts its PostgreSQL server."

@@ -56,6 +56,7 @@ _FILE = click.Path(exists=True, dir_okay=False)
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Prepare for `holdfast region add`: share the CA and the passwords of the cluster in this directory.",
 )
+@click.option("--listen-all", is_flag=True, help="Listen on all addresses.  [default: ADDRESS and 127.0.0.1]")
 @click.option("--add", is_flag=True, help="Add the hosts to a DIRECTORY that was written earlier.")
 @click.option("--dry-run", is_flag=True, help="List the files without writing them.")
 @json_option
@@ -68,6 +69,7 @@ def init(
     data_dir: str | None,
     password_file: Path | None,
     home: Path | None,
+    listen_all: bool,
     add: bool,
     dry_run: bool,
     as_json: bool,
@@ -98,6 +100,7 @@ def init(
         if not Path(data_dir).is_absolute():
             raise click.UsageError("--adopt needs an absolute path: use the value of SHOW data_directory.")
         hosts = [h.model_copy(update={"adopted_data_dir": data_dir}) if h.kind == "node" else h for h in hosts]
+    hosts = [host.model_copy(update={"listens_on_all": listen_all}) for host in hosts]
     if add:
         plan = plan_added_hosts(directory, hosts, certificates)
     else:

@@ -37,6 +37,7 @@ ClientTlsMode = Literal["disable", "allow", "require", "verify-ca"]
 ServerTlsMode = Literal["disable", "prefer", "require", "verify-ca", "verify-full"]
 ClusterName = Annotated[str, Field(pattern=CLUSTER_NAME_PATTERN)]
 ZoneName = Annotated[str, Field(pattern=ZONE_PATTERN)]
+_LOOPBACK_BY_WILDCARD = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 def _normalize_urls(urls: tuple[str, ...], example: str) -> tuple[str, ...]:
@@ -103,6 +104,41 @@ class ProcessSettings(Section):
         return self
 
 
+class ListeningSection(SecuredSection):
+    """Base of the sections that describe a server."""
+
+    host: str = "127.0.0.1"
+    """Address or DNS name at which other hosts connect."""
+    listen_addresses: tuple[str, ...] = ()
+    """Addresses or names to listen on; `*` means all. Default: only `host`."""
+
+    @field_validator("listen_addresses")
+    @classmethod
+    def _validate_listen_addresses(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        for address in value:
+            if not re.fullmatch(r"\*|[\w.-]+|[\w.%-]*(:[\w.%-]*){2,}", address):
+                raise ValueError(f'{address!r} is invalid: list addresses without ports, as in ["10.0.1.10", "::1"]')
+        return ("*",) if "*" in value else value
+
+    @property
+    def bound_addresses(self) -> tuple[str, ...]:
+        return self.listen_addresses or (self.host,)
+
+    @property
+    def local_address(self) -> str:
+        """An address at which this host reaches the server, even if `host` belongs to a NAT gateway."""
+        if self.host in self.bound_addresses:
+            return self.host
+        first = self.bound_addresses[0]
+        return _LOOPBACK_BY_WILDCARD.get(first, first)
+
+
+def _require_reachable(host: str) -> str:
+    if host in _LOOPBACK_BY_WILDCARD or "," in host:
+        raise ValueError("should be one address at which other hosts can connect (see also listen_addresses)")
+    return host
+
+
 class DcsSettings(SecuredSection):
     """``[dcs]``: connection to etcd."""
 
@@ -145,15 +181,13 @@ class DcsSettings(SecuredSection):
         return {"ca_file": tls.ca_file} if self.model_fields_set & {"cert_file", "key_file"} else dict(tls)
 
 
-class PostgresSettings(SecuredSection):
+class PostgresSettings(ListeningSection):
     """``[postgres]``: the server that the agent manages."""
 
     data_dir: Path
     """Data directory. The agent creates it."""
     bin_dir: Path | None = None
     """Directory of the PostgreSQL programs. Default: detected automatically."""
-    host: str = "127.0.0.1"
-    """Address to listen on and to advertise."""
     port: Port = Field(ge=1, le=65535)
     """PostgreSQL port."""
     socket_dir: Path
@@ -183,6 +217,8 @@ class PostgresSettings(SecuredSection):
     """Directory for that temporary copy. Default: next to the data directory, where it can share the tables' files or
     blocks."""
 
+    _validate_host = field_validator("host")(_require_reachable)
+
     @field_validator("wal_segment_mib")
     @classmethod
     def _validate_power_of_two(cls, value: int) -> int:
@@ -191,11 +227,9 @@ class PostgresSettings(SecuredSection):
         return value
 
 
-class ApiSettings(SecuredSection):
+class ApiSettings(ListeningSection):
     """``[api]``: the HTTP API for peers, operators and load balancers."""
 
-    host: str = "127.0.0.1"
-    """Address to listen on and to advertise."""
     port: Port = Field(ge=1, le=65535)
     """HTTP port."""
     token_file: Path
@@ -205,6 +239,8 @@ class ApiSettings(SecuredSection):
     """File with a read-only token for applications, proxies and commands that change nothing."""
     auth_token_file: Path | None = None
     """File with the token with which proxies read the SCRAM secrets of roles. Do not give it to applications."""
+
+    _validate_host = field_validator("host")(_require_reachable)
 
     @property
     def scheme(self) -> str:
@@ -479,11 +515,9 @@ class CertificateSettings(Section):
     """Private key of the certificate."""
 
 
-class ListenerSettings(SecuredSection):
+class ListenerSettings(ListeningSection):
     """``[proxy]``: ports, authentication, connection pooling and TLS."""
 
-    host: str = "127.0.0.1"
-    """Address to listen on."""
     write_port: Port = Field(ge=1, le=65535)
     """Read-write port, routed to the primary."""
     read_port: Port = Field(ge=1, le=65535)

@@ -266,7 +266,8 @@ class ConfigWriter:
         # Patroni passes these two. Other values are harmless while the server also listens on postgres.host.
         desired["cluster_name"] = options.get("cluster_name", "")
         addresses = {address.strip() for address in options.get("listen_addresses", "").split(",")}
-        if addresses & {"*", "::" if ":" in self._settings.host else "0.0.0.0", self._settings.host}:
+        needed = self._settings.local_address
+        if addresses & {"*", "::" if ":" in needed else "0.0.0.0", needed}:
             desired["listen_addresses"] = options["listen_addresses"]
         return sorted(
             name
@@ -277,7 +278,7 @@ class ConfigWriter:
     def _merge_settings(self, runtime: RuntimeConfig) -> dict[str, str]:
         conninfo, slot = self.build_upstream(runtime)
         computed = {
-            "listen_addresses": self._settings.host,
+            "listen_addresses": ",".join(self._settings.bound_addresses),
             "port": str(self._settings.port),
             "unix_socket_directories": str(self._settings.socket_dir),
             "cluster_name": self._node,

@@ -198,7 +198,8 @@ async def _run_trial(
     instance: Instance, installation: Installation, directory: Path
 ) -> tuple[ProgramResult, str | None]:
     """Run the postmaster until it exits. Return its output, and the reason why Holdfast could not connect, if any."""
-    host, has_listened = instance.settings.host, asyncio.Event()
+    host = instance.settings.local_address
+    has_listened = asyncio.Event()
     family, kind, _, _, address = (await run_in_thread(socket.getaddrinfo, host, 0, 0, socket.SOCK_STREAM))[0]
 
     def watch(line: str) -> None:

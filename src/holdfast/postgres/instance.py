@@ -531,7 +531,7 @@ class Instance:
     def _get_session_host(self) -> str:
         """Return the socket directory, or the TCP address if the socket file of the running server was removed."""
         is_removed = self.running and not self.configuration.socket.exists()
-        return self.settings.host if is_removed else str(self.layout.socket_dir)
+        return self.settings.local_address if is_removed else str(self.layout.socket_dir)
 
     async def prune_logs_if_due(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -629,11 +629,13 @@ class Instance:
             clear_record(self.layout)
             remove_durably(data_dir / "standby.signal")
         self.configuration.write(runtime)
-        self._check_port()
+        for host in self.settings.bound_addresses:  # PostgreSQL itself starts if any one of them is available
+            self._check_port("0.0.0.0" if host == "*" else host)
         self.log_cursor = ServerLogCursor(self.layout)
 
-    def _check_port(self) -> None:
-        host, port = self.settings.host, self.settings.port
+    def _check_port(self, host: str) -> None:
+        port = self.settings.port
+        setting = "listen_addresses" if self.settings.listen_addresses else "host"
         try:
             family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
             with socket.socket(family, kind) as probe:
@@ -641,7 +643,7 @@ class Instance:
                 probe.bind(address)
         except OSError as error:
             raise HostEnvironmentError(
-                f"cannot listen on postgres.host = {host!r}, postgres.port = {port}: {error.strerror}; "
+                f"cannot listen on postgres.{setting} = {host!r}, postgres.port = {port}: {error.strerror}; "
                 "choose another port or address, or stop the process that uses it"
             ) from error
 

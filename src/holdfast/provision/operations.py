@@ -32,6 +32,7 @@ from holdfast.system.files import make_directory, read_secret, sync_directory, w
 
 INVENTORY_FILE = "inventory.json"
 CA_DIRECTORY = "ca"
+_LOOPBACK = ("localhost", "127.0.0.1")
 
 Issuer = CertificateAuthority | SuppliedCertificates
 
@@ -161,13 +162,14 @@ def _issue_for_hosts(inventory: Inventory, hosts: Sequence[Host], issuer: Issuer
     member_name = f"{inventory.name.rstrip('-')}.{MEMBER_NAME}" if inventory.standby_of else MEMBER_NAME
     extra = dict.fromkeys(inventory.dcs_members, (member_name,))
     issued = {
-        host.name: issuer.issue(host.name, (host.address, host.name, *extra.get(host.name, ()))) for host in hosts
+        host.name: issuer.issue(host.name, (host.address, host.name, *_LOOPBACK, *extra.get(host.name, ())))
+        for host in hosts
     }
     return issued | {host.proxy_name: _issue_for_proxy(host, issuer) for host in hosts if host.kind == "node"}
 
 
 def _issue_for_proxy(host: Host, issuer: Issuer) -> IssuedCertificate:
-    issued = issuer.issue(host.proxy_name, (host.address, host.name, PROXY_NAME))
+    issued = issuer.issue(host.proxy_name, (host.address, host.name, *_LOOPBACK, PROXY_NAME))
     if not is_proxy_certificate(issued):
         raise ConfigurationError(
             f"{host.proxy_name}.crt would let the proxy act as the agent of {host.name}: "

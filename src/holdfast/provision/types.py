@@ -58,6 +58,16 @@ class Host(Section):
     kind: HostKind
     adopted_data_dir: str = ""
     """The data directory of a running server that `holdfast adopt` is to take over."""
+    listens_on_all: bool = False
+
+    @property
+    def listen_addresses(self) -> list[str]:
+        """The addresses on which PostgreSQL, the agent and the proxy listen; empty for their defaults."""
+        if self.listens_on_all:
+            return ["*"]
+        if self.is_loopback or self.adopted_data_dir:  # other services may have the same ports on 127.0.0.1
+            return []
+        return [self.address, "127.0.0.1"]
 
     @property
     def has_dns_name(self) -> bool:

@@ -57,12 +57,11 @@ class ListenPorts:
             port: int | None = getattr(settings, setting)
             if port is None:
                 continue
-            self.sockets[setting] = [s for s in inherited.get(setting, ()) if s.getsockname()[1] == port]
-            if not self.sockets[setting]:
-                try:
-                    self.sockets[setting] = await listen(settings.host, port, LISTEN_BACKLOG)
-                except OSError as error:
-                    raise _build_listen_error(setting, settings.host, port, error) from error
+            addresses = settings.bound_addresses
+            try:
+                self.sockets[setting] = await listen(addresses, port, LISTEN_BACKLOG, inherited.get(setting, ()))
+            except OSError as error:
+                raise _build_listen_error(setting, ",".join(addresses), port, error) from error
         used = {sock for sockets in self.sockets.values() for sock in sockets}
         for sock in {sock for sockets in inherited.values() for sock in sockets} - used:
             sock.close()  # the port is no longer configured
@@ -106,5 +105,5 @@ def _build_listen_error(setting: str, host: str, port: int, error: OSError) -> H
     elif error.errno == errno.EACCES:
         fix = "ports below 1024 require privileges that this process lacks; choose another port"
     else:
-        fix = f"{error.strerror or error}; check proxy.host and the port"
+        fix = f"{error.strerror or error}; check proxy.host, proxy.listen_addresses and the port"
     return HostEnvironmentError(f"setting proxy.{setting}: cannot listen on {host}:{port}: {fix}")

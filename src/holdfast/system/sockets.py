@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import ipaddress
 import socket
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 LISTEN_BACKLOG: Final = 4096
@@ -24,11 +25,20 @@ async def resolve(host: str, port: int) -> list[tuple[int, Any]]:
     return list(dict.fromkeys((family, address) for family, _, _, _, address in addresses))
 
 
-async def listen(host: str, port: int, backlog: int) -> list[socket.socket]:
-    """Return listening sockets for all addresses of a host; raise OSError."""
+async def listen(
+    hosts: str | Sequence[str], port: int, backlog: int, inherited: Iterable[socket.socket] = ()
+) -> list[socket.socket]:
+    """Return listening sockets for all addresses of the hosts, where ``*`` means all; raise OSError.
+
+    A socket in ``inherited`` is returned instead of a new one for the same address and port.
+    """
+    wanted = await _resolve_all([hosts] if isinstance(hosts, str) else hosts, port)
+    existing = {sock.getsockname()[:2]: sock for sock in inherited}
     sockets: list[socket.socket] = []
     try:
-        for family, address in await resolve(host, port):
+        for key, (family, address) in wanted.items():
+            if key in existing:
+                continue
             sock = socket.socket(family, socket.SOCK_STREAM)
             sockets.append(sock)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -41,4 +51,12 @@ async def listen(host: str, port: int, backlog: int) -> list[socket.socket]:
         for sock in sockets:
             sock.close()
         raise
-    return sockets
+    return sockets + [sock for key, sock in existing.items() if key in wanted]
+
+
+async def _resolve_all(hosts: Sequence[str], port: int) -> dict[tuple[str, int], tuple[int, Any]]:
+    """Return the results of `resolve` without duplicates, by the address and port that ``getsockname`` reports."""
+    if "*" in hosts:
+        hosts = ("0.0.0.0", "::") if socket.has_dualstack_ipv6() else ("0.0.0.0",)
+    found = [result for host in hosts for result in await resolve(host, port)]
+    return {(str(ipaddress.ip_address(address[0])), port): (family, address) for family, address in found}

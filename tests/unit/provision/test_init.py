@@ -39,7 +39,13 @@ def test_output_matches_dry_run_and_is_valid_and_private(tmp_path: Path) -> None
     assert parse_settings(proxy, ProxySettings, "").dcs.user == "holdfast_proxy"
     proxy_files = sorted(re.findall(r'"/etc/holdfast/(.*)"', proxy))
     assert proxy_files == ["auth-token", "ca.crt", "etcd-proxy", "proxy.crt", "proxy.key", "read-token"]
-    assert CertificateFile.read(output / "hosts/pg-2/config/proxy.crt").addresses == ("10.0.2.10", "pg-2", PROXY_NAME)
+    assert CertificateFile.read(output / "hosts/pg-2/config/proxy.crt").addresses == (
+        "10.0.2.10",
+        "pg-2",
+        "localhost",
+        "127.0.0.1",
+        PROXY_NAME,
+    )
     assert parse_settings(files["hosts/w/config/witness.toml"], WitnessSettings, "").witness.name == "w"
     client = parse_client_settings(files["operator/holdfast.toml"], output / "operator/holdfast.toml")
     assert client.api.token_file.read_text() == files["hosts/w/config/api-token"]

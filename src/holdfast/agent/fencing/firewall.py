@@ -18,14 +18,16 @@ _FALLBACK_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 
 
 class Firewall:
-    """One node's table. It affects only incoming traffic to PostgreSQL's address and port."""
+    """One node's table. It affects only incoming traffic to PostgreSQL's port, and to its address if it has only one."""
 
     name = "nftables"
 
     def __init__(self, settings: NodeSettings) -> None:
         isolation, postgres = settings.isolation, settings.postgres
         self._table = f"inet holdfast_{settings.cluster.name.replace('-', '_')}_{settings.node.name}"
-        self._host, self._port = _parse_address(postgres.host), postgres.port
+        addresses = postgres.bound_addresses
+        self._host = _parse_address(addresses[0]) if len(addresses) == 1 else None
+        self._port = postgres.port
         self._investigator_addresses = isolation.investigator_addresses
         self._timeout_s, self._kill_ms = isolation.command_timeout_s, settings.timeouts.kill_timeout_ms
 

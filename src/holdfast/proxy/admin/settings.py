@@ -15,7 +15,14 @@ from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.pool.users import UserRegistry
 
-_NEEDS_RESTART: Final = ("proxy.host", "proxy.write_port", "proxy.read_port", "proxy.api_port", "proxy.otlp_endpoint")
+_NEEDS_RESTART: Final = (
+    "proxy.host",
+    "proxy.listen_addresses",
+    "proxy.write_port",
+    "proxy.read_port",
+    "proxy.api_port",
+    "proxy.otlp_endpoint",
+)
 
 _SESSION_SETTINGS: Final = re.compile(
     "application_name|bytea_output|client_(encoding|min_messages)|datestyle|extra_float_digits|intervalstyle|search_path"
