@@ -65,7 +65,7 @@ ENVIRONMENT = {
     "HOLDFAST_REGION": "Passed to `--fencing-command` of `holdfast region promote`: the region to fence.",
     "HOLDFAST_ISOLATION": "Passed to `isolation.command`: `begin` (isolate the node) or `lift` (restore access).",
     "HOLDFAST_ROLE": "Passed to `hooks.on_role_change`: `primary`, `standby` or `stopped`.",
-    "HOLDFAST_FORMER_ROLE": "Passed to `hooks.on_role_change`: the previous role.",
+    "HOLDFAST_FORMER_ROLE": "Passed to `hooks.on_role_change`: the previous role, or `unknown` after a start.",
 }
 TYPE_NAMES = {str: "string", int: "integer", float: "number", bool: "boolean", Path: "path"}
 PROCESSES: dict[str, type[BaseModel]] = {"agent": NodeSettings, "witness": WitnessSettings, "proxy": ProxySettings}

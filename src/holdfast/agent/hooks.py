@@ -80,17 +80,17 @@ class RoleChangeHooks:
         self._event_log = event_log
         self._kill_ms = kill_ms
         self._wall_ms = wall_ms
-        self._role: str | None = None
+        self._role = "unknown"
         self._pending: asyncio.Queue[RoleChange] = asyncio.Queue(MAX_PENDING_CHANGES)
 
     def set_role(self, role: str, epoch: int) -> None:
-        """Queue a notification if the role has changed. The first role after the agent starts is not a change."""
+        """Queue a notification if the role has changed. That includes the first role after the agent starts."""
         previous, self._role = self._role, role
-        if previous in (None, role) or not (self.settings.on_role_change or self.settings.webhooks):
+        if previous == role or not (self.settings.on_role_change or self.settings.webhooks):
             return
         if self._pending.full():
             self._pending.get_nowait()
-        self._pending.put_nowait(RoleChange(self._cluster, self._node, role, str(previous), epoch, self._wall_ms()))
+        self._pending.put_nowait(RoleChange(self._cluster, self._node, role, previous, epoch, self._wall_ms()))
 
     async def run(self) -> None:
         while True:

@@ -453,7 +453,7 @@ class HookSettings(Section):
     """``[hooks]``: notifications of this node's role changes."""
 
     on_role_change: tuple[str, ...] = ()
-    """Command to run when the node's role changes."""
+    """Command to run when the node's role changes, and for the first role after the agent starts."""
     webhooks: tuple[WebhookSettings, ...] = ()
     """Receivers of a JSON POST request. The secret signs the body in X-Holdfast-Signature."""
     timeout_s: float = Field(10.0, gt=0, le=600)

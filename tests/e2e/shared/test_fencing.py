@@ -120,6 +120,8 @@ async def _lose_the_leader(
             receiver.news.clear()
     lines = (directory / "log").read_text().splitlines()
     assert f"fence {leader} {before.epoch + 1}" in lines
+    assert f"{leader} unknown primary" in lines
+    assert f"{new} unknown standby" in lines
     assert f"{new} standby primary" in lines
     assert f"{leader} primary stopped" in lines
     await _until_disarmed(devices[leader])
