@@ -45,7 +45,10 @@ def _describe_download(summary: str) -> Operation:
 
 OPERATIONS: Final = {
     "GET /primary": Operation("Return 200 if the node is the primary and accepts writes, else 503."),
-    "GET /replica": Operation("Return 200 if the node is a standby that can serve reads, else 503."),
+    "GET /replica": Operation(
+        "Return 200 if the node is a standby that can serve reads, else 503.",
+        {"lag": "Largest acceptable replay lag, in bytes or with a unit, as in `16MB`."},
+    ),
     "GET /health": Operation("Return 200 if the agent works and PostgreSQL (on a witness, etcd) responds, else 503."),
     "GET /metrics": Operation("Return Prometheus metrics.", media_type="text/plain"),
     "GET /fresh": Operation("Return the `epoch` and, as `fresh_for_ms`, how long no other node can be primary."),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -21,7 +22,8 @@ from holdfast.api.openapi import add_openapi_page
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.config.settings import ApiSettings
 from holdfast.config.timeouts import MAX_LEASE_MS
-from holdfast.ha.health_checks import STALE_DATA, HealthCondition, find_finding
+from holdfast.ha.health_checks import STALE_DATA, HealthCondition, find_finding, measure_replay_lag_bytes
+from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import Member
 from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.model.event import Event, HlcTimestamp
@@ -36,7 +38,15 @@ from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.security.tls import get_server_context, read_expiry
 from holdfast.security.tokens import Tokens
-from holdfast.system.http_server import CLIENT_NAME, Handler, HttpRoute, HttpServer, PublicHandler, cache_under_load
+from holdfast.system.http_server import (
+    CLIENT_NAME,
+    Handler,
+    HttpRoute,
+    HttpServer,
+    LoadBalancerCheck,
+    PublicHandler,
+    cache_under_load,
+)
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 
 
@@ -44,6 +54,10 @@ class ApiBackend(Protocol):
     """The agent or witness behind the API."""
 
     def build_report(self) -> NodeReport: ...
+
+    @property
+    def observation(self) -> Observation | None:
+        """The input of the latest HA loop iteration; None before the first."""
 
     def recent_events(self) -> tuple[Event, ...]:
         """Return the events that this process recorded recently, oldest first."""
@@ -70,6 +84,9 @@ class ApiBackend(Protocol):
 
 MAX_USER_LENGTH = 100
 """Length to which the requester's name and origin are truncated."""
+
+_UNIT_BYTES = {"": 1, "B": 1, "kB": 1024, "MB": 1024**2, "GB": 1024**3, "TB": 1024**4}
+_SIZE = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]+)?) ?({'|'.join(_UNIT_BYTES)})")
 
 ControlResult = tuple[bool, str]
 ControlHandler = Callable[[dict[str, Any]], Awaitable[ControlResult]]
@@ -120,9 +137,11 @@ class AgentApi:
         """Return the routes that need no token. They only report state that is in memory."""
         backend = self._backend
         return {
-            "/primary": partial(self._build_status_response, backend.serves_writes),
-            "/replica": partial(self._build_status_response, backend.serves_reads, STALE_DATA),
-            "/health": partial(self._build_status_response, backend.is_healthy, {HealthCondition.HA_LOOP_STALLED}),
+            "/primary": LoadBalancerCheck(lambda _: self._build_status_response(backend.serves_writes)),
+            "/replica": LoadBalancerCheck(self._check_replica),
+            "/health": LoadBalancerCheck(
+                lambda _: self._build_status_response(backend.is_healthy, {HealthCondition.HA_LOOP_STALLED})
+            ),
             "/fresh": self._handle_fresh,
             "/node": self._after_first_poll(lambda: web.json_response(body=backend.build_report().to_json())),
             "/policy": self._after_first_poll(lambda: web.json_response(body=backend.control.policy().to_json())),
@@ -173,6 +192,23 @@ class AgentApi:
         report = self._backend.build_report()
         body = {"node": report.node, "status": report.status.value, "epoch": report.cluster_epoch}
         return web.json_response(body, status=200 if predicate() and find_finding(report, unless) is None else 503)
+
+    def _check_replica(self, query: Mapping[str, str]) -> web.Response:
+        if "lag" not in query:
+            return self._build_status_response(self._backend.serves_reads, STALE_DATA)
+        size = _SIZE.fullmatch(query["lag"])
+        if size is None:
+            message = "invalid value for lag: give a number of bytes, or a size such as 16kB, 64MB or 1GB"
+            return web.json_response({"ok": False, "message": message}, status=400)
+        is_current = partial(self._serves_reads_within, float(size[1]) * _UNIT_BYTES[size[2]])
+        return self._build_status_response(is_current, STALE_DATA | {HealthCondition.HA_LOOP_STALLED})
+
+    def _serves_reads_within(self, max_lag_bytes: float) -> bool:
+        observation = self._backend.observation
+        if observation is None or not self._backend.serves_reads():
+            return False
+        lag_bytes = measure_replay_lag_bytes(observation, self._backend.build_report())
+        return lag_bytes is not None and lag_bytes <= max_lag_bytes
 
     def _render_metrics(self) -> bytes:
         backend = self._backend

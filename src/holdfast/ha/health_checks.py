@@ -279,6 +279,27 @@ class HealthChecks:
             yield condition.describe(f"Files waiting: {archiver.ready_files:,}; the oldest is {archiver.oldest_file}.")
 
 
+def measure_replay_lag_bytes(o: Observation, own: NodeReport) -> int | None:
+    """Return how much of the primary's WAL the standby that reports ``own`` has not replayed, or None if unknown."""
+    state = o.cluster_state
+    if state is None or own.replay_lsn is None:
+        return None
+    upstream = own
+    if state.upstream_node != o.node:
+        peer = o.peers.get(state.upstream_node or "")
+        if peer is None or peer.report is None or not peer.last_poll_succeeded:
+            return None
+        upstream = peer.report
+    if upstream.position is None:
+        return None
+    lag_bytes = max(0, upstream.position.lsn - own.replay_lsn)  # the standby's sample can be the newer one
+    if state.relay is None:
+        return lag_bytes
+    if upstream.region is None or upstream.region.lag_bytes is None:
+        return None
+    return lag_bytes + upstream.region.lag_bytes
+
+
 def _get_primary_lsn(o: Observation) -> int | None:
     """Return the end of WAL of the primary or, in a standby region, the WAL that the relay can send."""
     state = o.cluster_state

@@ -21,6 +21,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
+from urllib.parse import parse_qsl
 
 import structlog
 from aiohttp import web
@@ -41,6 +42,7 @@ log = structlog.get_logger(__name__)
 
 MAX_HEAD_BYTES: Final = 16 * 1024
 """Size of the request line and the headers together."""
+MAX_QUERY_PARAMETERS: Final = 16
 MAX_DISCARD_BYTES: Final = 256 * 1024
 """Input discarded after the response. Closing with unread input resets the connection, which may lose the response."""
 ACCEPT_SLICE_S: Final = 0.001
@@ -49,7 +51,7 @@ MAX_RENDER_FRACTION: Final = 0.1
 """Share of the time that `cache_under_load` allows for a page."""
 
 _HEAD_END = re.compile(rb"\n\r?\n")
-_REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) (?:http://[^/ ]++)?(/[^ ?]*+)[^ ]*+ HTTP/1\.[01]\r?\n")
+_REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) (?:http://[^/ ]++)?(/[^ ?]*+)\??+([^ ]*+) HTTP/1\.[01]\r?\n")
 _AUTHORIZATION = re.compile(rb"\nauthorization:([^\n]*)", re.IGNORECASE)
 _ORIGIN = re.compile(rb"\norigin:([^\n]*)", re.IGNORECASE)
 
@@ -59,6 +61,20 @@ CLIENT_NAME: Final[ContextVar[str | None]] = ContextVar("client_name", default=N
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 PublicHandler = Callable[[], web.Response]
 """A public GET route. It cannot see the request or wait, and must be cheap or use `cache_under_load`."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadBalancerCheck:
+    """A `PublicHandler` that receives the query parameters, and also answers OPTIONS, which is HAProxy's default."""
+
+    respond: Callable[[Mapping[str, str]], web.Response]
+
+    def __call__(self, query: str = "") -> web.Response:
+        try:
+            parameters = dict(parse_qsl(query, keep_blank_values=True, max_num_fields=MAX_QUERY_PARAMETERS))
+        except ValueError:
+            return web.Response(status=400, text=f"at most {MAX_QUERY_PARAMETERS} query parameters are allowed\n")
+        return self.respond(parameters)
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,6 +252,9 @@ class HttpServer:
         if line is None:
             return web.Response(status=400)
         method, path = line[1].decode(), line[2].decode("latin-1")
+        page = self._served_pages.get(path)
+        if isinstance(page, LoadBalancerCheck) and method in ("GET", "HEAD", "OPTIONS"):
+            return page(line[3].decode("latin-1"))
         if method in ("GET", "HEAD") and path in self._served_pages:
             return self._served_pages[path]()
         if any(API_PREFIX + route.path == path for route in self.routes):
@@ -332,7 +351,7 @@ class _AnonymousConnection:
 
 
 async def _serve_page(page: PublicHandler, request: web.Request) -> web.StreamResponse:
-    return page()
+    return page(request.rel_url.raw_query_string) if isinstance(page, LoadBalancerCheck) else page()
 
 
 def _answer_preflight() -> web.Response:
