@@ -56,6 +56,13 @@ _FILE = click.Path(exists=True, dir_okay=False)
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Prepare for `holdfast region add`: share the CA and the passwords of the cluster in this directory.",
 )
+@click.option(
+    "--initdb-option",
+    "initdb_options",
+    multiple=True,
+    metavar="OPTION",
+    help="An option of initdb, such as --locale=en_US.UTF-8; repeat for each.  [default: the first node's locale]",
+)
 @click.option("--listen-all", is_flag=True, help="Listen on all addresses.  [default: ADDRESS and 127.0.0.1]")
 @click.option("--add", is_flag=True, help="Add the hosts to a DIRECTORY that was written earlier.")
 @click.option("--dry-run", is_flag=True, help="List the files without writing them.")
@@ -69,6 +76,7 @@ def init(
     data_dir: str | None,
     password_file: Path | None,
     home: Path | None,
+    initdb_options: tuple[str, ...],
     listen_all: bool,
     add: bool,
     dry_run: bool,
@@ -82,11 +90,10 @@ def init(
     commands, and DIRECTORY/reader those that change nothing.
     """
     from holdfast.provision.operations import plan_added_hosts, plan_new_cluster, write_output
-    from holdfast.provision.types import parse_host
 
-    hosts = [*(parse_host(text, "node") for text in nodes), *(parse_host(text, "witness") for text in witnesses)]
-    if not hosts:
-        raise click.UsageError(f"name the hosts with --node {_HOST}.")
+    hosts = _parse_hosts(nodes, witnesses, data_dir, initdb_options, listen_all=listen_all)
+    if initdb_options and any((add, data_dir, home)):
+        raise click.UsageError("no database cluster is created on these hosts: omit --initdb-option.")
     if add and name is not None:
         raise click.UsageError("--add keeps the cluster's name: omit --name.")
     if add and (data_dir or password_file):
@@ -96,11 +103,6 @@ def init(
     backup = {setting: value for setting, value in backup_options.items() if value is not None}
     if add and backup:
         raise click.UsageError("an added node uses the cluster's repository: omit --backup-repository and --s3-*.")
-    if data_dir is not None:
-        if not Path(data_dir).is_absolute():
-            raise click.UsageError("--adopt needs an absolute path: use the value of SHOW data_directory.")
-        hosts = [h.model_copy(update={"adopted_data_dir": data_dir}) if h.kind == "node" else h for h in hosts]
-    hosts = [host.model_copy(update={"listens_on_all": listen_all}) for host in hosts]
     if add:
         plan = plan_added_hosts(directory, hosts, certificates)
     else:
@@ -120,6 +122,31 @@ def init(
             echo(f"would write {directory / path}")
     else:
         _print_next_steps(directory, plan, hosts, first, is_adoption=data_dir is not None)
+
+
+def _parse_hosts(
+    nodes: tuple[str, ...],
+    witnesses: tuple[str, ...],
+    data_dir: str | None,
+    initdb_options: tuple[str, ...],
+    *,
+    listen_all: bool,
+) -> list[Host]:
+    from holdfast.config.settings import validate_initdb_options
+    from holdfast.provision.types import parse_host
+
+    if not nodes and not witnesses:
+        raise click.UsageError(f"name the hosts with --node {_HOST}.")
+    if data_dir is not None and not Path(data_dir).is_absolute():
+        raise click.UsageError("--adopt needs an absolute path: use the value of SHOW data_directory.")
+    try:
+        validate_initdb_options(initdb_options)
+    except ValueError as error:
+        raise click.UsageError(f"{error}.") from error
+    common = {"listens_on_all": listen_all}
+    of_nodes = {**common, "adopted_data_dir": data_dir or "", "initdb_options": initdb_options}
+    hosts = [parse_host(text, "node").model_copy(update=of_nodes) for text in nodes]
+    return hosts + [parse_host(text, "witness").model_copy(update=common) for text in witnesses]
 
 
 def _print_next_steps(

@@ -9,7 +9,7 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 
-from pydantic import BaseModel, Field, ValidationError, field_validator, model_validator
+from pydantic import AfterValidator, BaseModel, Field, ValidationError, field_validator, model_validator
 
 from holdfast.config.thresholds import Thresholds
 from holdfast.config.timeouts import Timeouts
@@ -37,6 +37,11 @@ ClientTlsMode = Literal["disable", "allow", "require", "verify-ca"]
 ServerTlsMode = Literal["disable", "prefer", "require", "verify-ca", "verify-full"]
 ClusterName = Annotated[str, Field(pattern=CLUSTER_NAME_PATTERN)]
 ZoneName = Annotated[str, Field(pattern=ZONE_PATTERN)]
+_INITDB_OPTIONS = (
+    *("--locale=", "--no-locale", "--lc-collate=", "--lc-ctype=", "--lc-monetary=", "--lc-numeric=", "--lc-time="),
+    *("--locale-provider=", "--icu-locale=", "--icu-rules=", "--builtin-locale="),
+    *("--encoding=", "--text-search-config=", "--data-checksums", "--no-data-checksums"),
+)
 _LOOPBACK_BY_WILDCARD = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
@@ -181,6 +186,18 @@ class DcsSettings(SecuredSection):
         return {"ca_file": tls.ca_file} if self.model_fields_set & {"cert_file", "key_file"} else dict(tls)
 
 
+def validate_initdb_options(options: tuple[str, ...]) -> tuple[str, ...]:
+    """Return ``options``. Raises `ValueError` for one that Holdfast sets itself or does not support."""
+    for option in options:
+        name, separator, _ = option.partition("=")
+        if name + separator not in _INITDB_OPTIONS:
+            raise ValueError(f"initdb option {option!r} is not supported: use {', '.join(_INITDB_OPTIONS)}")
+    return options
+
+
+InitdbOptions = Annotated[tuple[str, ...], AfterValidator(validate_initdb_options)]
+
+
 class PostgresSettings(ListeningSection):
     """``[postgres]``: the server that the agent manages."""
 
@@ -210,6 +227,9 @@ class PostgresSettings(ListeningSection):
     """With `[tls]`, reject every unencrypted TCP connection. If false, the HBA rules decide for applications."""
     wal_segment_mib: int = Field(4, ge=1, le=1024)
     """WAL segment size of a new cluster; a power of two. A promotion has to write one segment."""
+    initdb_options: InitdbOptions = ()
+    """Options of initdb for the locale, encoding and checksums of a new cluster, such as `--locale=en_US.UTF-8`.
+    Default: the locale of the agent's environment, UTF8, and checksums."""
     salvage: bool = True
     """Extract the rows of lost transactions from a copy of the data directory before a rewind. The transactions are
     always listed."""

@@ -42,6 +42,7 @@ class HealthCondition(StrEnum):
     ARCHIVER_STALLED = "archiver_stalled"
     PROCESS_STOPPED = "process_stopped"
     CONFIGURATION_INVALID = "configuration_invalid"
+    LOCALE_MISSING = "locale_missing"
     DISK_FULL = "disk_full"
     STORAGE_STALLED = "storage_stalled"
     CHECK_FAILED = "check_failed"
@@ -107,6 +108,10 @@ _TEXTS = {
         "PostgreSQL cannot reload its configuration, which a failover requires",
         "Correct the file; pg_file_settings lists the errors.",
     ),
+    _C.LOCALE_MISSING: (
+        "a database refuses connections on this node, because its locale is not installed",
+        "Install the locale, for example with localedef, and restart the node.",
+    ),
     _C.DISK_FULL: ("the disk is full", "Free space or enlarge the file system. Do not remove files from pg_wal."),
     _C.STORAGE_STALLED: ("writes to the data file system do not complete", "Check the storage and the kernel log."),
     _C.CHECK_FAILED: ("could not check replication and archiving", "See the server log."),
@@ -116,7 +121,7 @@ CANNOT_VOTE = frozenset({_C.DCS_NOT_WRITABLE, _C.HA_LOOP_STALLED})
 """The voter can neither open an epoch nor join one."""
 CANNOT_PARTICIPATE = CANNOT_VOTE | {
     _C.WAL_RECEIVE_STALLED, _C.REPLAY_STALLED, _C.PROCESS_STOPPED, _C.CONFIGURATION_INVALID, _C.DISK_FULL,
-    _C.STORAGE_STALLED,
+    _C.STORAGE_STALLED, _C.LOCALE_MISSING,
 }  # fmt: skip
 """A failover cannot rely on the standby. Pauses and conflicts are not included, because an election ends them."""
 STALE_DATA = frozenset({
@@ -230,6 +235,16 @@ class HealthChecks:
             yield _C.PROCESS_STOPPED.describe(f"Stopped: {processes}.")
         if self._persists("configuration", sample.configuration_error is not None, now_ms):
             yield _C.CONFIGURATION_INVALID.describe(f"{sample.configuration_error}.")
+        if sample.missing_locales:
+            yield _C.LOCALE_MISSING.describe(f"Missing: {', '.join(sample.missing_locales)}.")
+        if sample.changed_collations:  # not an alarm, because an upgrade of the operating system passes through this
+            yield HealthFinding(
+                "collation_version_mismatch",
+                Severity.WARNING,
+                "the host's collation library has another version, so indexes on text can return wrong results",
+                f"Databases: {', '.join(sample.changed_collations)}.",
+                "Give all nodes the same version, then run REINDEX and ALTER DATABASE ... REFRESH COLLATION VERSION.",
+            )
 
     def _check_receipt(self, now_ms: int, o: Observation, recovery: RecoveryState | None) -> Iterator[HealthFinding]:
         # The primary's heartbeat rows advance its LSN on an idle cluster too.

@@ -78,3 +78,7 @@ class ServerSample:
     """Type and PID of each essential process that a signal or a debugger has stopped."""
     configuration_error: str | None = None
     """An error in a configuration file that makes PostgreSQL reject every reload."""
+    missing_locales: tuple[str, ...] = ()
+    """The locales of databases that this host lacks."""
+    changed_collations: tuple[str, ...] = ()
+    """The databases that were created with another version of the collation library than this host has."""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
+
 import structlog
 
 from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout, read_system_identifier
-from holdfast.postgres.programs import ProgramResult, run_program
+from holdfast.postgres.locales import build_locale_variables
+from holdfast.postgres.programs import ProgramResult, run_executable, run_program
 from holdfast.postgres.schema import BOOTSTRAP_SQL, FIRST_NORMAL_OID
 from holdfast.postgres.startup_errors import classify_log_error
 from holdfast.postgres.volumes import Volumes, discard_staging, install_staged, is_empty, prepare_staging
@@ -32,13 +35,10 @@ shared_preload_libraries = 'pg_stat_statements'
 pg_stat_statements.track_utility = off
 """
 """Appended to `postgresql.conf`, where every other source overrides it. It never reaches an adopted cluster."""
+_OPTION_ERROR = re.compile(r"locale|encoding|ICU|unrecognized option")
 _INITDB_MARKER = b"initdb\n"
-_LOCALES = ("C.UTF-8", "C")
-_INITDB_OPTIONS = (
-    *("--username=postgres", "--auth=trust", "--data-checksums", "--encoding=UTF8", "--lc-collate=C"),
-    *("--lc-messages=C", "--lc-monetary=C", "--lc-numeric=C", "--lc-time=C"),
-)
-"""`pg_hba.conf` is replaced before the first start. Collation C makes indexes independent of the C library."""
+_INITDB_OPTIONS = ("--username=postgres", "--auth=trust", "--data-checksums", "--encoding=UTF8", "--lc-messages=C")
+"""`pg_hba.conf` is replaced before the first start. `postgres.initdb_options` follow, and so take precedence."""
 
 
 async def initialize(instance: Instance) -> None:
@@ -89,19 +89,20 @@ def _append_statement_settings(instance: Instance) -> None:
 
 
 async def _initdb(instance: Instance) -> None:
-    directory = ("-D", str(instance.layout.staging_dir))
-    options = (*_INITDB_OPTIONS, f"--wal-segsize={instance.settings.wal_segment_mib}")
-    for locale in _LOCALES:
-        result = await run_program(
-            instance.installation,
-            ["initdb", *directory, *options, f"--lc-ctype={locale}"],
-            instance.user,
-            working_dir=instance.layout.agent_dir,
+    settings = instance.settings
+    command = [instance.installation.get_program_path("initdb"), "-D", str(instance.layout.staging_dir)]
+    command += [*_INITDB_OPTIONS, f"--wal-segsize={settings.wal_segment_mib}", *settings.initdb_options]
+    if "--no-data-checksums" in command and instance.installation.major < 18:  # the default there, without an option
+        command = [word for word in command if not word.endswith("-data-checksums")]
+    variables = await build_locale_variables()
+    result = await run_executable(command, instance.user, working_dir=instance.layout.agent_dir, variables=variables)
+    if result.status == 0:
+        return
+    if _OPTION_ERROR.search(result.stderr):
+        raise ConfigurationError(
+            f"initdb refuses the locale or an option ({' '.join(result.stderr.split())}): "
+            "install the locale on every node, or correct postgres.initdb_options"
         )
-        if result.status == 0:
-            return
-        if "locale" not in result.stderr:
-            break
     raise _build_error("initdb failed", result)
 
 

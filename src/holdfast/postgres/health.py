@@ -5,6 +5,7 @@ from __future__ import annotations
 from holdfast.model.findings import ArchiverState, RecoveryState, ServerSample
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.locales import is_locale_missing
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.system.procfs import read_process_state
 
@@ -34,6 +35,13 @@ SELECT oldest, files, archived_count, coalesce(last_failed_time > coalesce(last_
           FROM pg_ls_archive_statusdir() WHERE right(name, 6) = '.ready') AS ready
  WHERE files > 0
 """
+_LOCALES_QUERY = "SELECT DISTINCT unnest(ARRAY[datcollate, datctype]::text[]) FROM pg_database ORDER BY 1"
+_CHANGED_COLLATIONS_QUERY = """
+SELECT datname FROM pg_database
+ WHERE CASE WHEN datcollversion IS NOT NULL THEN datcollversion <> pg_database_collation_actual_version(oid) END
+ ORDER BY 1
+"""
+"""Requires PostgreSQL 15, and fails if a locale is missing."""
 
 
 async def sample_health(instance: Instance) -> ServerSample:
@@ -43,12 +51,17 @@ async def sample_health(instance: Instance) -> ServerSample:
     errors = await session.fetch(_CONFIGURATION_ERROR_QUERY, as_superuser=True)
     archives = archive_mode == "always" or (archive_mode == "on" and not standby)
     archiver = await session.fetch(_ARCHIVER_QUERY) if archives else []
+    missing_locales = [name for (name,) in await session.fetch(_LOCALES_QUERY) if await is_locale_missing(name)]
+    has_versions = instance.installation.major >= 15 and not missing_locales
+    changed_collations = await session.fetch(_CHANGED_COLLATIONS_QUERY) if has_versions else []
     processes = [("postmaster", instance.postmaster_pid), *(children or ())]
     return ServerSample(
         recovery=RecoveryState(*recovery) if standby and None not in recovery else None,
         archiver=ArchiverState(*archiver[0]) if archiver else None,
         stopped_processes=tuple((kind, pid) for kind, pid in processes if pid is not None and _is_stopped(pid)),
         configuration_error=errors[0][0] if errors else None,
+        missing_locales=tuple(missing_locales),
+        changed_collations=tuple(name for (name,) in changed_collations),
     )
 
 

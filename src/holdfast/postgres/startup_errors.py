@@ -43,6 +43,11 @@ _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
         "postgres.socket_dir cannot be used: it must exist and be writable by the server's user",
     ),
     (
+        re.compile(r"invalid value for parameter \"lc_|database locale is incompatible"),
+        ConfigurationError,
+        "a locale of the cluster is not installed on this host: install it, for example with localedef",
+    ),
+    (
         re.compile(r"database files are incompatible with server|initialized by PostgreSQL version"),
         ConfigurationError,
         "the data directory was created by another major version: point postgres.bin_dir at that version",

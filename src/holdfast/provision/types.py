@@ -59,6 +59,7 @@ class Host(Section):
     adopted_data_dir: str = ""
     """The data directory of a running server that `holdfast adopt` is to take over."""
     listens_on_all: bool = False
+    initdb_options: tuple[str, ...] = ()
 
     @property
     def listen_addresses(self) -> list[str]:

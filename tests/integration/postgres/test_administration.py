@@ -189,6 +189,8 @@ async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
     await lab.execute("a", "DROP PUBLICATION everything")
     assert len(await primary.repairs.restore_objects()) == 2
     assert await primary.repairs.restore_objects() == []
+    ((collate, ctype),) = await lab.execute("a", "SELECT DISTINCT datcollate, datctype FROM pg_database")
+    locale = (f"--lc-collate={collate}", f"--lc-ctype={ctype}")
     await primary.stop("fast", 60_000)
     newest, user, work = readable(oldest_and_newest()[-1]), primary.instance.user, lab.root / "new"
     make_directory(work, user)
@@ -196,7 +198,7 @@ async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
     old, new, port = lab.data_dir("a"), lab.data_dir("new"), free_port()
     segment_mib = lab.settings_of("a").wal_segment_mib
     for command in (
-        ["initdb", "-N", "-D", new, *bootstrap._INITDB_OPTIONS, "--lc-ctype=C.UTF-8", f"--wal-segsize={segment_mib}"],
+        ["initdb", "-N", "-D", new, *bootstrap._INITDB_OPTIONS, *locale, f"--wal-segsize={segment_mib}"],
         ["pg_upgrade", "-U", "postgres", "-b", lab.installation.bin_dir, "-d", old, "-D", new, "-p", port, "-P", port],
     ):
         outcome = await run_program(newest, list(map(str, command)), user, working_dir=work)
