@@ -24,7 +24,7 @@ from holdfast.dcs.interface import Dcs
 from holdfast.ha.durability import is_async
 from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.postgres.config import CONF_FILE, PASSWORD_RULE, PEER_RULE, REPLICATION_ROLE, SLOT_PREFIX, read_settings
+from holdfast.postgres.config import CONF_FILE, PEER_RULE, REPLICATION_ROLE, SCRAM_RULE, SLOT_PREFIX, read_settings
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
@@ -165,7 +165,7 @@ async def _restore_local_authentication(server: RunningServer) -> None:
     layout = server.instance.layout
     path = layout.data_dir / "pg_hba.conf"
     lines = [line for line in path.read_bytes().splitlines() if not line.startswith(b"# Written by Holdfast")]
-    if lines[:1] in ([PEER_RULE.encode()], [PASSWORD_RULE.encode()]):
+    if lines[:1] in ([PEER_RULE.encode()], [SCRAM_RULE.encode()]):
         write_durably(path, b"\n".join([*lines[1:], lines[0], b""]), layout.owner)
     await server.fetch("SELECT pg_reload_conf()")
 

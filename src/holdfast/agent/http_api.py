@@ -177,7 +177,7 @@ class AgentApi:
             await self.stop()
             raise HostEnvironmentError(
                 f"api.host and api.port: cannot listen on {','.join(addresses)}:{self._settings.port} "
-                f"({error.strerror}): stop the process that uses it, choose another api.port, or set api.listen_addresses"
+                f"({error.strerror}): stop the process that uses it, or choose another api.port or listen_addresses"
             ) from error
 
     async def stop(self) -> None:

@@ -34,7 +34,7 @@ REPLICATION_ROLE = "holdfast_replication"
 BARRIER = f"ANY 1 ({BARRIER_NAME})"
 SLOT_PREFIX = "holdfast_"
 PEER_RULE = "local all postgres peer"
-PASSWORD_RULE = "local all postgres scram-sha-256"
+SCRAM_RULE = "local all postgres scram-sha-256"
 MAX_SOCKET_PATH_BYTES = 107
 """The size of `sun_path` (unix(7)), excluding the terminator."""
 
@@ -169,7 +169,7 @@ class ConfigWriter:
         self.isolation_hba: Collection[str] | None = None
         """Rules that replace `postgres.hba` while the node is isolated."""
         # The agent logs in through this rule too, so peer authentication requires that it runs as postgres.
-        self._superuser_rule = PEER_RULE if is_running_as("postgres") else PASSWORD_RULE
+        self._superuser_rule = PEER_RULE if is_running_as("postgres") else SCRAM_RULE
         self.agent_user: str | None = None
         """OS user for peer authentication of the agent, set while the superuser password does not match its file."""
         self.needs_feedback = False
@@ -333,7 +333,7 @@ class ConfigWriter:
         """Put Holdfast's own rules first in ``pg_hba.conf``, keeping the operator's. Raises OSError."""
         managed = [line.encode() for line in self._build_managed_hba()]
         previous = [line.encode() for line in self._build_managed_hba(self._previous_peers)]
-        previous.append(PASSWORD_RULE.encode())  # written by `holdfast adopt`, which may run as root
+        previous.append(SCRAM_RULE.encode())  # written by `holdfast adopt`, which may run as root
         lines = self._hba_file.read_bytes().splitlines()
         # Below this heading, a rule is the operator's even if it equals one of Holdfast's.
         end = lines.index(b"# postgres.hba") if b"# postgres.hba" in lines else len(lines)

@@ -18,7 +18,7 @@ _FALLBACK_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 
 
 class Firewall:
-    """One node's table. It affects only incoming traffic to PostgreSQL's port, and to its address if it has only one."""
+    """One node's table. It affects incoming traffic to PostgreSQL's port, and to its address if it has one only."""
 
     name = "nftables"
 
