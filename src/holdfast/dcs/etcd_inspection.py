@@ -11,6 +11,7 @@ from dataclasses import replace
 from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd_gateway import EtcdGateway, EtcdRejectedError, JsonObject
+from holdfast.dcs.etcd_users import READER
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.etcd_facts import EtcdFacts, EtcdMember
 
@@ -28,6 +29,7 @@ async def inspect_endpoint(settings: DcsSettings, endpoint: str, key: str, timeo
             facts = await _add_details(gateway, facts)
     except _FAILURES as error:
         return EtcdFacts(endpoint, problem=str(error))
+    facts = replace(facts, skips_permission_checks=await _skips_permission_checks(settings, timeouts))
     return replace(facts, allows_anonymous=await _allows_anonymous(settings, read, timeouts))
 
 
@@ -76,4 +78,29 @@ async def _allows_anonymous(settings: DcsSettings, read: JsonObject, timeouts: T
         return False
     except _FAILURES:
         return None
+    return True
+
+
+async def _skips_permission_checks(settings: DcsSettings, timeouts: Timeouts) -> bool:
+    """Return whether the read-only user is seen to read a forbidden key in a nested transaction.
+
+    The version does not tell, because distributions add security fixes to old releases.
+    """
+    if settings.reader_password_file is not None:
+        settings = settings.model_copy(update={"user": READER, "password_file": settings.reader_password_file})
+    if settings.user != READER:
+        return False
+    read = {"success": [{"request_range": {"key": b64encode(b"/holdfast-forbidden").decode()}}]}
+    nested_read = {"success": [{"request_txn": read}]}
+    if await _is_accepted(settings, read, timeouts):
+        return False
+    return await _is_accepted(settings, nested_read, timeouts)
+
+
+async def _is_accepted(settings: DcsSettings, transaction: JsonObject, timeouts: Timeouts) -> bool:
+    try:
+        async with _open_gateway(settings, timeouts) as gateway:
+            await gateway.call("/v3/kv/txn", transaction)
+    except _FAILURES:
+        return False
     return True

@@ -340,6 +340,9 @@ def _check_etcd_endpoint(etcd: EtcdFacts) -> Results:
         message = f"etcd {etcd.version} can lose data when it is killed"
         yield _Check(CheckArea.VERSIONS, "etcd_version", subject).error(message, "Upgrade to 3.4.22, 3.5.6 or later.")
     yield from (_check_etcd_alarms(subject, etcd), _check_etcd_size(subject, etcd))
+    if etcd.skips_permission_checks:
+        message = "checks no permission in nested transactions, so proxies and read-only users can write every key"
+        yield _Check(CheckArea.ETCD, "etcd_permissions", subject).warning(message, "Upgrade etcd to a current release.")
     check = _Check(CheckArea.ETCD, "etcd_authentication", subject)
     hint = "Set dcs.user and dcs.password_file, and either set dcs.enable_auth or run `etcdctl auth enable`."
     if etcd.allows_anonymous is None:

@@ -30,3 +30,5 @@ class EtcdFacts:
     quota_bytes: int | None = None
     allows_anonymous: bool | None = None
     """True if a client without a password, and with no certificate but that of ``[tls]``, can read the keys."""
+    skips_permission_checks: bool = False
+    """True if a limited user was seen to exceed its permissions."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import shutil
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ import trustme
 from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd import EtcdDcs, build_dry_run_settings
+from holdfast.dcs.etcd_inspection import inspect_endpoint
 from holdfast.dcs.interface import APPENDS_PER_TRIM, WatchEvent, WatchResync
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError
@@ -331,6 +333,11 @@ async def test_clients_enable_authentication_again_after_loss_of_data(
                 await etcd_client(reader, patient).put(keys.cluster_state, b"2")
             with pytest.raises(ConfigurationError, match="requires authentication"):
                 await etcd_client(process.settings(), patient).get(keys.cluster_state)
+            write = {"success": [{"request_put": {"key": base64.b64encode(keys.policy.encode()).decode()}}]}
+            with contextlib.suppress(ConfigurationError):  # the result depends on the release of etcd
+                await etcd_client(reader, patient)._call("/v3/kv/txn", {"success": [{"request_txn": write}]})
+            facts = await inspect_endpoint(reader, process.url, keys.policy, patient)
+            assert facts.skips_permission_checks == (await writers[0].get(keys.policy) is not None)
             process.stop()
             shutil.rmtree(process.data_dir)
             for writer in writers:

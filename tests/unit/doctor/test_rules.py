@@ -101,6 +101,7 @@ CASES = [
     (etcd(version="3.5.2"), "error etcd_version"),
     (etcd(alarms=("NOSPACE",)), "error etcd_alarms"),
     (etcd(size_bytes=2 * GIB), "warning etcd_size"),
+    (etcd(skips_permission_checks=True), "warning etcd_permissions"),
     (etcd(allows_anonymous=True), "warning etcd_authentication"),
     (etcd(members=MEMBERS[:2]), "warning etcd_members"),
     (etcd(alarms=None, members=None), "unknown etcd_alarms, unknown etcd_members"),
