@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import aiohttp
@@ -17,7 +18,9 @@ from holdfast.agent.witness import Witness
 from holdfast.config.settings import WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.lsn import Lsn
 from tests.support.flood import exchange, flood, read_until_closed
+from tests.support.ha.builders import N1, N2, at, observation, peer, report
 from tests.support.ports import free_port
 from tests.support.project_files import ROOT
 from tests.support.proxy.cluster import until
@@ -121,3 +124,25 @@ async def test_api_answers_with_more_idle_sockets_than_file_descriptors(settings
     finally:
         process.kill()
         await process.wait()
+
+
+async def test_replica_check_applies_the_lag_limit(settings: WitnessSettings, monkeypatch: pytest.MonkeyPatch) -> None:
+    witness, api = compose(settings)
+    primary = replace(peer(N1, position=at(1, 3048)), last_poll_succeeded=True)
+    peers = {"n1": primary}
+    monkeypatch.setattr(Witness, "observation", observation(peers=peers))
+    monkeypatch.setattr(witness, "serves_reads", lambda: True)
+    monkeypatch.setattr(witness, "build_report", lambda: report(N2, position=at(1, 3048), replay_lsn=Lsn(1000)))
+    expected = {"": 200, "lag=2048": 200, "lag=2047": 503, "lag=2kB": 200, "lag=1.5kB": 503, "lag=": 400, "lag=1s": 400}
+    await api.start()
+    try:
+        async with aiohttp.ClientSession(f"http://127.0.0.1:{settings.api.port}") as client:
+            for method, headers in (("OPTIONS", {}), ("GET", {}), ("GET", {"Authorization": "Bearer reader"})):
+                for query, status in expected.items():
+                    async with client.request(method, f"/replica?{query}", headers=headers) as response:
+                        assert response.status == status, query
+            peers["n1"] = replace(primary, last_poll_succeeded=False)
+            async with client.get("/replica?lag=1TB") as response:
+                assert response.status == 503
+    finally:
+        await api.stop()

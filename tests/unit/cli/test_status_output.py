@@ -13,7 +13,7 @@ from rich.console import Console
 from holdfast.cli import _COMMANDS, main
 from holdfast.cli.output import cluster_options, expand_commands
 from holdfast.cli.policy import parse_changes
-from holdfast.cli.status import _render_status
+from holdfast.cli.status import _render_status, _show
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.ha.zone_forecast import ZoneLossForecast
 from holdfast.model.findings import HealthFinding, Severity
@@ -143,3 +143,14 @@ def test_each_zone_is_shown_with_the_effect_of_its_loss() -> None:
     page = render(replace(STATUS, zones=(tolerated, blocked)))
     assert "zones       loss of a (n1) is tolerated" in page
     assert "            loss of b (n2, n3) is NOT tolerated: writes would wait" in page
+
+
+@pytest.mark.parametrize("columns", ["40", "80"])
+def test_narrow_terminal_shortens_no_cell(
+    columns: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("COLUMNS", columns)
+    name = "pg-prod-01.eu-central-1.databases.example.com"
+    _show(replace(STATUS, primary=name, nodes=(replace(PRIMARY, name=name), CLONING)), as_json=False)
+    row = capsys.readouterr().out.splitlines()[2]
+    assert row.split() == [name, "primary", "3", "3:0/5000000", "-", "leader", "alive", "5001"]

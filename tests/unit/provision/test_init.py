@@ -137,6 +137,7 @@ def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None
         ((*HOSTS, "--node", "x=10.0.1.10@a"), "two hosts use 10.0.1.10"),
         ((*HOSTS, "--node", "x=10.0.4.10"), "no zone is given for x"),
         ((*HOSTS, "--name", 'a"b'), "--name"),
+        ((*HOSTS, "--initdb-option=--waldir=/wal"), "is not supported"),
         ((*HOSTS, "--add"), "inventory.json"),
     ],
 )
