@@ -149,12 +149,17 @@ def classify_log_error(text: str) -> HoldfastError | None:
 
 
 def prune_logs(layout: InstanceLayout) -> None:
-    for path in sorted(layout.log_dir.glob("postgresql-*.log"))[:-_MAX_KEPT_LOGS]:
+    for path in _list_collector_logs(layout)[:-_MAX_KEPT_LOGS]:
         path.unlink(missing_ok=True)
 
 
 def _list_logs(layout: InstanceLayout) -> list[Path]:
-    return [layout.startup_log, *sorted(layout.log_dir.glob("postgresql-*.log"))[-2:]]
+    return [layout.startup_log, *_list_collector_logs(layout)[-2:]]
+
+
+def _list_collector_logs(layout: InstanceLayout) -> list[Path]:
+    """Return the files, oldest first. Their names have the local time, which goes back when summer time ends."""
+    return sorted(layout.log_dir.glob("postgresql-*.log"), key=lambda path: (_get_mtime(path), path))
 
 
 def _get_mtime(path: Path) -> float:
