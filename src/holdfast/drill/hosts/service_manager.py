@@ -74,6 +74,7 @@ class Service:
                 Path(parent, name).mkdir(int(unit.get(f"{setting}Mode", "755"), 8), exist_ok=True)
                 os.chown(Path(parent, name), user.pw_uid, user.pw_gid)
         environment = {**os.environ, "HOME": user.pw_dir, "USER": user.pw_name}
+        environment |= dict(word.split("=", 1) for word in shlex.split(unit.get("Environment", "")))
         if "EnvironmentFile" in unit:
             environment |= _read_assignments(Path(unit["EnvironmentFile"]))
         if unit["Type"] == "notify":
