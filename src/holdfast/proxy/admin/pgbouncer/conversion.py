@@ -91,7 +91,7 @@ def _convert_special_value(name: str, text: str, result: ImportResult) -> str | 
         if not addresses:
             add_note(ImportNote(name, text, "clients must use TCP; the proxy will listen on 127.0.0.1"))
         elif len(addresses) > 1:
-            add_note(ImportNote(name, text, f"only {addresses[0]} is used; set 0.0.0.0 for all addresses"))
+            add_note(ImportNote(name, text, f"only {addresses[0]} is used; list all in proxy.listen_addresses"))
         address = addresses[0] if addresses else "127.0.0.1"
         return {"*": "0.0.0.0", "localhost": "127.0.0.1"}.get(address, address)
     if name == "auth_type" and text != "trust":
