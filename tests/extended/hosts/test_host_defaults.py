@@ -57,7 +57,7 @@ async def test_proxy_works_with_limited_rights_and_server_behaves_as_packaged(cl
     assert await run(cluster, "n1", "grep -e WALG -e NOTIFY /tmp/environment") == "WALG_S3_PREFIX=s3://bucket"
     assert await run(cluster, "n1", "head -1 /tmp/roles") == "unknown s3://bucket"
     assert await cluster.sql("SELECT pg_is_in_recovery()") == [(False,)]
-    assert "etcdserver: permission denied" not in cluster.bed.format_journals(10_000)
+    assert "etcdserver: permission denied" not in cluster.bed.format_logs(10_000)
 
 
 async def test_cluster_forms_on_mount_points_with_all_addresses_and_initdb_options() -> None:
