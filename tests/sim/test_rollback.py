@@ -108,7 +108,7 @@ def test_random_rollbacks_violate_no_property(seeds: range) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "verdict"),
+    ("options", "expected"),
     [
         ("--break verify-primary", "violation after"),
         ("--rollbacks 1 --faults 0 --elections 0", "no violation:"),
@@ -117,6 +117,6 @@ def test_random_rollbacks_violate_no_property(seeds: range) -> None:
         pytest.param("--rollbacks 1 --faults 0", "no violation:", marks=pytest.mark.extended),
     ],
 )
-def test_model_loses_a_commit_only_without_a_rule(options: str, verdict: str) -> None:
+def test_model_loses_a_commit_only_without_a_rule(options: str, expected: str) -> None:
     command = [sys.executable, "-B", str(ROOT / "docs/internals/protocol_model.py"), *options.split()]
-    assert subprocess.run(command, capture_output=True, text=True, check=False).stdout.startswith(verdict)
+    assert subprocess.run(command, capture_output=True, text=True, check=False).stdout.startswith(expected)

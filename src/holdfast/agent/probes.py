@@ -58,7 +58,7 @@ class SessionProbe(Protocol):
     """A health check of another node's PostgreSQL server."""
 
     unwritable_reason: str | None
-    """Why the server that answered the last new connection cannot commit; None if it can, or if that is unknown."""
+    """The reason why the server cannot commit, as of the last new connection; None if none is known."""
 
     async def check_new_connection(self, record: NodeRecord) -> bool:
         """Return whether a new connection works. Raises OSError if the port refuses it or is unreachable."""

@@ -28,7 +28,7 @@ class SqlProbeState:
     persistent_responded_ms: int | None = None
     persistent_latency_ms: int | None = None
     unwritable_reason: str | None = None
-    """Why the server cannot commit, according to every new connection since ``unwritable_since_ms``."""
+    """The reason why the server cannot commit, according to every new connection since ``unwritable_since_ms``."""
     unwritable_since_ms: int | None = None
 
 
