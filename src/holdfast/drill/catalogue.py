@@ -492,6 +492,7 @@ POLICY_DRILLS = (
         ),
         repair=(DrillStep(PowerOn()),),
         load=WorkloadSpec(ledger_clients=8),
+        separate_proxies=True,  # all clients must reach the primary while the standbys are partitioned
         parameters=(("max_prepared_transactions", "20"),),
         # Promotion must wait for the old primary's lease to expire.
         expect=Expectation(failover=True, target_stall_ms=15_000, max_stall_ms=30_000, allow_data_loss=True),

@@ -6,10 +6,12 @@ import asyncio
 import signal
 from dataclasses import dataclass
 
+from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.cluster import DCS_DIR, DCS_PORT
-from holdfast.drill.hosts.probes import expect_connection_result
+from holdfast.drill.hosts.probes import expect_connection_result, wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
+from holdfast.model.errors import DcsUnavailableError
 
 
 async def _control_members(context: DrillContext, verb: str, names: list[str]) -> None:
@@ -90,7 +92,15 @@ class RestoreDcs(DrillAction):
         await StartDcs().perform(context)
 
     async def verify(self, context: DrillContext) -> str:
-        await asyncio.sleep(3.0)
+        async def is_readable() -> bool:
+            try:
+                await context.read_cluster_state()
+            except DcsUnavailableError:
+                return False
+            return True
+
+        if not await wait_until(is_readable, DrillTimeouts().healthy_timeout_s, interval_s=0.2):
+            raise FaultInjectionError("etcd did not start from the backup")
         epoch, now = context.saved["epoch before the restore"], (await context.read_cluster_state()).epoch
         if now == epoch:
             raise FaultInjectionError(f"the restore had no effect: the cluster state is still at epoch {now}")

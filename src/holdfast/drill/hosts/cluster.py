@@ -46,6 +46,8 @@ PROXY_API_PORT = 8009
 DCS_PORT = 2379
 DATA_DIR = f"{VOLUME_DIR}/data"
 DCS_DIR = "/var/lib/holdfast-etcd"
+_KEEPALIVES = "&keepalives_idle=2&keepalives_interval=1&tcp_user_timeout=5000"
+"""Without these, a client does not notice that the host of its proxy has lost power (docs/client/connecting.md)."""
 _COMMAND = (sys.executable, "-m", "holdfast.cli")
 _TIMEOUT_S = DrillTimeouts().host_command_timeout_s
 
@@ -185,7 +187,8 @@ class HostCluster(ClusterClient):
     @property
     def write_dsns(self) -> tuple[str, ...]:
         """For each proxy, the connection string that tries it first."""
-        return tuple(self.app_dsn(_rotate(self.proxies, first), WRITE_PORT) for first in range(len(self.proxies)))
+        orders = [_rotate(self.proxies, first) for first in range(len(self.proxies))]
+        return tuple(self.app_dsn(order, WRITE_PORT) + _KEEPALIVES for order in orders)
 
     @property
     def write_dsn(self) -> str:
@@ -193,7 +196,7 @@ class HostCluster(ClusterClient):
 
     @property
     def read_dsn(self) -> str:
-        return self.app_dsn(self.proxies, READ_PORT)
+        return self.app_dsn(self.proxies, READ_PORT) + _KEEPALIVES
 
     async def reader_dsn(self, node: str) -> str:
         return self.app_dsn([node], POSTGRES_PORT)

@@ -72,6 +72,8 @@ class Host(NamespaceHost):
         self._console = options.root / f"{name}.console"
         self._launcher: subprocess.Popen[bytes] | None = None
         self._init: ProcessHandle | None = None
+        self._found: dict[int | None, ProcessHandle] = {}
+        """The result of the last scan of /proc, which is too slow to repeat while clients are measured."""
 
     def path(self, path: str | Path) -> Path:
         """Return where this process finds a file of the host's disk, also while the host has no power."""
@@ -215,7 +217,10 @@ class Host(NamespaceHost):
 
     def find_process(self, pid_on_host: int) -> ProcessHandle | None:
         """Return the process that the host knows by this PID, for example in ``pg_stat_activity``."""
-        return next((process for process in self.list_processes() if _read_pid_on_host(process) == pid_on_host), None)
+        process = self._found.get(pid_on_host)
+        if process is None or not process.is_alive():
+            self._found = {_read_pid_on_host(process): process for process in self.list_processes()}
+        return self._found.get(pid_on_host)
 
     def find_service(self, unit: str) -> ProcessHandle | None:
         """Return the main process of a unit, if it is running."""
