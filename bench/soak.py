@@ -45,9 +45,17 @@ from holdfast.model.errors import DcsUnavailableError, HoldfastError
 
 RESPONSE_CHECK = Path(__file__).with_name("response_check.py")
 EXCLUDED_DRILLS = frozenset(
-    {"dcs-restored", "disk-full", "disk-full-everywhere", "storage-stall", "asynchronous-crash"}
+    {
+        "host-reboot",
+        "snapshot-rollback",
+        "dcs-restored",
+        "disk-full",
+        "disk-full-everywhere",
+        "storage-stall",
+        "asynchronous-crash",
+    }
 )
-"""Drills that need a specially configured cluster, or operator action afterwards."""
+"""Drills that stop the proxies, need a specially configured cluster, or need operator action afterwards."""
 SOAK_DRILLS = sorted({*CATALOGUE} - EXCLUDED_DRILLS - {drill.name for drill in OVERLOAD_DRILLS})
 SAMPLE_INTERVAL_S = 10.0
 EPOCH_POLL_INTERVAL_S = 0.5
