@@ -252,6 +252,7 @@ class Agent:
         o = self._observer.observe(self._build_poll_result(server))
         self._last_observation = o
         self.region.observe(o)
+        self._probe.slowdown = o.slowdown
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         self._peers.fast_polling |= not o.is_wal_verified and o.position is not None
         try:

@@ -14,6 +14,7 @@ import structlog
 
 from holdfast.agent.dependencies import ServerHealth
 from holdfast.config.timeouts import Timeouts
+from holdfast.ha.slowdown import SlowdownEstimator
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import WalPosition
 from holdfast.model.node_health import ActivityStats, HeartbeatStats, HostResources, NodeHealth, ServerLoad
@@ -178,6 +179,7 @@ class HealthMonitor:
         self._disk_stall = StallTracker(timeouts.loop_interval_ms)
         self._process_stall = StallTracker(timeouts.loop_interval_ms)
         self._postmaster_cpu = CpuBusyTracker()
+        self._slowdown = SlowdownEstimator()
         self._load = LoadTracker()
         self._view: ServerView | None = None
         self._position: WalPosition | None = None
@@ -227,6 +229,7 @@ class HealthMonitor:
             local_heartbeat_age_ms=ages[0],
             quorum_heartbeat_age_ms=ages[1],
             load=self._load.compute_load(local, quorum) if self._serves_writes() else None,
+            slowdown=self._slowdown.slowdown,
         )
 
     def start_first_heartbeats(self) -> None:
@@ -279,11 +282,14 @@ class HealthMonitor:
         Reading every server process is costly, so do it only while a commit waits.
         """
         while True:
+            sampled_ms = monotonic_ms()
             self._disk_stall.observe(self._server.read_completed_writes(), monotonic_ms())
             waits = self._local_commit.get_timing().pending_ms is not None
             self._process_stall.observe(self._server.read_timeslice_counts() if waits else None, monotonic_ms())
             self._postmaster_cpu.observe(self._server.read_postmaster_runnable_ms(), monotonic_ms())
             await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
+            elapsed_s = (monotonic_ms() - sampled_ms) / 1000
+            self._slowdown.observe(elapsed_s, self._server.measure_cpu_wait_s(elapsed_s))
 
     async def _probe_storage(self) -> None:
         while True:

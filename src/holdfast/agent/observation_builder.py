@@ -12,9 +12,10 @@ from holdfast.config.thresholds import Thresholds
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.election import find_best_candidate, is_leader_suspected
 from holdfast.ha.failure_detection import any_standby_has_free_space, assess_local, assess_peer
-from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState
+from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState, max_report_age_ms
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from holdfast.ha.region import find_remote_primary, is_relay_failed, select_relay_upstream
+from holdfast.ha.slowdown import find_slowdown, scale_timeouts
 from holdfast.ha.wal_verification import WalVerifier
 from holdfast.model.cluster_state import (
     ClusterState,
@@ -77,6 +78,7 @@ class Observer:
     local_wal_end: WalPosition | None = None
     barrier_lsn: Lsn | None = None
     wal_verifier: WalVerifier = field(default_factory=WalVerifier)
+    _slowdown: int = 1
     _is_rewound: bool = False
     """True from a rewind until the standby streams."""
     _first_start_after_rewind_ms: int | None = None
@@ -143,6 +145,7 @@ class Observer:
     def observe(self, poll: PollResult) -> Observation:
         """Update the history with ``poll`` and return the observation."""
         self._track_suspension(poll.now_ms)
+        self._slowdown = find_slowdown(poll.health, poll.peers.values(), poll.now_ms, self.timeouts)
         self._track_server(poll)
         self._track_phase(poll)
         upstream = self._find_region_upstream(poll)
@@ -154,7 +157,8 @@ class Observer:
         o = Observation(
             now_ms=poll.now_ms,
             node=self.node,
-            timeouts=self.timeouts,
+            timeouts=scale_timeouts(self.timeouts, self._slowdown),
+            slowdown=self._slowdown,
             member=member,
             promised_epoch=saved.epoch if saved else 0,
             cluster_id=saved.cluster_id if saved else None,
@@ -214,7 +218,8 @@ class Observer:
 
     def _track_suspension(self, now_ms: int) -> None:
         """Detect a suspension of this process, during which missing responses are no evidence against peers."""
-        if self._last_poll_ms is not None and now_ms - self._last_poll_ms >= self.timeouts.unreachable_timeout_ms:
+        limit_ms = self._slowdown * self.timeouts.unreachable_timeout_ms
+        if self._last_poll_ms is not None and now_ms - self._last_poll_ms >= limit_ms:
             self._awake_since_ms = now_ms
         self._last_poll_ms = now_ms
 
@@ -356,23 +361,25 @@ class Observer:
 
     def _is_peer_responsive(self, peer: PeerState | None, now_ms: int) -> bool:
         """Return whether the peer's last report is recent enough to describe its current state."""
-        fresh_ms = 2 * self.timeouts.heartbeat_interval_ms + self.timeouts.peer_timeout_ms
+        fresh_ms = self._slowdown * max_report_age_ms(self.timeouts)
         return peer is not None and peer.responded_ms is not None and now_ms - peer.responded_ms <= fresh_ms
 
     def _is_rejoin_overdue(self, since_ms: int | None, now_ms: int) -> bool:
-        return since_ms is not None and now_ms - since_ms >= self.timeouts.rejoin_timeout_ms
+        return since_ms is not None and now_ms - since_ms >= self._slowdown * self.timeouts.rejoin_timeout_ms
 
     def _assess_leader_health(self, poll: PollResult, member: Member | None) -> HealthStatus | None:
         leader = find_leader_or_candidate(poll.cluster_state)
         if leader is None or poll.cluster_state is None:
             return None
         epoch = poll.cluster_state.epoch
+        agent = poll.peers.get(leader.node, PeerState())
+        slowdown = find_slowdown(poll.health, [agent], poll.now_ms, self.timeouts)  # a third node explains no delay
         evidence = HealthEvidence(
             now_ms=poll.now_ms,
             since_ms=self._phase_since_ms,
-            timeouts=self.timeouts,
+            timeouts=scale_timeouts(self.timeouts, slowdown),
             thresholds=self.thresholds,
-            agent=poll.peers.get(leader.node, PeerState()),
+            agent=agent,
             sql=poll.probe,
             local_health=poll.health,
             proxies=tuple(p for p in poll.proxies if (p.node, p.epoch) == (leader.node, epoch)),

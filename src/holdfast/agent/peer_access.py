@@ -19,6 +19,7 @@ from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import NodeRecord
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
+from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -87,7 +88,7 @@ class PeerAccessService:
         with contextlib.suppress(ValueError):
             return [str(ip_address(host)).partition("%")[0]]
         try:
-            async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
+            async with CpuAwareTimeout(self._timeouts.dcs_request_timeout_ms / 1000):
                 found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:
             self._log_limit.write(log.warning, "peers.unresolved", host=host, reason=str(error) or "timeout")

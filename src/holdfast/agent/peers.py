@@ -106,6 +106,8 @@ class PrimaryProbe:
         self._attempts: list[asyncio.Task[None]] = []
         self.target: Member | None = None
         self.result = SqlProbeState()
+        self.slowdown = 1
+        """Factor for the timeouts, from the latest observation."""
 
     def probe_now(self) -> None:
         self._wake.set()
@@ -147,7 +149,7 @@ class PrimaryProbe:
         started_ms = monotonic_ms()
         self.result = replace(self.result, attempted_ms=started_ms)
         try:
-            async with asyncio.timeout(self._timeouts.hang_timeout_ms / 1000):
+            async with asyncio.timeout(self.slowdown * self._timeouts.hang_timeout_ms / 1000):
                 if await self._sql_probe.check_new_connection(record):
                     now_ms = monotonic_ms()
                     self.result = replace(self.result, responded_ms=now_ms, latency_ms=now_ms - started_ms)
@@ -163,7 +165,7 @@ class PrimaryProbe:
     async def _probe_existing_connection(self, record: NodeRecord) -> None:
         started_ms = monotonic_ms()
         try:
-            async with asyncio.timeout(self._timeouts.probe_timeout_ms / 1000):
+            async with asyncio.timeout(self.slowdown * self._timeouts.probe_timeout_ms / 1000):
                 if await self._sql_probe.check_existing_connection(record):
                     now_ms = monotonic_ms()
                     self.result = replace(

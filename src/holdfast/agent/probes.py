@@ -22,11 +22,16 @@ from holdfast.model.event import HlcTimestamp
 from holdfast.model.node_report import NodeReport
 from holdfast.model.region import REGION_PATH, RegionReport
 from holdfast.model.requester import CLOCK_HEADER
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import connect
 from holdfast.postgres.tls import build_verification_options
 from holdfast.security.http_client import create_session
 from holdfast.security.tokens import Tokens
+from holdfast.system.cpu_wait import (
+    CpuAwareTimeout,
+    limit_attempt,
+)
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -84,11 +89,13 @@ class HttpPeerClient:
         self._tls = tls
         self._on_peer_clock = on_peer_clock
         self._log_limit = LogRateLimiter(lines=1)
+        self._retry_timeouts: dict[str, RetryTimeout] = {}
         self._session: aiohttp.ClientSession | None = None
 
     async def fetch_report(self, api_url: str) -> NodeReport:
+        url = build_api_url(api_url, "/node")
         try:
-            async with self._get_session().get(build_api_url(api_url, "/node")) as response:
+            async with self._limit(url, self._timeouts.peer_timeout_ms), self._get_session().get(url) as response:
                 if mismatch := describe_version_mismatch(api_url, response.status, response.headers):
                     self._log_limit.write(log.error, "peer.incompatible", error=mismatch)
                 response.raise_for_status()
@@ -104,8 +111,10 @@ class HttpPeerClient:
 
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
         body = {"leader": leader.application_name, "epoch": epoch, "duration_ms": self._timeouts.leader_lease_ms}
+        url = build_api_url(api_url, "/lease-grant")
+        timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)  # the lease runs meanwhile
         try:
-            async with self._get_session().post(build_api_url(api_url, "/lease-grant"), json=body) as response:
+            async with self._get_session().post(url, json=body, timeout=timeout) as response:
                 self._update_clock(response)
                 return response.status == 200
         except (aiohttp.ClientError, OSError, TimeoutError):
@@ -113,9 +122,10 @@ class HttpPeerClient:
 
     async def fetch_hot_blocks(self, api_url: str) -> str:
         """Return the node's list of hot blocks. Raises OSError or TimeoutError."""
-        timeout = aiohttp.ClientTimeout(total=self._timeouts.hang_timeout_ms / 1000)  # the list can be large
+        url = build_api_url(api_url, "/hot")
+        limit = self._limit(url, self._timeouts.hang_timeout_ms)  # the list can be large
         try:
-            async with self._get_session().get(build_api_url(api_url, "/hot"), timeout=timeout) as response:
+            async with limit, self._get_session().get(url) as response:
                 response.raise_for_status()
                 return await response.text()
         except aiohttp.ClientError as error:
@@ -124,10 +134,10 @@ class HttpPeerClient:
     async def fetch_region(self, api_url: str, tag: str) -> RegionReport:
         """Return a report from the other region; see `RegionClient`."""
         wait_ms = 2 * self._timeouts.heartbeat_interval_ms if tag else 0
-        timeout = aiohttp.ClientTimeout(total=(wait_ms + self._timeouts.agent_statement_timeout_ms) / 1000)
+        limit = CpuAwareTimeout((wait_ms + self._timeouts.agent_statement_timeout_ms) / 1000)
         url = build_api_url(api_url, REGION_PATH)
         try:
-            async with self._get_session().get(url, params={"tag": tag}, timeout=timeout) as response:
+            async with limit, self._get_session().get(url, params={"tag": tag}) as response:
                 if not response.ok:
                     raise OSError(f"status {response.status}: {(await response.text()).strip()[:200]}")
                 self._update_clock(response)
@@ -137,13 +147,18 @@ class HttpPeerClient:
 
     async def exchange(self, api_url: str, path: str, body: bytes) -> bytes:
         """Post ``body`` to a service's route, and return the response. Raises OSError or TimeoutError."""
-        timeout = aiohttp.ClientTimeout(total=self._timeouts.agent_statement_timeout_ms / 1000)
+        url = build_api_url(api_url, path)
+        limit = self._limit(url, self._timeouts.agent_statement_timeout_ms)
         try:
-            async with self._get_session().post(build_api_url(api_url, path), data=body, timeout=timeout) as response:
+            async with limit, self._get_session().post(url, data=body) as response:
                 response.raise_for_status()
                 return await response.read()
         except aiohttp.ClientError as error:
             raise OSError(str(error)) from error
+
+    def _limit(self, url: str, timeout_ms: int) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return the timeout of a request. A timeout closes the connection, so the retry also needs a TLS handshake."""
+        return limit_attempt(self._retry_timeouts.setdefault(url, RetryTimeout(timeout_ms / 1000)))
 
     def _update_clock(self, response: aiohttp.ClientResponse) -> None:
         if (header := response.headers.get(CLOCK_HEADER)) is not None:
@@ -154,8 +169,7 @@ class HttpPeerClient:
 
     def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
-            timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
-            self._session = create_session(self._tls, timeout)
+            self._session = create_session(self._tls, aiohttp.ClientTimeout())
         # The token is sent to public routes too: it exempts the connection from the limits on anonymous peers.
         self._session.headers.update(self._tokens.headers)
         return self._session

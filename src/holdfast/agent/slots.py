@@ -115,7 +115,7 @@ class SlotManager:
                 await self._server.terminate_walsender(node, sender)
                 self._last_check_ms = now_ms - self._timeouts.slot_check_interval_ms
                 continue
-            if silent_ms < self._timeouts.walsender_idle_timeout_ms or not self._reports_not_streaming(node, since_ms):
+            if silent_ms < o.timeouts.walsender_idle_timeout_ms or not self._reports_not_streaming(node, since_ms):
                 continue
             if self._should_kill_walsender(sender, o, now_ms):
                 # Kill every stalled sender: the postmaster does not exit until all its children have.
@@ -132,7 +132,7 @@ class SlotManager:
         Killing it brings the server down, so a stalled sender is left alone while commits still complete.
         """
         terminated_ms = self._terminated_at_ms.get(sender.pid, now_ms)
-        is_overdue = now_ms - terminated_ms >= self._timeouts.walsender_kill_timeout_ms
+        is_overdue = now_ms - terminated_ms >= o.timeouts.walsender_kill_timeout_ms
         return is_overdue and o.health_status is not None and o.health_status.state is HealthState.REPLICATION_STALLED
 
     def _reports_not_streaming(self, node: str, since_ms: int) -> bool:

@@ -117,6 +117,7 @@ class Witness:
     async def _run_iteration(self) -> None:
         o = self._observer.observe(self._build_poll_result())
         self._last_observation = o
+        self._probe.slowdown = o.slowdown
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         self._health_recorder.record(o.health_status)
         self._publisher.publish(self._record, is_member=not o.is_outside_cluster)

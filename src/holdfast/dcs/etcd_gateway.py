@@ -12,6 +12,7 @@ import errno
 import json
 import ssl
 from base64 import b64encode
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,9 +27,11 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.security.file_cache import FileCache
 from holdfast.security.http_client import refuse_proxy
 from holdfast.security.tls import ReloadingContext, create_verifying_context
+from holdfast.system.cpu_wait import limit_attempt
 from holdfast.system.tasks import cancel_and_wait
 
 JsonObject = dict[str, Any]
@@ -122,6 +125,11 @@ class EtcdGateway:
         self._session: aiohttp.ClientSession | None = None
         self._versions: dict[str, str] = {}
         self._last_response_at: dict[str, float] = {}
+        self._request_timeouts: defaultdict[str, RetryTimeout] = defaultdict(
+            lambda: RetryTimeout(timeouts.dcs_request_timeout_ms / 1000, max_factor=4)
+        )
+        self._hedge_delay = RetryTimeout(timeouts.dcs_hedge_delay_ms / 1000)
+        """Longer while responses are slow, because each abandoned request costs both sides another TLS handshake."""
         self._token: str | None = None
         self._login_locks = {endpoint: asyncio.Lock() for endpoint in self._endpoints}
         """One for each endpoint, so that a login at an unresponsive member does not delay a hedged request."""
@@ -164,7 +172,7 @@ class EtcdGateway:
                 if untried:
                     endpoint = untried.pop(0)
                     in_flight[asyncio.create_task(self._call_endpoint(endpoint, path, body))] = endpoint
-                hedge_delay_s = self._timeouts.dcs_hedge_delay_ms / 1000 if untried else None
+                hedge_delay_s = self._hedge_delay.current_s if untried else None
                 done, _ = await asyncio.wait(in_flight, timeout=hedge_delay_s, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     endpoint = in_flight.pop(task)
@@ -178,14 +186,16 @@ class EtcdGateway:
         raise self._summarize_errors(failures)
 
     async def _call_endpoint(self, endpoint: str, path: str, body: JsonObject) -> EtcdResponse:
+        started_s = asyncio.get_running_loop().time()
         try:
-            async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
+            async with limit_attempt(self._request_timeouts[endpoint]):
                 payload = await self._post_authenticated(endpoint, path, body)
         except (TimeoutError, aiohttp.ClientError, OSError, _EndpointError) as error:
             raise self._classify(endpoint, error) from error
         self._has_succeeded = True
         self._preferred = self._endpoints.index(endpoint)
         self._last_response_at[endpoint] = asyncio.get_running_loop().time()
+        self._hedge_delay.record_response(self._last_response_at[endpoint] - started_s)
         return EtcdResponse(payload, endpoint)
 
     def _order_endpoints(self) -> tuple[str, ...]:
@@ -193,15 +203,17 @@ class EtcdGateway:
 
     def _is_idle(self, endpoint: str) -> bool:
         last_response_at = self._last_response_at.get(endpoint)
-        idle_s = self._timeouts.dcs_hedge_delay_ms / 1000
+        idle_s = self._hedge_delay.current_s
         return last_response_at is None or asyncio.get_running_loop().time() - last_response_at > idle_s
 
     async def fetch_metrics(self, endpoint: str) -> str:
         """Return a member's metrics in the Prometheus text format; raise `DcsUnavailableError`."""
         try:
-            async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
-                async with self._get_session().get(f"{endpoint}/metrics") as response:
-                    return await response.text(errors="replace")
+            async with (
+                limit_attempt(self._request_timeouts[endpoint]),
+                self._get_session().get(f"{endpoint}/metrics") as response,
+            ):
+                return await response.text(errors="replace")
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
             raise DcsUnavailableError(str(self._classify(endpoint, error))) from error
 
@@ -217,7 +229,7 @@ class EtcdGateway:
         headers = {**_build_headers(self._token), "Connection": "close", "Content-Type": "application/json"}
         unlimited = aiohttp.ClientTimeout(total=None)
         try:
-            async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
+            async with limit_attempt(self._request_timeouts[endpoint]):
                 response = await self._get_session().post(
                     endpoint + path, data=outgoing, headers=headers, timeout=unlimited
                 )

@@ -30,7 +30,9 @@ from holdfast.dcs.interface import (
     WatchResync,
 )
 from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.system import systemd
+from holdfast.system.cpu_wait import limit_attempt
 
 _log = structlog.get_logger(__name__)
 
@@ -76,6 +78,7 @@ class EtcdWatch:
         self._gateway = gateway
         self._prefix = prefix
         self._timeout_s = timeouts.dcs_watch_timeout_ms / 1000
+        self._silence_timeout = RetryTimeout(self._timeout_s, max_factor=4)
         self._retry_s = timeouts.dcs_retry_interval_ms / 1000
         self._checkpoint: WatchCheckpoint | None = None
         self._target = CatchUpTarget(0)
@@ -154,15 +157,14 @@ class EtcdWatch:
 
     async def _receive(self, stream: GatewayStream) -> list[WatchEvent] | None:
         """Return the changes in the next message, or None after a compaction; raise `StreamBrokenError`."""
-        deadline = asyncio.get_running_loop().time() + self._timeout_s
-        while True:
-            pause_s = self._timeout_s / 3 if self._state is _WatchState.LIVE else self._retry_s
-            message = await stream.receive(pause_s)
-            if message is not None:
-                break
-            if asyncio.get_running_loop().time() >= deadline:
-                raise StreamBrokenError(f"{stream.endpoint}: no message for {self._timeout_s * 1000:.0f} ms")
-            stream.send({"progress_request": {}})
+        pause_s = self._timeout_s / 3 if self._state is _WatchState.LIVE else self._retry_s
+        allowed_s = self._silence_timeout.current_s
+        try:
+            async with limit_attempt(self._silence_timeout):
+                while (message := await stream.receive(pause_s)) is None:
+                    stream.send({"progress_request": {}})
+        except TimeoutError:
+            raise StreamBrokenError(f"{stream.endpoint}: no message for {allowed_s * 1000:.0f} ms") from None
         if message.get("canceled"):
             if int(message.get("compact_revision", 0)) == 0:
                 raise StreamBrokenError(f"{stream.endpoint}: {message.get('cancel_reason', 'watch cancelled')}")

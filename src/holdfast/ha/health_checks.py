@@ -180,6 +180,7 @@ class HealthChecks:
     def __init__(self, timeouts: Timeouts, thresholds: Thresholds) -> None:
         self._timeouts = timeouts
         self._thresholds = thresholds
+        self._slowdown = 1
         self._since: dict[str, tuple[object, int]] = {}
         self._receipt = _Progress(timeouts.health_stall_timeout_ms)
         self._replay = _Progress(timeouts.health_stall_timeout_ms)
@@ -188,7 +189,8 @@ class HealthChecks:
         """Record ``state`` and return whether it has been true and unchanged for ``limit_ms``."""
         if key not in self._since or self._since[key][0] != state:
             self._since[key] = state, now_ms
-        return bool(state) and now_ms - self._since[key][1] >= (limit_ms or self._timeouts.health_stall_timeout_ms)
+        limit_ms = self._slowdown * (limit_ms or self._timeouts.health_stall_timeout_ms)
+        return bool(state) and now_ms - self._since[key][1] >= limit_ms
 
     def check_dcs(self, now_ms: int, error: str | None) -> Iterator[HealthFinding]:
         """Evaluate the result of a write probe. Failures during an etcd leader election are ignored."""
@@ -197,6 +199,7 @@ class HealthChecks:
 
     def check_agent(self, now_ms: int, o: Observation, health: NodeHealth) -> Iterator[HealthFinding]:
         """Evaluate the HA loop, given its latest observation, the connections to the other voters, and the disks."""
+        self._slowdown = max(o.slowdown, health.slowdown)
         if self._persists("loop", o.now_ms, now_ms):
             yield _C.HA_LOOP_STALLED.describe()
         voters = o.cluster_state.voters if o.cluster_state is not None else ()
@@ -217,7 +220,7 @@ class HealthChecks:
             if space is not None and space.free_bytes < self._thresholds.disk_full_bytes:
                 yield _C.DISK_FULL.describe(f"The {name} file system has {space.free_bytes:,} bytes free.")
                 break
-        if (health.storage_probe_pending_ms or 0) >= self._timeouts.health_stall_timeout_ms:
+        if (health.storage_probe_pending_ms or 0) >= health.slowdown * self._timeouts.health_stall_timeout_ms:
             yield _C.STORAGE_STALLED.describe()
 
     def check_sampling(self, now_ms: int, error: str | None) -> Iterator[HealthFinding]:

@@ -197,4 +197,6 @@ def _describe_load(health: NodeHealth, age_ms: int) -> EvidenceItem | None:
         p = health.pressure
         parts.append(f"pressure: cpu {p.cpu:.0f} %, io {p.io:.0f} %, memory {p.memory:.0f} %")
         measurements |= {"cpu_waits_percent": p.cpu, "io_waits_percent": p.io, "memory_waits_percent": p.memory}
+    if health.slowdown > 1:
+        parts.append(f"short of CPU time, so timeouts are {health.slowdown} times as long")
     return EvidenceItem(EvidenceSource.LOAD, age_ms, "; ".join(parts), measurements) if parts else None

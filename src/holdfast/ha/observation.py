@@ -93,6 +93,8 @@ class Observation:
     unresponsive_since_ms: int | None = None
     max_unresponsive_ms: int = 0
     """Time after which an unresponsive standby is killed, if above `Timeouts.hang_timeout_ms`."""
+    slowdown: int = 1
+    """Factor by which ``timeouts`` have been extended because a node is short of CPU time."""
     leader_address: str | None = None
     """``host:port`` of `leader_or_candidate`."""
     needs_reinit: bool = False

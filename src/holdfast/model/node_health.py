@@ -89,6 +89,8 @@ class NodeHealth:
     """On a standby: time since a new local heartbeat row was replayed."""
     quorum_heartbeat_age_ms: int | None = None
     load: ServerLoad | None = None
+    slowdown: int = 1
+    """Factor by which waiting for a CPU delays the agent or the server processes that answer it."""
 
 
 @dataclass(frozen=True, slots=True)

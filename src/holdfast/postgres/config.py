@@ -412,7 +412,7 @@ def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile:
         user=REPLICATION_ROLE,
         application_name=application_name,
         passfile=str(passfile),
-        connect_timeout=2,
+        connect_timeout=20,  # for a login on a saturated host; tcp_user_timeout detects a dead one
         keepalives=1,
         keepalives_idle=2,
         keepalives_interval=1,

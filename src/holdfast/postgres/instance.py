@@ -29,7 +29,14 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.last_receive_time import WalReceiveTracker
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.lease_watchdog import LeaseWatchdog
-from holdfast.postgres.process import PidFile, Postmaster, StopMode, kill_server_processes, remove_stale_lock_file
+from holdfast.postgres.process import (
+    PidFile,
+    Postmaster,
+    StopMode,
+    kill_server_processes,
+    list_login_processes,
+    remove_stale_lock_file,
+)
 from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.session import AgentAuthenticationError, ProbeRole, SuperuserSession
 from holdfast.postgres.standby_names_reload import ReloadTracker
@@ -41,6 +48,7 @@ from holdfast.postgres.wal.retention import CheckpointTracker
 from holdfast.postgres.wal.shutdown_checkpoint import read_clean_shutdown
 from holdfast.postgres.wal.timelines import list_timelines, remove_histories_above
 from holdfast.system.account import resolve_os_user
+from holdfast.system.cpu_wait import CpuAwareDeadline, CpuWaitMeter
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 from holdfast.system.files import remove_durably, write_durably
 
@@ -54,6 +62,7 @@ _PROBE_SESSIONS = frozenset({"poll", "activity", "load", "durability", "maintena
 """Purposes of the sessions that only observe the server, and therefore run as the probe role."""
 """All configuration writes share one disk queue, so that a stalled write cannot overwrite a later one."""
 _CLEANUP_PURPOSE = "cleanup"
+_VITAL_SESSIONS = frozenset({"poll", "heartbeat"})
 _RELOAD_STATE_QUERY = """
 SELECT extract(epoch FROM pg_conf_load_time())::text,
        current_setting('synchronous_standby_names'), current_setting('primary_conninfo') <> ''
@@ -125,6 +134,7 @@ class Instance:
         """The epoch records seen since the server started, from which deleted rows are restored."""
         self._sessions: dict[str, SuperuserSession] = {}
         self._probe_role = ProbeRole()
+        self.cpu_wait = CpuWaitMeter(self.list_responding_pids)
         self.password = ""
         """Cached superuser password, so that a stalled disk does not block the event loop."""
         self._config_lock = asyncio.Lock()
@@ -374,14 +384,14 @@ class Instance:
             except OSError as error:
                 raise PostgresError(f"cannot write PostgreSQL's settings: {error}") from error
             postmaster.signal(signal.SIGHUP)
-            deadline = asyncio.get_running_loop().time() + deadline_ms / 1000
+            deadline = CpuAwareDeadline(deadline_ms / 1000, self.list_responding_pids)
             while True:
                 # The postmaster reloads before it signals its children, so new sessions have these values too.
                 loaded_at, *actual = (await session.fetch(_RELOAD_STATE_QUERY, deadline_ms=deadline_ms))[0]
                 if loaded_at != previous_loaded_at and tuple(actual) == expected:
                     self.is_config_applied = True
                     return
-                if asyncio.get_running_loop().time() > deadline:
+                if deadline.has_passed():
                     raise PostgresError(f"PostgreSQL did not reload its configuration within {deadline_ms} ms")
                 await asyncio.sleep(_POLL_S)
 
@@ -399,14 +409,14 @@ class Instance:
             deadline_ms = self.timeouts.reload_timeout_ms
             previous_loaded_at = await self._read_conf_load_time()
             postmaster.signal(signal.SIGHUP)
-            deadline = asyncio.get_running_loop().time() + deadline_ms / 1000
+            deadline = CpuAwareDeadline(deadline_ms / 1000, self.list_responding_pids)
             # The postmaster accepts the next connection only after it has completed the reload.
             while (loaded_at := await self._read_conf_load_time()) == previous_loaded_at:
                 if loaded_at is None:
                     raise AgentAuthenticationError(
                         "agent authentication failed: check the server log and pg_ident.conf"
                     )
-                if asyncio.get_running_loop().time() > deadline:
+                if deadline.has_passed():
                     raise PostgresError(f"PostgreSQL did not reload pg_hba.conf within {deadline_ms} ms")
                 await asyncio.sleep(_POLL_S)
             self._hba_reload_pending = False
@@ -515,7 +525,22 @@ class Instance:
             settings,
             self.installation.major,
             self._probe_role if is_probe else None,
+            self._list_login_pids,
         )
+
+    def _list_login_pids(self) -> list[int]:
+        pid = self.postmaster_pid
+        return [] if pid is None else list_login_processes(pid)
+
+    def list_responding_pids(self) -> list[int]:
+        """Return the server processes on which polls, heartbeats and reloads depend. Clients' backends are not."""
+        pid = self.postmaster_pid
+        if pid is None:
+            return []
+        pids = [pid]
+        for purpose in _VITAL_SESSIONS.intersection(self._sessions):
+            pids += self._sessions[purpose].list_pids()
+        return pids
 
     def build_superuser_conninfo(self) -> str:
         """Return a connection string without a database. It contains the password; never log it."""

@@ -21,6 +21,7 @@ import structlog
 from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.programs import build_user_arguments
 from holdfast.system.account import OsUser
+from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
 from holdfast.system.disk import BOOT_ID, DiskExecutor, DiskTimeoutError
 from holdfast.system.priority import apply_priority
 from holdfast.system.procfs import read_counters, read_kernel_file, read_process_state
@@ -38,6 +39,9 @@ _PROGRESS_SAMPLES = 10
 """Samples of the checkpointer's activity within the timeout of a shutdown."""
 _SHUTDOWN_PROCESS = re.compile(r": (checkpointer|walsender|archiver|logger|stats collector|io worker)\b")
 """Titles of the children that remain during the shutdown checkpoint."""
+_LOGIN_PROCESS = re.compile(r"^$| (authentication|startup|initializing)$")
+"""Titles of a backend that is not ready for its first statement."""
+_RECOVERY_PROCESS = re.compile(r": (startup|walreceiver)\b")
 _PROCESS_NAMES = ("postgres", "postmaster")
 """Up to PostgreSQL 15, service files may start the server through the link ``postmaster``."""
 
@@ -160,12 +164,14 @@ class Postmaster:
         called. The total is limited to ``limit_ms``, or to ``deadline_ms`` if that is longer.
         """
         self.signal(_SIGNALS[mode])
-        if on_progress is None:
+        if mode == "immediate":  # this is fencing, and the kill that follows loses nothing more
             return await self.wait(deadline_ms)
+        if on_progress is None:
+            return await self._wait_for_shutdown(deadline_ms)
         previous: tuple[int, int] | None = None
         idle_samples = 0
         limit_s = time.monotonic() + max(deadline_ms, limit_ms) / 1000
-        while not await self.wait(deadline_ms // _PROGRESS_SAMPLES):
+        while not await self._wait_for_shutdown(deadline_ms // _PROGRESS_SAMPLES):
             if time.monotonic() >= limit_s:
                 return False
             activity = await asyncio.to_thread(read_checkpointer_activity, self.pid)
@@ -176,6 +182,13 @@ class Postmaster:
                 return False
             previous = activity or previous
         return True
+
+    async def _wait_for_shutdown(self, deadline_ms: int) -> bool:
+        """Return whether the postmaster exited in time, not counting the time that the server waits for a CPU."""
+        with contextlib.suppress(TimeoutError):
+            async with CpuAwareTimeout(deadline_ms / 1000, partial(list_process_tree, self.pid)):
+                await self.exited.wait()
+        return self.exited.is_set()
 
     async def wait(self, deadline_ms: int) -> bool:
         """Return whether the postmaster exited in time."""
@@ -349,14 +362,46 @@ def _list_children(pid: int) -> list[int]:
     return [int(child) for child in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split()]
 
 
+def list_login_processes(postmaster_pid: int) -> list[int]:
+    """Return the PIDs of the postmaster and of the backends that are logging in."""
+    return _select_processes(postmaster_pid, _LOGIN_PROCESS)
+
+
+def list_recovery_processes(postmaster_pid: int) -> list[int]:
+    """Return the PIDs of the postmaster, the startup process and the WAL receiver."""
+    return _select_processes(postmaster_pid, _RECOVERY_PROCESS)
+
+
+def _select_processes(postmaster_pid: int, title_pattern: re.Pattern[str]) -> list[int]:
+    """Search only the oldest and the newest children, because this runs in the event loop."""
+    try:
+        children = _list_children(postmaster_pid)
+    except OSError:
+        children = []
+    parent_title = _read_command_line(postmaster_pid)
+    selected = [postmaster_pid]
+    for child in {*children[:_MAX_WATCHED_CHILDREN], *children[-_MAX_WATCHED_CHILDREN:]}:
+        if title_pattern.search(_read_command_line(child).removeprefix(parent_title)):
+            selected.append(child)
+    return selected
+
+
+def _is_runnable(pid: int) -> bool:
+    state = read_process_state(pid)
+    return state is not None and state[0] == "R"
+
+
 def read_timeslice_counts(pid: int) -> dict[int, int] | None:
     """Return the scheduler timeslice counts of a postmaster and its oldest children, or None if unavailable.
 
     The result changes as long as any of them runs, whereas a sum could stay constant when processes are replaced. The
     `children` file is exact while they are all blocked (proc(5)). The oldest include the background processes.
+    The result is also None if one of them is runnable, because waiting for a CPU is not a hang.
     """
     try:
         watched = (pid, *_list_children(pid)[:_MAX_WATCHED_CHILDREN])
+        if any(_is_runnable(each) for each in watched):
+            return None
         counts = {each: int(read_kernel_file(f"/proc/{each}/schedstat").split()[2]) for each in watched}
     except (OSError, ValueError, IndexError):
         return None

@@ -25,13 +25,14 @@ from holdfast.postgres.config import BARRIER, RuntimeConfig, get_slot_name, get_
 from holdfast.postgres.epochs import record_epoch_start
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, has_managed_upstream, poll_server
-from holdfast.postgres.process import read_child_titles
+from holdfast.postgres.process import list_recovery_processes, read_child_titles
 from holdfast.postgres.schema import NO_LOCK_WAIT, commit_with_fallback
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT, REWIND_SLOT
 from holdfast.postgres.wal.spare_segments import remove_spare_segments
 from holdfast.postgres.wal.timelines import find_unreached_timeline, read_history, write_placeholders
+from holdfast.system.cpu_wait import CpuAwareDeadline
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.003
@@ -126,10 +127,17 @@ async def _record_last_receive_time(instance: Instance) -> None:
         instance.receive_tracker.record_last_message(asyncio.get_running_loop().time() - age_s, Lsn.parse(written))
 
 
+def _start_deadline(instance: Instance, timeout_s: float) -> CpuAwareDeadline:
+    """Return a deadline for the WAL receiver or the startup process."""
+    postmaster_pid = instance.require_postmaster().pid
+    return CpuAwareDeadline(timeout_s, lambda: list_recovery_processes(postmaster_pid))
+
+
 async def _wait_until_no_walreceiver(instance: Instance) -> None:
     clock = asyncio.get_running_loop().time
     started = clock()
     grace_s = instance.timeouts.walreceiver_exit_timeout_ms / 1000
+    deadline = _start_deadline(instance, grace_s + instance.timeouts.agent_statement_timeout_ms / 1000)
     untitled: set[int] | None = None
     terminated: set[int] = set()
     while True:
@@ -148,14 +156,13 @@ async def _wait_until_no_walreceiver(instance: Instance) -> None:
                 _log.info("terminating a walreceiver that survived the reload", pid=pid, node=instance.node)
                 _terminate(pid)
                 terminated.add(pid)
-        if clock() - started > grace_s + instance.timeouts.agent_statement_timeout_ms / 1000:
+        if deadline.has_passed():
             raise PostgresError(f"could not detach the standby: walreceiver {sorted(receivers)} ignored SIGTERM")
         await asyncio.sleep(_POLL_S)
 
 
 async def _wait_for_wal_end(instance: Instance) -> WalPosition:
-    clock = asyncio.get_running_loop().time
-    deadline = clock() + instance.timeouts.election_timeout_ms / 1000
+    deadline = _start_deadline(instance, instance.timeouts.election_timeout_ms / 1000)
     while True:
         poll = await poll_server(instance.get_session("poll"), instance.timeouts.agent_statement_timeout_ms)
         _require_standby(poll)
@@ -167,7 +174,7 @@ async def _wait_for_wal_end(instance: Instance) -> WalPosition:
         if instance.is_wal_end_known:
             position, _ = await find_wal_position(poll, instance, "end of wal")
             return position
-        if clock() > deadline:
+        if deadline.has_passed():
             raise PostgresError("could not determine end of WAL: standby is still replaying local WAL")
         await asyncio.sleep(_POLL_S)
 

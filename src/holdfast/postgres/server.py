@@ -37,6 +37,7 @@ from holdfast.postgres.process import read_idle_startup_process, read_runnable_m
 from holdfast.postgres.role_repair import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
 from holdfast.postgres.unexpected_promotion import record_foreign_wal
+from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.disk import read_completed_writes, read_disk_space, read_pressure, write_probe
 from holdfast.system.files import remove_durably
 
@@ -245,7 +246,8 @@ class Server:
             stopped = ServerView(ServerStatus.STOPPED, is_exiting=instance.is_exiting)
             return stopped if await instance.inspect_data_dir() else ABSENT_SERVER
         try:
-            async with asyncio.timeout(deadline_ms / 1000 + 0.1):
+            # The limit keeps an iteration of the HA loop below the default of fencing.watchdog_timeout_s.
+            async with CpuAwareTimeout(deadline_ms / 1000 + 0.1, instance.list_responding_pids, max_factor=10):
                 if await instance.is_unreachable():
                     return ServerView(ServerStatus.UNRESPONSIVE, restart_reason=_UNREACHABLE_REASON)
                 return await self._poll_running(deadline_ms)
@@ -351,6 +353,10 @@ class Server:
         """Return the total time that the postmaster has run or waited for a CPU, or None if unavailable."""
         pid = self.instance.postmaster_pid
         return None if pid is None else read_runnable_ms(pid)
+
+    def measure_cpu_wait_s(self, elapsed_s: float) -> float:
+        """Return how long the agent, or a process that answers it, has waited for a CPU since the previous call."""
+        return self.instance.cpu_wait.measure_wait_s(elapsed_s)
 
     async def sample_resources(self) -> HostResources:
         """Measure free space for data and WAL, and the host's pressure stall information. Raises PostgresError."""

@@ -8,7 +8,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
 import psycopg
@@ -20,6 +20,7 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_options
+from holdfast.system.cpu_wait import CpuAwareTimeout, PidSource
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
@@ -164,6 +165,8 @@ class SuperuserSession:
 
     With a `probe_role`, the session logs in as the superuser, for the reserved connection slots, and runs its
     statements as `PROBE_ROLE`.
+
+    Timeouts do not count the time that the agent or the backend waits for a CPU.
     """
 
     def __init__(
@@ -177,6 +180,7 @@ class SuperuserSession:
         settings: Mapping[str, str] | None = None,
         major: int | None = None,
         probe_role: ProbeRole | None = None,
+        list_login_pids: PidSource = tuple,
     ) -> None:
         self._settings = {
             "synchronous_commit": synchronous_commit,
@@ -189,6 +193,7 @@ class SuperuserSession:
         self._is_restricted = False
         """The connection's current role is `PROBE_ROLE`."""
         self._major = major
+        self._list_login_pids = list_login_pids
         self._database = database
         self._conninfo = make_conninfo(
             "", port=port, user="postgres", application_name=APPLICATION_NAME, gssencmode="disable"
@@ -215,18 +220,17 @@ class SuperuserSession:
         """
         if deadline_ms == DEFAULT_DEADLINE:
             deadline_ms = self._deadline_ms
-        scope, timer = asyncio.timeout(None), None
         try:
-            async with scope:
-                if deadline_ms is not None:
-                    # Expire one iteration late, so that a response that arrived while the agent was suspended counts.
-                    timer = asyncio.get_running_loop().call_later(deadline_ms / 1000, scope.reschedule, 0)
+            async with CpuAwareTimeout(None if deadline_ms is None else deadline_ms / 1000, self.list_pids):
                 return await self._fetch(query, parameters, as_superuser)
         except TimeoutError:
             raise NoResponseError(f"PostgreSQL did not answer within {deadline_ms} ms") from None
-        finally:
-            if timer is not None:
-                timer.cancel()
+
+    def list_pids(self) -> Iterable[int]:
+        """Return the session's backend or, during a login, the processes that may be handling it."""
+        if self._connection is not None and not self._connection.closed:
+            return [self._connection.pgconn.backend_pid]
+        return self._list_login_pids() if self._lock.locked() else []
 
     async def close(self) -> None:
         """Close the session permanently. A running statement fails."""

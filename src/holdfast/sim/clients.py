@@ -168,7 +168,7 @@ class SimulatedReadLease(ReadLease):
         future: asyncio.Future[tuple[int, int]] = world.loop.create_future()
         world.network.send("p1", host.name, self._on_request, host, future)
         try:
-            epoch, fresh_for_ms = await wait_with_timeout(future, self._timeouts.peer_timeout_ms / 1000)
+            epoch, fresh_for_ms = await wait_with_timeout(future, self._timeouts.read_lease_ms / 1000)
         except TimeoutError:
             return
         if epoch == primary.epoch and self._routing.epoch == primary.epoch:

@@ -289,6 +289,9 @@ class SimulatedServer:
     def read_postmaster_runnable_ms(self) -> float | None:
         return None
 
+    def measure_cpu_wait_s(self, elapsed_s: float) -> float:
+        return 0.0
+
     async def sample_resources(self) -> HostResources:
         return HostResources()
 

@@ -9,15 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Final, Self
 
-from holdfast.system.procfs import read_kernel_file, read_process_state
+from holdfast.model.retry_timeout import RetryTimeout
+from holdfast.system.procfs import read_kernel_file
 
-MAX_EXTENSION: Final = 30
-"""Multiple of its duration after which a `CpuAwareTimeout` expires in any case."""
 _MIN_SAMPLES: Final = 4
 _MAX_SAMPLE_INTERVAL_S: Final = 1.0
 _TIMER_RESOLUTION_S: Final = 0.005
@@ -31,19 +30,18 @@ class _SchedulerTimes:
     ran_s: float
     waited_s: float
     is_runnable: bool
+    sleeps: int
+    """Number of times that the process has blocked."""
 
 
 def _read_scheduler_times(pid: int) -> _SchedulerTimes | None:
-    state = read_process_state(pid)
-    if state is None:
-        return None
-    # The calling thread is always running when it looks at itself.
-    is_runnable = state[0] == "R" and pid != threading.get_native_id()
     try:
+        status = read_kernel_file(f"/proc/{pid}/status")
+        sleeps = int(status.partition(b"\nvoluntary_ctxt_switches:")[2].split()[0])
         fields = read_kernel_file(f"/proc/{pid}/schedstat").split()
-        return _SchedulerTimes(int(fields[0]) / 1e9, int(fields[1]) / 1e9, is_runnable)
-    except (OSError, ValueError, IndexError):  # a kernel without CONFIG_SCHED_INFO
-        return _SchedulerTimes(0.0, 0.0, is_runnable)
+        return _SchedulerTimes(int(fields[0]) / 1e9, int(fields[1]) / 1e9, b"\nState:\tR" in status, sleeps)
+    except (OSError, ValueError, IndexError):  # it has exited, or the kernel lacks CONFIG_SCHED_INFO
+        return None
 
 
 def list_process_tree(pid: int) -> list[int]:
@@ -67,14 +65,17 @@ class CpuWaitMeter:
         previous = self._times
         self._times = {}
         longest_s = 0.0
-        for pid in {threading.get_native_id(), *self._list_pids()}:
+        own_id = threading.get_native_id()
+        for pid in {own_id, *self._list_pids()}:
             times = _read_scheduler_times(pid)
             if times is None:
                 continue
             self._times[pid] = times
+            if pid == own_id and pid not in previous:
+                continue  # a thread always finds itself runnable
             before = previous.get(pid, times)
             longest_s = max(longest_s, times.waited_s - before.waited_s)
-            if before.is_runnable and times.is_runnable:
+            if before.is_runnable and times.sleeps == before.sleeps:
                 # The kernel adds a wait only when it ends, and may omit throttling by a cgroup's CPU limit.
                 longest_s = max(longest_s, elapsed_s - (times.ran_s - before.ran_s))
         return min(longest_s, elapsed_s)
@@ -88,7 +89,9 @@ class CpuAwareTimeout:
     a quarter of the time causes no system call.
     """
 
-    def __init__(self, timeout_s: float | None, list_pids: PidSource = tuple) -> None:
+    def __init__(self, timeout_s: float | None, list_pids: PidSource = tuple, *, max_factor: int = 30) -> None:
+        """Expire after ``max_factor`` times ``timeout_s`` in any case."""
+        self._max_factor = max_factor
         self._timeout_s = timeout_s
         self._meter = CpuWaitMeter(list_pids)
         self._scope = asyncio.timeout(None)
@@ -118,7 +121,7 @@ class CpuAwareTimeout:
             self._timer.cancel()
         self._interval_s = min(self._timeout_s / _MIN_SAMPLES, _MAX_SAMPLE_INTERVAL_S)
         self._remaining_s = self._timeout_s
-        self._limit_s = asyncio.get_running_loop().time() + MAX_EXTENSION * self._timeout_s
+        self._limit_s = asyncio.get_running_loop().time() + self._max_factor * self._timeout_s
         self._schedule()
 
     def _schedule(self) -> None:
@@ -137,3 +140,38 @@ class CpuAwareTimeout:
         self._timeout_s = None
         # This takes effect in a later iteration of the loop, so that a response that has already arrived counts.
         self._scope.reschedule(now_s + min(self._remaining_s, _TIMER_RESOLUTION_S))
+
+
+class CpuAwareDeadline:
+    """The equivalent of `CpuAwareTimeout` for a polling loop whose steps must not be cancelled."""
+
+    def __init__(self, timeout_s: float, list_pids: PidSource = tuple, *, max_factor: int = 30) -> None:
+        self._meter = CpuWaitMeter(list_pids)
+        self._interval_s = min(timeout_s / _MIN_SAMPLES, _MAX_SAMPLE_INTERVAL_S)
+        self._remaining_s = timeout_s
+        self._counted_at_s = asyncio.get_running_loop().time()
+        self._limit_s = self._counted_at_s + max_factor * timeout_s
+
+    def has_passed(self) -> bool:
+        """Return whether the time is used up. Call this at least four times within it, and once a second."""
+        now_s = asyncio.get_running_loop().time()
+        elapsed_s = now_s - self._counted_at_s
+        if elapsed_s >= min(self._interval_s, self._remaining_s):
+            self._counted_at_s = now_s
+            self._remaining_s -= min(elapsed_s - self._meter.measure_wait_s(elapsed_s), self._interval_s)
+        return self._remaining_s <= 0 or now_s >= self._limit_s
+
+
+@contextlib.asynccontextmanager
+async def limit_attempt(timeout: RetryTimeout) -> AsyncIterator[None]:
+    """Limit one request to a remote process with a `CpuAwareTimeout`, and adjust ``timeout`` for the next one."""
+    clock = asyncio.get_running_loop().time
+    started_s = clock()
+    allowed_s = timeout.current_s
+    try:
+        async with CpuAwareTimeout(allowed_s):
+            yield
+    except TimeoutError:
+        timeout.record_timeout(allowed_s)
+        raise
+    timeout.record_response(clock() - started_s)

@@ -18,6 +18,7 @@ import psutil
 
 from holdfast.model.errors import HoldfastError, PostgresError
 from holdfast.model.node_health import DiskSpace, ResourcePressure
+from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.procfs import read_kernel_file
 
 T = TypeVar("T")
@@ -43,16 +44,19 @@ class _DiskThread:
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        threading.Thread(target=self._run, name="disk", daemon=True).start()
+        self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
+        self._thread.start()
 
     @classmethod
-    def submit(cls, function: Callable[[], None]) -> None:
-        """Start ``function`` at once, on a new thread if none is idle."""
+    def submit(cls, function: Callable[[], None]) -> int:
+        """Start ``function`` at once, on a new thread if none is idle, and return the kernel's ID of the thread."""
         try:
             thread = cls._idle.pop()
         except IndexError:
             thread = cls()
         thread._calls.put(function)
+        assert thread._thread.native_id is not None
+        return thread._thread.native_id
 
     def _run(self) -> None:
         while True:
@@ -94,13 +98,15 @@ class DiskExecutor:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     loop.call_soon_threadsafe(deliver, result, error)
 
-        _DiskThread.submit(run)
+        thread_id = _DiskThread.submit(run)
         try:
-            finished, _ = await asyncio.wait({future}, timeout=None if deadline_ms is None else deadline_ms / 1000)
+            with contextlib.suppress(TimeoutError):
+                async with CpuAwareTimeout(None if deadline_ms is None else deadline_ms / 1000, lambda: [thread_id]):
+                    await asyncio.wait({future})
         except asyncio.CancelledError:
             future.add_done_callback(_discard_result)
             raise
-        if not finished:
+        if not future.done():
             future.add_done_callback(_discard_result)
             raise DiskTimeoutError(f"the file system did not answer within {deadline_ms} ms ({purpose})")
         return future.result()

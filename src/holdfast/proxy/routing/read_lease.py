@@ -21,6 +21,7 @@ from holdfast.dcs.interface import Dcs, DcsLease, KeyPut
 from holdfast.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing
 from holdfast.security.http_client import create_session
@@ -72,19 +73,24 @@ class ReadLease:
     async def _run_renewals(self) -> None:
         """Renew periodically, and immediately when a new epoch starts."""
         interval_s = self._timeouts.proxy_lease_s / 4
+        timeout = RetryTimeout(2 * interval_s, max_factor=4)
         while True:
             started_s = self.deadline.now_s()
             try:
-                async with asyncio.timeout(2 * interval_s):
+                async with asyncio.timeout(timeout.current_s):
                     await self._renew()
             except (DcsUnavailableError, TimeoutError) as error:
+                if isinstance(error, TimeoutError):
+                    timeout.record_timeout(timeout.current_s)
                 log.debug("read_lease.dcs_unavailable", error=str(error))
                 await asyncio.sleep(self._timeouts.dcs_retry_interval_ms / 1000)
                 continue
+            duration_s = self.deadline.now_s() - started_s
+            timeout.record_response(duration_s)
             if not self._routing.is_standby_region:
                 self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * self._timeouts.proxy_lease_s)
             try:
-                async with asyncio.timeout(interval_s):
+                async with asyncio.timeout(interval_s - duration_s):  # a slow renewal has used part of the lease
                     while self._routing.local_epoch <= self._published_epoch:
                         await self._routing.wait_changed()
             except TimeoutError:
@@ -128,7 +134,9 @@ class ReadLease:
         if self._lease is None:
             self._published_epoch = -1
             self._lease = await self._dcs.grant_lease(self._timeouts.proxy_lease_s)
+        if self._published_epoch < 0:  # also after an attempt that timed out between the two requests
             await self._dcs.put(self._key, b"0", self._lease)
+            self._published_epoch = 0
         entry = await self._dcs.get(self._keys.cluster_state)
         if entry is not None:
             self._apply_change(KeyPut(entry))
@@ -145,7 +153,7 @@ class ReadLease:
             return
         if self._http_session is None:
             self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
-        timeout_ms = self._timeouts.read_lease_ms if primary.is_remote else self._timeouts.peer_timeout_ms
+        timeout_ms = self._timeouts.read_lease_ms  # any earlier response can still extend the lease
         started_s = self.deadline.now_s()
         try:
             url, headers = build_api_url(primary.api_url, "/fresh"), self._routing.agent_token.headers
