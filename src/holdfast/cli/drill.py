@@ -64,6 +64,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
     from holdfast.drill.response.disk_filling import DISK_FILLING
     from holdfast.drill.response.lag_rising import LAG_RISING
+    from holdfast.drill.starvation.scenario import CPU_STARVATION
 
     single = (
         CDC_FAILOVER,
@@ -72,6 +73,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         TRANSACTION_REPLAY,
         DISK_FILLING,
         LAG_RISING,
+        CPU_STARVATION,
         GAME_DAY,
         CANARY,
     )

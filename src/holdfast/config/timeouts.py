@@ -401,6 +401,8 @@ class DrillTimeouts(BaseModel):
     """Time for the cluster to become healthy after several hosts have booted: a failover and a rejoin."""
     region_step_timeout_s: float = Field(120.0, gt=0)
     """Time for one step of a region drill, which may include a clone over the link between the regions."""
+    starved_step_timeout_s: float = Field(600.0, gt=0)
+    """Time for a cluster to form, fail over or rejoin a node with a twentieth of a CPU for each process."""
     replay_timeout_s: float = Field(15.0, gt=0)
     """Time for a standby to catch up before its rows are compared."""
     statement_timeout_s: float = Field(45.0, gt=0)
