@@ -146,7 +146,7 @@ class Timeouts(Section):
     busy_loop_interval_ms: int = Field(10, ge=1, le=1000)
     """Interval of the HA loop during a failover or switchover."""
     peer_timeout_ms: int = Field(400, ge=20, le=10_000)
-    """Timeout of one request to another agent; at most `heartbeat_interval_ms`."""
+    """Timeout of one request to another agent; at most `heartbeat_interval_ms`. Retries get up to 8 times as long."""
     walreceiver_exit_timeout_ms: int = Field(100, ge=10, le=10_000)
     """Time after a reload at which a remaining walreceiver gets SIGTERM. It never exits while replay is paused."""
     election_grace_ms: int = Field(150, ge=0, le=5000)
@@ -228,7 +228,7 @@ class Timeouts(Section):
     fence_timeout_ms: int = Field(1000, ge=10, le=60_000)
     """Time for an immediate shutdown before PostgreSQL is killed."""
     dcs_request_timeout_ms: int = Field(2000, ge=50, le=60_000)
-    """Timeout of one request to an etcd endpoint."""
+    """Timeout of one request to an etcd endpoint. Retries get up to 4 times as long."""
     dcs_hedge_delay_ms: int = Field(300, ge=20, le=10_000)
     """Time to wait for an etcd endpoint before also sending a read to the next one."""
     dcs_watch_timeout_ms: int = Field(1500, ge=200, le=60_000)

@@ -35,6 +35,7 @@ from holdfast.postgres.process import (
     StopMode,
     kill_server_processes,
     list_login_processes,
+    list_recovery_processes,
     remove_stale_lock_file,
 )
 from holdfast.postgres.recovery_parameters import build_recovery_options
@@ -537,7 +538,7 @@ class Instance:
         pid = self.postmaster_pid
         if pid is None:
             return []
-        pids = [pid]
+        pids = [pid] if self.has_accepted_connection else list_recovery_processes(pid)
         for purpose in _VITAL_SESSIONS.intersection(self._sessions):
             pids += self._sessions[purpose].list_pids()
         return pids

@@ -93,3 +93,24 @@ async def test_read_only_port_works_after_lease_expires(cluster: Cluster, shared
         await until(lambda: not proxy._read_lease.deadline.is_valid())
         assert await fetch(reader, "select 4") == 4
         cluster.dcs.set_fault(DcsFault.NONE)
+
+
+async def test_retried_renewal_writes_its_record_before_reading_the_cluster_state(
+    cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a candidate that is chosen between the read and the write would not wait for this proxy."""
+    await cluster.serve(shared_primary, 1)
+    put = cluster.dcs.put
+    written: list[bytes] = []
+
+    async def lose_first_record(key: str, value: bytes, *arguments: Any) -> int:
+        if key.startswith(KEYS.proxy_epochs):
+            written.append(value)
+            if len(written) == 1:
+                raise TimeoutError
+        return await put(key, value, *arguments)
+
+    monkeypatch.setattr(cluster.dcs, "put", lose_first_record)
+    await cluster.start()
+    await wait_for_acknowledgment(cluster, 1)
+    assert written[:3] == [b"0", b"0", b"1"]
