@@ -222,5 +222,6 @@ CPU_STARVATION: Final = DrillDefinition(
     fault="Busy processes leave each process a twentieth of a CPU. After five minutes, the primary is killed.",
     proves="The cluster forms, commits and fails over. No working server is killed or reported as failed.",
     run=run_cpu_starvation,
+    scenarios=("B7",),
     needs_hosts=True,
 )

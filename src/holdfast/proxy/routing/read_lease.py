@@ -89,8 +89,10 @@ class ReadLease:
             timeout.record_response(duration_s)
             if not self._routing.is_standby_region:
                 self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * self._timeouts.proxy_lease_s)
+            if duration_s > interval_s:
+                continue  # after a pause, an equally slow renewal could end too late
             try:
-                async with asyncio.timeout(interval_s - duration_s):  # a slow renewal has used part of the lease
+                async with asyncio.timeout(interval_s):
                     while self._routing.local_epoch <= self._published_epoch:
                         await self._routing.wait_changed()
             except TimeoutError:
