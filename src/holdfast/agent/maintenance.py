@@ -66,6 +66,7 @@ class UpkeepService:
         self.agent.findings.replace("parameters", await self.repairs.check_parameters())
 
     async def _check_files(self) -> None:
+        self.agent.findings.replace("tablespaces", await self.repairs.check_tablespaces())
         detail = "Base backups of this node fail. The agent sets the file aside while another node rejoins."
         hint = "Move the file out of the server's directories, or change its owner."
         findings = [

@@ -42,6 +42,7 @@ from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.session import AgentAuthenticationError, ProbeRole, SuperuserSession
 from holdfast.postgres.standby_names_reload import ReloadTracker
 from holdfast.postgres.startup_errors import ServerLogCursor, prune_logs
+from holdfast.postgres.tablespaces import create_location, require_tablespaces
 from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
 from holdfast.postgres.unexpected_promotion import clear_record, is_promoted_externally, record_standby
 from holdfast.postgres.wal.control_file import WalEndFinder, read_control
@@ -165,6 +166,7 @@ class Instance:
         await asyncio.to_thread(self._check_startable)
         await self.inspect_data_dir()
         await self.kill_orphans()
+        await self._prepare_tablespaces()
         await self._remove_unreached_histories()
         runtime = RuntimeConfig()
         binaries = None if self.change_trial is None else await self.change_trial.prepare_start(standby=standby)
@@ -618,6 +620,20 @@ class Instance:
                 f"postgres.data_dir = {str(self.layout.data_dir)!r} was created by PostgreSQL {major}, and "
                 f"postgres.bin_dir is {self.installation}: use the binaries of version {major}"
             )
+
+    async def _prepare_tablespaces(self) -> None:
+        """Check the existing tablespaces, and create the directory of a new one that the previous start lacked."""
+        try:
+            await asyncio.to_thread(require_tablespaces, self.layout, self.node, self.installation.major)
+            if self.log_cursor is None:
+                return
+            location = await asyncio.to_thread(self.log_cursor.find_missing_location)
+            if location is None:
+                return
+            if await create_location(self.layout, location):
+                _log.warning("created the directory of a new tablespace", path=str(location), node=self.node)
+        except OSError as error:
+            raise HostEnvironmentError(f"could not check the tablespace directories: {error}") from error
 
     async def _remove_unreached_histories(self) -> None:
         """Remove history files beyond the end of WAL: placeholders, and the file of an abandoned promotion.

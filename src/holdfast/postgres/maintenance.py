@@ -8,13 +8,14 @@ import signal
 from functools import partial
 from pathlib import Path
 
-from holdfast.model.findings import HealthFinding
+from holdfast.model.findings import HealthFinding, Severity
 from holdfast.postgres import operator_files, replication, schema
 from holdfast.postgres.config import BARRIER, HbaState
 from holdfast.postgres.epochs import restore_epoch_records
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.overrides import find_masked_parameters
 from holdfast.postgres.process import PidFile
+from holdfast.postgres.tablespaces import format_missing_hint, list_missing_tablespaces
 from holdfast.postgres.volumes import record_volumes
 from holdfast.postgres.wal.retention import AGENT_SLOTS
 from holdfast.postgres.wal.timelines import is_placeholder
@@ -64,6 +65,17 @@ class ServerRepairs:
 
     async def check_parameters(self) -> list[HealthFinding]:
         return await find_masked_parameters(self._instance)
+
+    async def check_tablespaces(self) -> list[HealthFinding]:
+        """Return an alarm for each tablespace whose files have disappeared under the running server."""
+        instance = self._instance
+        if not instance.running:
+            return []
+        major = instance.installation.major
+        missing = await instance.disk.call("files", partial(list_missing_tablespaces, instance.layout, major), None)
+        hint = format_missing_hint(instance.node, major)
+        messages = [f'tablespace directory "{path}" is missing or empty' for path in missing]
+        return [HealthFinding("tablespace_missing", Severity.ALARM, message, hint=hint) for message in messages]
 
     async def check_hba(self) -> bool:
         """Restore the rules that the agents and standbys need; return whether the operator has edited pg_hba.conf.

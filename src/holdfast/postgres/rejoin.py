@@ -143,11 +143,16 @@ async def _run_rewind(
     """Run pg_rewind on this node's own files. Raises PostgresError, HostEnvironmentError and OSError."""
     layout = instance.layout
     local_volumes = await run_in_thread(volumes.find_volumes, layout)
+    async with _connect_to_source(instance, source, conninfo) as connection:
+        locations = await (await connection.execute(_TABLESPACES_QUERY)).fetchall()
+    # pg_rewind links a tablespace that was created after the divergence point, but does not create its directory.
+    tablespaces = {oid: await run_in_thread(Path(location).resolve) for oid, location in locations}
+    target_volumes = replace(local_volumes, tablespaces=tablespaces | local_volumes.tablespaces)
     try:
-        await _claim_volumes(instance, source, conninfo, local_volumes, local_volumes.paths)
+        await _claim_volumes(instance, source, conninfo, target_volumes, local_volumes.paths)
     finally:
-        await run_in_thread(volumes.discard_staging, layout)
-    await run_in_thread(volumes.record_volumes, layout, local_volumes)
+        await run_in_thread(volumes.discard_staging, layout, target_volumes.paths)
+    await run_in_thread(volumes.record_volumes, layout, target_volumes)
     for signal_file in ("standby.signal", "recovery.signal"):
         remove_durably(layout.data_dir / signal_file)
     write_durably(layout.incomplete_marker, b"rewind\n", instance.user)

@@ -21,7 +21,10 @@ _CLIENT_MESSAGE = re.compile(
     r"^[^\]\n]*\[\d+\] (?![A-Z]+:  )[^\n]*?@[^\n]*? (?:(PANIC)|[A-Z]+):  .*(?:\n\t.*)*", re.MULTILINE
 )
 """A message of a client's session, with its continuation lines. RAISE can write any text, at any level below FATAL."""
-
+_MISSING_LOCATION = re.compile(
+    r'^(?!\t)(?:(?!:  ).)*FATAL:  (?:58P01: )?directory "(/.*)" does not exist$', re.MULTILINE
+)
+"""The failure to replay CREATE TABLESPACE (tablespace.c). In a client's session, it has the level ERROR."""
 
 _WHERE = "with `holdfast config set` or `unset`, or in postgres.parameters"
 NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded")
@@ -56,6 +59,12 @@ _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
         re.compile(r"data directory \".*\" has (wrong ownership|invalid permissions)"),
         HostEnvironmentError,
         "postgres.data_dir must belong to the server's user (postgres.os_user) and be inaccessible to others",
+    ),
+    (
+        re.compile(r"could not set permissions on directory"),
+        HostEnvironmentError,
+        "a tablespace's directory must belong to the server's user and be accessible to it: correct that with chown "
+        "or chmod on this host",
     ),
     (
         re.compile(r"Permission denied"),
@@ -113,6 +122,11 @@ class ServerLogCursor:
     def find_exit_error(self) -> HoldfastError | None:
         """Return the logged cause of the server's exit, if any."""
         return classify_log_error(_CLIENT_MESSAGE.sub(lambda match: match[0] if match[1] else "", self.read_text()))
+
+    def find_missing_location(self) -> Path | None:
+        """Return the directory for lack of which the replay of CREATE TABLESPACE has stopped the server, if any."""
+        locations = _MISSING_LOCATION.findall(self.read_text())
+        return Path(locations[-1]) if locations else None
 
     def find_server_error(self) -> str | None:
         """Return the last error of a server process, ignoring client sessions and requested shutdowns."""

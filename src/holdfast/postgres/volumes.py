@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pwd
 import re
+import shlex
 import shutil
 import struct
 from collections.abc import Collection, Iterable
@@ -21,6 +23,7 @@ import psutil
 
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout, is_mount_point
+from holdfast.postgres.mounts import record_mounts, require_mounted
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
 from holdfast.system.files import make_directory, remove_durably, sync_directory, write_durably
 
@@ -85,6 +88,7 @@ def record_volumes(layout: InstanceLayout, volumes: Volumes | None = None) -> No
     path, text = layout.agent_dir / _VOLUMES_FILE, json.dumps(record, default=str, sort_keys=True)
     if not path.exists() or path.read_text() != text:
         write_durably(path, text, layout.owner)
+    record_mounts(layout, volumes.paths)
 
 
 def read_tablespace_links(data_dir: Path) -> dict[str, Path]:
@@ -131,6 +135,18 @@ def build_directory_in_use_error(path: Path) -> HostEnvironmentError:
     )
 
 
+def build_creation_error(layout: InstanceLayout, path: Path, reason: str | None) -> HostEnvironmentError:
+    """Return the error for a WAL or tablespace directory that the server's user cannot create or write to."""
+    uid = os.geteuid() if layout.owner is None else layout.owner.uid
+    user = str(uid)
+    with contextlib.suppress(KeyError):
+        user = pwd.getpwuid(uid).pw_name
+    return HostEnvironmentError(
+        f'could not set up directory "{path}" for a tablespace or WAL: {reason}. On this host, mount its volume if it '
+        f"has one, and run as root: install -d -o {user} -m 700 {shlex.quote(str(path))}"
+    )
+
+
 def _read_identifier(segment: Path) -> str | None:
     if len(segment.name) != 24:
         return None
@@ -155,14 +171,27 @@ def get_staging_dir(directory: Path) -> Path:
     return directory / WORK_DIR / "staging"
 
 
-def prepare_staging(layout: InstanceLayout, directories: Iterable[Path] = ()) -> None:
-    """Create empty work directories for the data directory and for ``directories``."""
-    for directory in (*([layout.data_dir] if is_mount_point(layout.data_dir) else []), *directories):
-        make_directory(directory, layout.owner)
-        if layout.owner is not None and is_empty(directory):  # a new file system belongs to root
-            os.chown(directory, layout.owner.uid, layout.owner.gid)
-        shutil.rmtree(directory / WORK_DIR, ignore_errors=True)
-        make_directory(directory / WORK_DIR, layout.owner)
+def prepare_staging(layout: InstanceLayout, directories: Collection[Path] = ()) -> None:
+    """Create empty work directories for the data directory and for ``directories``.
+
+    Raises `HostEnvironmentError` if one of the latter is not mounted or not writable.
+    """
+    require_mounted(layout, directories)
+    if is_mount_point(layout.data_dir):
+        _create_work_directory(layout, layout.data_dir)
+    for directory in directories:
+        try:
+            _create_work_directory(layout, directory)
+        except PermissionError as error:
+            raise build_creation_error(layout, directory, error.strerror) from error
+
+
+def _create_work_directory(layout: InstanceLayout, directory: Path) -> None:
+    make_directory(directory, layout.owner)
+    if layout.owner is not None and is_empty(directory):  # a new file system belongs to root
+        os.chown(directory, layout.owner.uid, layout.owner.gid)
+    shutil.rmtree(directory / WORK_DIR, ignore_errors=True)
+    make_directory(directory / WORK_DIR, layout.owner)
 
 
 def list_work_directories(layout: InstanceLayout) -> list[Path]:

@@ -1,0 +1,52 @@
+"""Starting a server whose tablespace directories are missing."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from holdfast.model.errors import HostEnvironmentError
+from holdfast.model.server_view import ServerStatus
+from holdfast.postgres import mounts
+from holdfast.system.files import make_directory
+from tests.support.postgres.lab import DEADLINE_S, Lab
+
+pytestmark = pytest.mark.live
+
+
+async def test_directory_is_created_for_new_tablespace_but_not_for_existing_one(
+    lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = await lab.primary("a")
+    standby, member = await lab.standby("b")
+    await standby.stop_streaming()
+    volume = lab.root / "new volume"
+    location = volume / "nested" / 'a "space"'
+    make_directory(location, primary.instance.user)
+    await lab.execute("a", f"CREATE TABLESPACE space LOCATION '{location}'")
+    shutil.rmtree(location.parent)  # the standby has the same file system
+    (finding,) = await primary.repairs.check_tablespaces()
+    assert str(location) in finding.message
+    await standby.follow(lab.upstream("a"), member)
+    await asyncio.wait_for(standby.exited.wait(), DEADLINE_S)
+
+    await primary.kill()
+    with pytest.raises(HostEnvironmentError, match=r"missing or empty.*node reinit a"):
+        await primary.start(standby=False)
+
+    fstab = tmp_path / "fstab"
+    fstab.write_text(f"# /dev/sda {lab.root} ext4\n/dev/sdb {lab.root}/new\\040volume ext4 nofail 0 0\n")
+    monkeypatch.setattr(mounts, "FSTAB", fstab)
+    with pytest.raises(HostEnvironmentError, match=f'Mount it at "{volume}"'):
+        await standby.start(standby=True)
+    fstab.unlink()
+    volume.chmod(0o500)
+    with pytest.raises(HostEnvironmentError, match=f"Permission denied.*install -d .* '{location}'"):
+        await standby.start(standby=True)
+    volume.chmod(0o700)
+    await standby.start(standby=True)
+    await lab.until(standby, lambda view: view.status is ServerStatus.STANDBY)
+    assert list(location.glob("PG_*"))
