@@ -44,6 +44,7 @@ nav:
       - admin/major-upgrade.md
       - admin/regions.md
       - admin/cdc.md
+      - admin/subscriptions.md
       - admin/backup.md
       - admin/restore.md
       - admin/rescue.md

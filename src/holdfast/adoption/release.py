@@ -41,6 +41,7 @@ _REVERTED: Final = frozenset(
         "log_rotation_size",
         "log_rotation_age",
         "log_file_mode",
+        "wal_receiver_status_interval",
     }
 )
 """Settings that only serve the agent. They return to the values in ``postgresql.conf``, or to the defaults."""

@@ -12,8 +12,8 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
 from holdfast.model.cluster_state import REGION_COUNT
 from holdfast.model.errors import HoldfastError
-from holdfast.model.findings import UNLOGGED_TABLES
-from holdfast.postgres.durability import WEAKENING_CODES, DurabilityCheck
+from holdfast.model.findings import UNLOGGED_TABLES, WEAKENING_CODES
+from holdfast.postgres.durability import DurabilityCheck
 
 log = structlog.get_logger(__name__)
 

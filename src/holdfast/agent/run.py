@@ -34,6 +34,7 @@ from holdfast.agent.region_config import RegionConfigCopier
 from holdfast.agent.region_lag_monitor import RegionLagMonitor
 from holdfast.agent.role_lookup import build_role_route
 from holdfast.agent.role_repair_service import RoleRepairService
+from holdfast.agent.subscription_service import SubscriptionService
 from holdfast.agent.witness import Witness
 from holdfast.agent.worker_service import WorkerService
 from holdfast.agent.zones import ZoneService
@@ -126,6 +127,7 @@ async def run_node(
         PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
         CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
+        _create_subscription_service(agent, server),
         FenceService(agent, instance),
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
         configuration,
@@ -220,6 +222,13 @@ def _create_trial_service(
     restart = partial(configuration.restarts.request, "standby")
     controls = canary.AgentControls(configuration.check, configuration.read_status, restart, agent.control.set_policy)
     return canary.TrialService(agent, instance, controls)
+
+
+def _create_subscription_service(agent: Agent, server: Server) -> SubscriptionService:
+    def record(name: str, database: str) -> None:
+        agent.event_log.record("subscription.changed", agent.epoch, subscription=name, database=database)
+
+    return SubscriptionService(server.instance, record)
 
 
 def _create_game_day_service(agent: Agent, server: Server) -> GameDayService:

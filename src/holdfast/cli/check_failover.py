@@ -80,6 +80,7 @@ def _format_forecast(prediction: ClusterForecast) -> list[str]:
             *_format_takeover(prediction.on_primary_loss, "  "),
         ]
     lines = [f"If the primary {prediction.primary} failed now:", *_format_takeover(prediction.on_primary_loss, "  ")]
+    lines += [f"  at risk    {risk}" for risk in prediction.durability_risks]
     for standby in prediction.on_standby_loss:
         writes = "writes would continue" if standby.writes_continue else "writes would block until a standby is back"
         lines += ["", f"If standby {standby.node} failed now: {writes}. If {prediction.primary} then failed too:"]

@@ -274,6 +274,12 @@ class Timeouts(Section):
     """Time for the capture of a node that a promotion or the quorum is waiting for; enough for the small files."""
     capture_retry_interval_ms: ClassVar[int] = 1000
     """Interval between attempts at a capture whose directory is not writable."""
+    subscription_check_interval_ms: ClassVar[int] = 100
+    """Interval at which the primary's agent checks the subscriptions while one is enabled."""
+    subscription_stall_timeout_ms: ClassVar[int] = 1000
+    """Time for which the quorum may lack a subscription's commit before feedback to the publishers is suspended."""
+    apply_restart_interval_ms: ClassVar[int] = 2000
+    """Lifetime of an apply worker that is ahead of the quorum; below half of the publisher's wal_sender_timeout."""
     role_check_interval_ms: ClassVar[int] = 1000
     """Interval at which the primary's agent checks the passwords of Holdfast's roles."""
     config_check_timeout_ms: ClassVar[int] = 30_000

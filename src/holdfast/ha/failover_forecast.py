@@ -15,7 +15,7 @@ from holdfast.ha.health_checks import CANNOT_PARTICIPATE, CANNOT_VOTE, find_find
 from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Member, Quorum
-from holdfast.model.findings import Severity
+from holdfast.model.findings import WEAKENING_CODES, Severity
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import NodeReport
 from holdfast.model.region_health import RegionHealth, RegionRole, select_region_health
@@ -78,6 +78,8 @@ class ClusterForecast:
     """Health state that a majority of the voters reports for a failed primary."""
     region: RegionHealth | None = None
     """Set in a standby or fenced region, where ``on_primary_loss`` describes the promotion of the region."""
+    durability_risks: tuple[str, ...] = ()
+    """The primary's findings about writes that the RPO does not cover."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -111,7 +113,11 @@ def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
     if lost is not None:
         return ClusterForecast(leader.node, forecast_primary_loss(snapshot, frozenset({leader.node})), (), lost)
     lost_standbys = [_forecast_standby_loss(snapshot, name) for name in state.data_nodes if name != leader.node]
-    return ClusterForecast(leader.node, forecast_primary_loss(snapshot, frozenset({leader.node})), tuple(lost_standbys))
+    report = snapshot.reports.get(leader.node)
+    findings = () if report is None else report.findings
+    risks = tuple(str(finding) for finding in findings if finding.code in WEAKENING_CODES)
+    on_primary_loss = forecast_primary_loss(snapshot, frozenset({leader.node}))
+    return ClusterForecast(leader.node, on_primary_loss, tuple(lost_standbys), durability_risks=risks)
 
 
 def summarize_region(state: ClusterState | None, reports: NodeReports) -> RegionHealth | None:

@@ -418,6 +418,7 @@ _OTHER_TEMPLATES = {
     "quorum.dcs": "recorded in the cluster state that commits need {quorum}",
     "lease.revoked": "revoked the lease of {holder}",
     "quorum.postgres": "configured PostgreSQL to wait for {quorum} at commit",
+    "subscription.changed": "set synchronous_commit = on for subscription {subscription} in database {database}",
     "agent.stopped": "stopped",
 }
 """Message templates of the kinds that appear only in the full event log."""

@@ -7,6 +7,8 @@ from enum import StrEnum
 
 UNLOGGED_TABLES = "unlogged_tables"
 """Code of the only durability finding that also means data loss in a switchover."""
+WEAKENING_CODES = frozenset({"durability_setting", "durability_opt_out", "impostor_standby", UNLOGGED_TABLES})
+"""Findings under which a commit may be acknowledged before it is safe."""
 LOW_MEMORY_PERCENT = 5.0
 """Available memory, as a percentage of the total, below which a host counts as out of memory."""
 

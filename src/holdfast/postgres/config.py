@@ -111,7 +111,11 @@ _RESTRICTED: Mapping[str, frozenset[str]] = {
 _PINNED = ("synchronous_commit", "fsync", "full_page_writes", "wal_log_hints")
 _IDENT_MAP = "holdfast"
 _STANDBY_DELAY_SETTINGS = ("max_standby_streaming_delay", "max_standby_archive_delay")
-_DYNAMIC = frozenset({"synchronous_standby_names", "primary_conninfo", "primary_slot_name", *_STANDBY_DELAY_SETTINGS})
+_NO_FEEDBACK: Mapping[str, str] = {"wal_receiver_status_interval": "0", "wal_receiver_timeout": "0"}
+"""With these, an apply worker reports its position only if the publisher asks (`send_feedback` in worker.c)."""
+_DYNAMIC = frozenset(
+    {"synchronous_standby_names", "primary_conninfo", "primary_slot_name", *_STANDBY_DELAY_SETTINGS, *_NO_FEEDBACK}
+)
 
 MANAGED_SETTINGS = _COMPUTED | _FORBIDDEN | frozenset(_FIXED)
 """Settings that are not allowed in `postgres.parameters`."""
@@ -174,6 +178,8 @@ class ConfigWriter:
         """OS user for peer authentication of the agent, set while the superuser password does not match its file."""
         self.needs_feedback = False
         """True while the server has logical slots, whose catalog rows its primary must keep."""
+        self.allows_apply_feedback = False
+        """True while a primary's subscriptions are known to confirm only what the quorum has."""
         self.recycles_wal = True
         """False while free space is low, so that checkpoints return WAL segments to the file system."""
         self.is_dumping = False
@@ -260,6 +266,12 @@ class ConfigWriter:
         node = REGION_SLOT_NODE if runtime.application_name == REGION_APPLICATION_NAME else self._node
         return self._build_conninfo(runtime), get_slot_name(node) if runtime.uses_slot else ""
 
+    def sends_feedback(self, runtime: RuntimeConfig) -> bool:
+        """Return whether the WAL receiver of a standby, or the apply workers of a primary, report their positions."""
+        if runtime.upstream is not None:
+            return True
+        return self.allows_apply_feedback and runtime.synchronous_names != BARRIER
+
     def find_conflicts(self, options: Mapping[str, str]) -> list[str]:
         """Return the names of the command-line settings that keep the agent from managing the server."""
         desired = self._merge_settings(RuntimeConfig())
@@ -289,6 +301,7 @@ class ConfigWriter:
             **self.tls.parameters,
             **({"hot_standby_feedback": "on"} if self.needs_feedback or self.is_dumping else {}),
             **({} if self.recycles_wal else {"wal_recycle": "off"}),
+            **({} if self.sends_feedback(runtime) else _NO_FEEDBACK),
         }
         delays = dict.fromkeys(_STANDBY_DELAY_SETTINGS, "0") if runtime.cancel_conflicts else {}
         restricted = {"wal_level": "replica", "synchronous_commit": "on"}

@@ -11,10 +11,8 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, is_synchronous
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
-
-WEAKENING_CODES: Final = frozenset({"durability_setting", "durability_opt_out", "impostor_standby", UNLOGGED_TABLES})
-"""Findings under which a commit may be acknowledged before it is safe."""
 
 _REQUIRED_SETTINGS: Final = {
     "fsync": "on",
@@ -35,6 +33,15 @@ SELECT coalesce('role ' || quote_ident(rolname), 'all roles') || coalesce(' in d
        unnest(setconfig) AS setting
  WHERE setting ILIKE 'synchronous_commit=%' ORDER BY 1
 """
+_SUBSCRIPTIONS_QUERY: Final = """
+SELECT quote_ident(subname), datname, subsynccommit FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
+ WHERE subenabled ORDER BY 2, 1
+"""
+_EXTENSION_SETTINGS_QUERY: Final = """
+SELECT name FROM unnest(ARRAY['pglogical.synchronous_commit', 'spock.synchronous_commit']) AS name
+ WHERE current_setting(name, true) = 'off' AND EXISTS (SELECT FROM pg_replication_origin WHERE roname !~ '^pg_')
+"""
+"""These extensions have apply workers of their own. A server that only publishes has no replication origin."""
 _DATABASES_QUERY: Final = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate"
 _FUNCTIONS_QUERY: Final = """
 SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce(array_to_string(proconfig, ';'), ''),
@@ -60,6 +67,7 @@ class DurabilityCheck:
         self._instance = instance
         self._commit_waits = commit_waits
         self._unconfirmed: list[HealthFinding] = []
+        self._previous_subscriptions: list[tuple[Any, ...]] = []
         self._by_database: dict[str, list[HealthFinding]] = {}
         """Findings about functions and tables; the database that was scanned longest ago comes first."""
 
@@ -86,6 +94,7 @@ class DurabilityCheck:
             for external_value in sorted(external_names)
         ]
         findings += await self._check_standbys(names)
+        findings += await self._check_subscriptions()
         for scope, is_global, setting in await session.fetch(_ROLE_DEFAULTS_QUERY):
             if scan_settings(setting.encode()) & SKIPS_WAIT:
                 severity = Severity.ALARM if is_global else Severity.WARNING
@@ -135,6 +144,28 @@ class DurabilityCheck:
             current.append(HealthFinding("impostor_standby", Severity.ALARM, message, _RISK_DETAIL, hint))
         previous, self._unconfirmed = self._unconfirmed, current
         return [finding for finding in current if finding in previous]
+
+    async def _check_subscriptions(self) -> list[HealthFinding]:
+        session = self._instance.get_session("durability")
+        detail = "A failover can lose rows that the publisher does not send again."
+        findings = []
+        rows = await session.fetch(_SUBSCRIPTIONS_QUERY)
+        for row in rows:
+            name, database, level = row
+            if is_synchronous(level):
+                continue
+            is_default = level == DEFAULT_COMMIT_LEVEL
+            if is_default and row not in self._previous_subscriptions:  # the agent is about to replace it
+                continue
+            message = f'subscription {name} in database "{database}" has synchronous_commit = {level}'
+            hint = f"Run ALTER SUBSCRIPTION {name} SET (synchronous_commit = on)."
+            severity = Severity.ALARM if is_default else Severity.WARNING
+            findings.append(HealthFinding("durability_opt_out", severity, message, detail, hint))
+        self._previous_subscriptions = rows
+        for (name,) in await session.fetch(_EXTENSION_SETTINGS_QUERY):
+            hint = f"Run `holdfast config set {name}=on`, then `holdfast restart --rolling`."
+            findings.append(HealthFinding("durability_opt_out", Severity.WARNING, f"{name} is off", detail, hint))
+        return findings
 
     async def _scan_next_database(self, *, rescan: bool) -> None:
         names = {name for (name,) in await self._instance.get_session("durability").fetch(_DATABASES_QUERY)}

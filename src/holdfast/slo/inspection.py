@@ -16,10 +16,9 @@ from holdfast.incident.outage import OutageBasis
 from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
-from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
+from holdfast.model.findings import UNLOGGED_TABLES, WEAKENING_CODES, HealthFinding, Severity
 from holdfast.ops.status import ClusterStatus, read_status
 from holdfast.ops.switchover import dry_run_switchover
-from holdfast.postgres.durability import WEAKENING_CODES
 from holdfast.procedure.rules import describe_status
 from holdfast.procedure.runner import list_procedures
 from holdfast.slo.operations import read_slo_report

@@ -258,7 +258,8 @@ class ReplicatedDatabases:
 
     async def set_synchronous(self, is_synchronous: bool) -> None:
         """Choose whether each applied transaction waits for the standbys. If not, a failover can lose some."""
-        statement = f"ALTER SUBSCRIPTION {NAME} SET (synchronous_commit = {'on' if is_synchronous else 'off'})"
+        level = "on" if is_synchronous else "false"  # the agent would replace "off", which is the default
+        statement = f"ALTER SUBSCRIPTION {NAME} SET (synchronous_commit = {level})"
         await self._for_each(lambda session: session.fetch(statement))
 
     async def settle(self, generation: int, is_active: bool) -> None:

@@ -184,7 +184,7 @@ async def test_paused_standby_confirms_commits_until_walreceiver_stops(lab: Lab)
     await primary.set_quorum(Quorum(frozenset({member}), 1))
     await lab.execute("b", "SELECT pg_wal_replay_pause()")
     await lab.until_rows("b", "SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'")
-    await standby.instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
+    await lab.clear_upstream(standby)
     await lab.until(standby, lambda v: v.upstream_host is None)  # each session processes the reload separately
     await lab.execute("a", "INSERT INTO t VALUES (1)")
 

@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psycopg
 
@@ -21,6 +22,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.forensics.lost.service import report_lost_transactions
 from holdfast.model.cluster_state import NO_QUORUM, Member, Quorum
 from holdfast.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.postgres.config import RuntimeConfig
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
@@ -137,6 +139,11 @@ class Lab:
         await self.until(new, lambda v: v.status is ServerStatus.PRIMARY)
         await new.set_quorum(NO_QUORUM)
         await new.write_epoch_record(2)
+
+    async def clear_upstream(self, standby: Server) -> None:
+        """Clear ``primary_conninfo`` and reload. A walreceiver that survives keeps reporting its position."""
+        with mock.patch.object(standby.instance.configuration, "sends_feedback", return_value=True):
+            await standby.instance.apply_config(RuntimeConfig(cancel_conflicts=True))
 
     async def make_slots(self, node: str) -> None:
         """Create replication slots for all other nodes on a running server."""

@@ -12,7 +12,6 @@ import psycopg
 
 from holdfast.model.server_view import Upstream
 from holdfast.postgres import config
-from holdfast.postgres.config import BARRIER, RuntimeConfig
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
 from tests.support.postgres.delayed_feedback import HoldingRelay
@@ -96,7 +95,7 @@ class RealEnvironment(Environment):
         await self._real(node).instance.update_config()
 
     async def reload_without_upstream(self, node: str) -> None:
-        await self._real(node).instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
+        await self._lab.clear_upstream(self._real(node))
 
     async def receiver(self, node: str) -> object:
         return await self._lab.execute(node, "SELECT pid FROM pg_stat_wal_receiver")

@@ -7,6 +7,7 @@ from dataclasses import replace
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
 from holdfast.ha.failover_forecast import ClusterForecast, ClusterSnapshot, DurationEstimate, build_forecast
 from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum
+from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.node_health import DiskSpace, NodeHealth
 from holdfast.model.node_report import HealthState, NodeReport
 from holdfast.model.server_view import ServerStatus
@@ -32,6 +33,15 @@ def test_healthy_cluster_promotes_most_advanced_standby_without_loss() -> None:
     failover = forecast.on_primary_loss
     assert (forecast.primary, failover.candidate, failover.rpo_bytes, failover.rto) == ("n1", "n3", 0, LAST)
     assert failover.blockers == ()
+
+
+def test_findings_of_primary_that_weaken_durability_are_listed() -> None:
+    findings = (
+        HealthFinding("durability_opt_out", Severity.WARNING, "a subscription does not wait"),
+        HealthFinding("hba_edited", Severity.WARNING, "pg_hba.conf has been edited"),
+    )
+    forecast = forecast_for({**HEALTHY, "n1": replace(LEADING, findings=findings)})
+    assert forecast.durability_risks == ("a subscription does not wait.",)
 
 
 def test_standby_loss_keeps_writes_but_prevents_next_failover() -> None:

@@ -1,0 +1,180 @@
+"""What the subscriptions of a primary confirm to their publisher while its standby receives no WAL."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from holdfast.agent.subscription_service import SubscriptionService
+from holdfast.model.cluster_state import Quorum
+from holdfast.model.findings import Severity
+from holdfast.model.quoting import quote_literal
+from holdfast.model.server_view import ServerStatus
+from holdfast.postgres.server import Server
+from holdfast.system.tasks import cancel_and_wait
+from tests.support.postgres.fixtures import installation, lab, template
+from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
+
+__all__ = ["installation", "lab", "template"]
+pytestmark = pytest.mark.live
+
+SETTINGS = {**PARAMETERS, "max_prepared_transactions": "2", "logical_decoding_work_mem": "64kB"}
+INSERT = "INSERT INTO feed SELECT generate_series(1, 2000)"
+"""Large enough to be streamed."""
+HAS_ALL_ROWS = "SELECT 1 FROM feed HAVING count(*) = 2000"
+SENDS_FEEDBACK = "SELECT 1 WHERE current_setting('wal_receiver_status_interval') <> '0'"
+WAITING_WORKER = "SELECT pid FROM pg_stat_subscription JOIN pg_stat_activity USING (pid) WHERE wait_event = 'SyncRep'"
+
+
+@dataclass
+class Subscriber:
+    """Primary a and its synchronous standby b. Server p publishes table feed."""
+
+    lab: Lab
+    primary: Server
+    standby: Server
+
+    async def subscribe(self, options: str = "copy_data = false") -> None:
+        publisher = self.lab.upstream("p")
+        conninfo = make_conninfo(host=publisher.host, port=publisher.port, user="postgres", password=PASSWORD)
+        await self.lab.execute(
+            "a", f"CREATE SUBSCRIPTION inbound CONNECTION {quote_literal(conninfo)} PUBLICATION feed WITH ({options})"
+        )
+
+    @contextlib.asynccontextmanager
+    async def run_service(self) -> AsyncIterator[list[tuple[str, str]]]:
+        changed: list[tuple[str, str]] = []
+        service = SubscriptionService(self.primary.instance, lambda name, database: changed.append((name, database)))
+        task = asyncio.create_task(service.run())
+        try:
+            yield changed
+        finally:
+            await cancel_and_wait(task)
+
+    async def wait_for_new_worker(self) -> None:
+        """Wait until a worker that started after this call has processed a keepalive message."""
+        ((now,),) = await self.lab.execute("a", "SELECT now()::text")
+        await self.lab.until_rows(
+            "a",
+            "SELECT 1 FROM pg_stat_subscription JOIN pg_stat_activity USING (pid) "
+            f"WHERE backend_start > '{now}' AND latest_end_lsn IS NOT NULL",
+        )
+
+    async def assert_failover_keeps_rows(self) -> None:
+        await self.lab.replace(self.primary, self.standby)
+        await self.lab.execute("p", "INSERT INTO feed VALUES (0)")
+        await self.lab.until_rows("b", "SELECT 1 FROM feed WHERE i = 0")
+        assert await self.lab.execute("b", "SELECT count(*) FROM feed") == [(2001,)]
+
+
+@pytest.fixture
+async def subscriber(lab: Lab) -> Subscriber:
+    primary = await lab.primary("a", parameters=SETTINGS)
+    standby, member = await lab.standby("b", parameters=SETTINGS)
+    await lab.primary("p", parameters={**SETTINGS, "wal_level": "logical"})
+    await primary.set_quorum(Quorum(frozenset({member}), 1))
+    await lab.until(primary, lambda view: view.standby_names_applied)
+    await lab.execute("a", "CREATE TABLE feed (i int PRIMARY KEY)")
+    await lab.execute("p", "CREATE TABLE feed (i int PRIMARY KEY); CREATE PUBLICATION feed FOR TABLE feed")
+    return Subscriber(lab, primary, standby)
+
+
+async def test_rows_applied_before_agent_sees_subscription_survive_failover(lab: Lab, subscriber: Subscriber) -> None:
+    await subscriber.subscribe()
+    await subscriber.standby.stop_streaming()
+    await lab.execute("p", INSERT)
+    await lab.until_rows("a", HAS_ALL_ROWS)
+    async with subscriber.run_service() as changed:
+        await subscriber.wait_for_new_worker()
+    assert changed == [("inbound", "postgres")]
+    await subscriber.assert_failover_keeps_rows()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("option", "min_major"),
+    [("streaming = off", 14), ("streaming = on", 14), ("two_phase = on", 15), ("streaming = parallel", 16)],
+)
+async def test_worker_terminated_in_commit_wait_confirms_nothing(
+    lab: Lab, subscriber: Subscriber, option: str, min_major: int
+) -> None:
+    if lab.installation.major < min_major:
+        pytest.skip(f"needs PostgreSQL {min_major}")
+    async with subscriber.run_service():
+        await subscriber.subscribe(f"copy_data = false, {option}")
+        await lab.until_rows("a", SENDS_FEEDBACK)
+        await lab.until_rows("p", "SELECT 1 FROM pg_stat_replication WHERE flush_lsn IS NOT NULL")
+        await subscriber.standby.stop_streaming()
+        await lab.execute("p", f"BEGIN; {INSERT}; PREPARE TRANSACTION 'rows'")
+        if "two_phase" not in option:
+            await lab.execute("p", "COMMIT PREPARED 'rows'")
+        await lab.until_rows("a", WAITING_WORKER)
+        await lab.until_rows("a", SENDS_FEEDBACK, present=False)
+        await lab.execute("a", f"SELECT pg_terminate_backend(pid) FROM ({WAITING_WORKER}) AS waiting")
+        await subscriber.wait_for_new_worker()
+        if "two_phase" in option:
+            await lab.execute("p", "COMMIT PREPARED 'rows'")
+    await subscriber.assert_failover_keeps_rows()
+
+
+@pytest.mark.extended
+async def test_primary_at_barrier_confirms_nothing_beyond_publishers_timeout(lab: Lab, subscriber: Subscriber) -> None:
+    async with subscriber.run_service():
+        await subscriber.subscribe()
+        await lab.until_rows("a", SENDS_FEEDBACK)
+        await subscriber.standby.stop_streaming()
+        await lab.execute("p", INSERT)
+        await lab.until_rows("a", WAITING_WORKER)
+        await subscriber.primary.kill()
+        await subscriber.primary.start(standby=False)
+        await lab.until(subscriber.primary, lambda view: view.status is ServerStatus.PRIMARY)
+        assert await lab.execute("a", HAS_ALL_ROWS)
+        for _ in range(4):  # together they outlast the 5 s after which the publisher asks for feedback
+            await subscriber.wait_for_new_worker()
+    await subscriber.assert_failover_keeps_rows()
+
+
+@pytest.mark.extended
+async def test_initial_copy_that_standby_lacks_is_repeated_after_failover(lab: Lab, subscriber: Subscriber) -> None:
+    await lab.execute("p", INSERT)
+    async with subscriber.run_service():
+        await subscriber.subscribe("enabled = false")
+        await lab.until_rows("b", "SELECT 1 FROM pg_subscription WHERE subsynccommit = 'on'")
+        async with await lab.connect("p") as blocker:
+            await blocker.execute("BEGIN; LOCK TABLE feed")
+            await lab.execute("a", "ALTER SUBSCRIPTION inbound ENABLE")
+            await lab.until_rows("a", "SELECT 1 FROM pg_subscription_rel WHERE srsubstate = 'd'")
+            await subscriber.standby.stop_streaming()
+        await lab.until_rows("a", WAITING_WORKER)
+    await subscriber.assert_failover_keeps_rows()
+
+
+@pytest.mark.extended
+async def test_default_level_is_replaced_and_other_levels_are_reported(lab: Lab, subscriber: Subscriber) -> None:
+    async def inspect() -> list[tuple[Severity, str]]:
+        findings = await subscriber.primary.durability.inspect(scan_functions=False)
+        return [(finding.severity, finding.message) for finding in findings if finding.code == "durability_opt_out"]
+
+    service = SubscriptionService(subscriber.primary.instance, lambda *_: None)
+    message = 'subscription inbound in database "postgres" has synchronous_commit = '
+    await subscriber.subscribe()
+    for level in ("local", "false", "remote_write"):
+        await lab.execute("a", f"ALTER SUBSCRIPTION inbound SET (synchronous_commit = {level})")
+        await service.check()
+        assert await inspect() == [(Severity.WARNING, message + level)]
+    assert await lab.execute("a", SENDS_FEEDBACK)
+    await lab.execute("a", "ALTER SUBSCRIPTION inbound SET (synchronous_commit = off)")
+    assert await inspect() == []
+    assert await inspect() == [(Severity.ALARM, message + "off")]
+    await service.check()
+    assert await inspect() == []
+    assert not await lab.execute("a", SENDS_FEEDBACK)
+    await subscriber.primary.instance.get_session("durability").fetch("SET pglogical.synchronous_commit = off")
+    assert await inspect() == []
+    await lab.execute("a", "SELECT pg_replication_origin_create('pgl_feed')")
+    assert await inspect() == [(Severity.WARNING, "pglogical.synchronous_commit is off")]
