@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import contextmanager
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from pydantic import TypeAdapter
 
-from holdfast.config.timeouts import STREAM_IDLE_TIMEOUT_S, Timeouts
+from holdfast.config.timeouts import (
+    COMMAND_REQUEST_TIMEOUT_S,
+    COMMAND_RETRY_TIMEOUT_S,
+    PROXY_STATUS_TIMEOUT_MS,
+    STREAM_IDLE_TIMEOUT_S,
+    Timeouts,
+)
 from holdfast.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.cluster_config import NodeConfigStatus
@@ -27,6 +34,8 @@ from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
 from holdfast.model.topology import ClusterTopology
+from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.progress import WaitCondition, timeout_unless
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession, ClientWebSocketResponse
@@ -97,6 +106,8 @@ class AgentClient:
     session: ClientSession
     url: str
     headers: Mapping[str, str] | None = None
+    is_alive: WaitCondition | None = None
+    """If set, a request outlasts its timeout, by default `COMMAND_REQUEST_TIMEOUT_S`, while this returns True."""
 
     async def fetch_report(self, timeout_ms: int | None = None) -> NodeReport:
         return await self._get("/node", NodeReport.from_json, timeout_ms)
@@ -129,7 +140,7 @@ class AgentClient:
 
     async def fetch_proxy_status(self) -> dict[str, Any]:
         """Return the status of the proxy that ``url`` names instead of an agent."""
-        return await self._get("/status", TypeAdapter(dict[str, Any]).validate_json)
+        return await self._get("/status", TypeAdapter(dict[str, Any]).validate_json, PROXY_STATUS_TIMEOUT_MS)
 
     async def download(self, path: str, name: str) -> AsyncIterator[bytes]:
         """Yield the contents of the file ``name``. Raises `HostEnvironmentError` if the agent cannot open it."""
@@ -152,7 +163,8 @@ class AgentClient:
 
         with _translate_errors():
             try:
-                return WorkerChannel(await self.session.ws_connect(self._build_url(path), headers=self.headers))
+                async with self._limit_time(None):
+                    return WorkerChannel(await self.session.ws_connect(self._build_url(path), headers=self.headers))
             except WSServerHandshakeError as error:
                 if error.status == HTTPStatus.TOO_MANY_REQUESTS:
                     raise AgentUnavailableError("it is running too many commands; try again later") from error
@@ -228,12 +240,21 @@ class AgentClient:
     ) -> tuple[int, bytes]:
         from aiohttp import ClientTimeout
 
-        if timeout_ms is not None:
-            options["timeout"] = ClientTimeout(total=timeout_ms / 1000)
-        with _translate_errors(timeout_ms):
-            async with self.session.request(method, self._build_url(path), headers=self.headers, **options) as response:
+        with _translate_errors():
+            url = self._build_url(path)
+            async with (
+                self._limit_time(timeout_ms),
+                self.session.request(method, url, headers=self.headers, timeout=ClientTimeout(), **options) as response,
+            ):
                 self._check_version(response.status, response.headers)
                 return response.status, await response.read()
+
+    def _limit_time(self, timeout_ms: int | None) -> AbstractAsyncContextManager[object]:
+        default_s = self.session.timeout.total if self.is_alive is None else COMMAND_REQUEST_TIMEOUT_S
+        timeout_s = default_s if timeout_ms is None else timeout_ms / 1000
+        if self.is_alive is None or not timeout_s:
+            return CpuAwareTimeout(timeout_s or None)
+        return timeout_unless(self.is_alive, timeout_s)
 
     def _build_url(self, path: str) -> str:
         return build_api_url(self.url, path)
@@ -256,13 +277,24 @@ class AgentClient:
             raise AgentUnavailableError(f"{path} returned HTTP status {status}")
 
 
+async def retry_on_timeout(request: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of an idempotent request. Raises `AgentTimeoutError` only after `COMMAND_RETRY_TIMEOUT_S`."""
+    deadline_s = time.monotonic() + COMMAND_RETRY_TIMEOUT_S
+    while True:
+        try:
+            return await request()
+        except AgentTimeoutError:
+            if time.monotonic() > deadline_s:
+                raise
+
+
 @contextmanager
-def _translate_errors(timeout_ms: int | None = None) -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     from aiohttp import ClientError
 
     try:
         yield
     except TimeoutError as error:
-        raise AgentTimeoutError(f"timed out after {timeout_ms} ms" if timeout_ms else "timed out") from error
+        raise AgentTimeoutError("timed out") from error
     except (ClientError, OSError) as error:
         raise AgentUnavailableError(str(error)) from error

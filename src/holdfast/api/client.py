@@ -6,15 +6,22 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from holdfast.api.agent_client import AgentClient, AgentUnavailableError
+from holdfast.api.agent_client import AgentClient, AgentUnavailableError, retry_on_timeout
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.config.settings import ClientSettings
-from holdfast.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.config.timeouts import (
+    COMMAND_DCS_TIMEOUT_MS,
+    COMMAND_REQUEST_TIMEOUT_S,
+    MAX_TIMEOUT_PERIODS,
+    LocalTimeouts,
+    Timeouts,
+)
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
@@ -31,7 +38,9 @@ from holdfast.model.lease import LeaseRecord
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 from holdfast.model.topology import ClusterTopology, ProxyRecord
+from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.files import read_secret
+from holdfast.system.progress import timeout_unless
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession
@@ -74,7 +83,8 @@ class ClusterClient:
             return
         failure = None
         try:
-            stored = await self._read_topology()
+            async with self.limit_dcs_wait():
+                stored = await self._read_topology()
             self.topology = self._known.merge(stored)
             if stored.is_complete and stored.addresses:
                 self.topology = replace(self.topology, nodes=stored.nodes, witnesses=stored.witnesses)
@@ -125,8 +135,35 @@ class ClusterClient:
         if self._dcs is None:
             from holdfast.dcs.etcd import EtcdDcs
 
-            self._dcs = EtcdDcs(self.settings.dcs, self.name, Timeouts(), owner="commands")
+            timeouts = Timeouts(dcs_request_timeout_ms=COMMAND_DCS_TIMEOUT_MS)
+            self._dcs = EtcdDcs(self.settings.dcs, self.name, timeouts, owner="commands")
         return self._dcs
+
+    @contextlib.asynccontextmanager
+    async def limit_dcs_wait(self) -> AsyncIterator[None]:
+        """Raise `DcsUnavailableError` early if the block is slow and the agents cannot reach the DCS either."""
+        try:
+            async with timeout_unless(self._may_dcs_respond, COMMAND_REQUEST_TIMEOUT_S):
+                yield
+        except TimeoutError:
+            raise DcsUnavailableError(f"etcd does not respond at {', '.join(self.settings.dcs.endpoints)}") from None
+
+    async def _may_dcs_respond(self) -> bool:
+        urls = {*self.settings.api.urls, *(address.api_url for address in self.topology.addresses.values())}
+        requests = [AgentClient(self.http(), url).fetch_report(Timeouts().probe_timeout_ms) for url in urls]
+        results = await asyncio.gather(*requests, return_exceptions=True)
+        reports = [result for result in results if isinstance(result, NodeReport)]
+        return not reports or any(report.dcs_connected for report in reports)
+
+    async def _is_agent_alive(self, url: str) -> bool:
+        """Return whether the agent at ``url`` still renews its lease in the DCS."""
+        keys = {address.api_url: self._keys.node(name) for name, address in self.topology.addresses.items()}
+        if url not in keys:
+            return False
+        with contextlib.suppress(HoldfastError, TimeoutError):
+            async with CpuAwareTimeout(COMMAND_REQUEST_TIMEOUT_S):
+                return await self.dcs().get(keys[url]) is not None
+        return False
 
     def http(self) -> ClientSession:
         if self._http is None:
@@ -134,9 +171,8 @@ class ClusterClient:
 
             from holdfast.security.http_client import create_session
 
-            self._http = create_session(
-                self.settings.tls, ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000)
-            )
+            timeout = ClientTimeout(total=MAX_TIMEOUT_PERIODS * COMMAND_REQUEST_TIMEOUT_S)
+            self._http = create_session(self.settings.tls, timeout)
         return self._http
 
     async def close(self) -> None:
@@ -160,7 +196,7 @@ class ClusterClient:
 
     def client_for(self, url: str, headers: Mapping[str, str] | None = None) -> AgentClient:
         """Return a client for the HTTP API at ``url``, which sends no token unless ``headers`` contain one."""
-        return AgentClient(self.http(), url, headers)
+        return AgentClient(self.http(), url, headers, partial(self._is_agent_alive, url))
 
     def agent_client(self, node: str, headers: Mapping[str, str] | None = None) -> AgentClient:
         """Return a client for a node's agent that sends the API token and ``headers``."""
@@ -231,11 +267,28 @@ class ClusterClient:
     async def find_serving_primary(self) -> str | None:
         """Return the leader named in the cluster state, if its agent confirms that it accepts writes."""
         with contextlib.suppress(DcsUnavailableError, AgentUnavailableError):
-            cluster_state = await self.read_cluster_state()
-            leader = cluster_state.leader if cluster_state else None
-            if leader is not None and await self.client_for(self.api_url(leader.node)).is_primary():
-                return leader.node
+            return await self._query_serving_primary()
         return None
+
+    async def require_serving_primary(self, action: str) -> str:
+        """Return the primary. Raises `HoldfastError`, which names ``action``, if there is none or it is unknown."""
+        try:
+            primary = await retry_on_timeout(self._query_serving_primary)
+        except AgentUnavailableError as error:
+            raise AgentUnavailableError(
+                f"cannot {action}: the state of the primary is unknown, because its agent does not respond ({error}). "
+                "See `holdfast status`"
+            ) from error
+        if primary is None:
+            raise HoldfastError(f"cannot {action}: no primary is serving. See `holdfast status`")
+        return primary
+
+    async def _query_serving_primary(self) -> str | None:
+        state = await self.read_cluster_state()
+        if state is None or state.leader is None:
+            return None
+        node = state.leader.node
+        return node if await self.client_for(self.api_url(node)).is_primary() else None
 
     async def require_primary_region(self, action: str) -> None:
         """Raise `HoldfastError` if the other region has the primary. A failure of the DCS is left to ``action``."""

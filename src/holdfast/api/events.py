@@ -17,7 +17,8 @@ async def read_events(cluster: ClusterClient) -> tuple[tuple[Event, ...], bool]:
     Raises `DcsUnavailableError` if neither source is available.
     """
     try:
-        return tuple(sort_causally(await cluster.events())), True
+        async with cluster.limit_dcs_wait():
+            return tuple(sort_causally(await cluster.events())), True
     except DcsUnavailableError as error:
         events = await read_agent_events(cluster)
         if not events:

@@ -37,6 +37,7 @@ log = structlog.get_logger(__name__)
 
 RequestT = TypeVar("RequestT")
 _KEPT_JOBS: Final = 20
+_LOCK_RETRIES: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +106,7 @@ class JobRunner:
         now_ms = round(self._agent.dcs.clock.wall_ms)
         job = JobStatus(secrets.token_hex(8), kind, parameters, self._kinds[kind].access, self._node, now_ms)
         async with self._starting:
-            holder = await self._acquire(job)
+            holder = await self._acquire_with_retry(job)
             if isinstance(holder, JobStatus):
                 return holder
             for finished in [job_id for job_id in self._jobs if job_id not in self._tasks][:-_KEPT_JOBS]:
@@ -114,6 +115,13 @@ class JobRunner:
             self._tasks[job.id] = asyncio.create_task(self._supervise(job, request, holder))
             await asyncio.sleep(0)  # a task that is cancelled before its first step would not release the lock
         return job
+
+    async def _acquire_with_retry(self, job: JobStatus) -> DcsLease | JobStatus:
+        """Repeat `_acquire`, because the DCS client allows more time after each timeout."""
+        for _ in range(_LOCK_RETRIES):
+            with contextlib.suppress(DcsUnavailableError):
+                return await self._acquire(job)
+        return await self._acquire(job)
 
     async def _acquire(self, job: JobStatus) -> DcsLease | JobStatus:
         """Return the lease of the job's lock, or the older job that conflicts with it."""

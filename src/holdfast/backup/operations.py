@@ -10,7 +10,7 @@ from dataclasses import replace
 from types import NoneType
 from typing import TypeVar
 
-from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError, retry_on_timeout
 from holdfast.api.client import ClusterClient
 from holdfast.backup.rules import plan_expiry
 from holdfast.backup.summary import BackupListing, BackupStatus, BackupSummary, ExpiryPlan, build_status
@@ -76,13 +76,19 @@ async def _follow_job(cluster: ClusterClient, job: JobStatus, progress: JobProgr
     last = None
     while last is None or not last.is_finished:
         try:
-            previous, last = last, await _call(cluster, job.node, "GET", {"id": job.id})
+            previous = last
+            last = await retry_on_timeout(lambda: _call(cluster, job.node, "GET", {"id": job.id}))
             if previous is None or (previous.phase, previous.fraction) != (last.phase, last.fraction):
                 progress(last.phase, last.fraction)
         except BackupError:
             break
-        except AgentUnavailableError:
+        except AgentUnavailableError as error:
             if job not in await list_jobs(cluster):
+                if last is not None and isinstance(error, AgentTimeoutError):
+                    raise AgentTimeoutError(
+                        f"the state of the {job.kind} is unknown: the agent of {job.node} does not respond. "
+                        "See `holdfast status`, and run the command again"
+                    ) from error
                 break
         await asyncio.sleep(0 if last and last.is_finished else JOB_POLL_INTERVAL_S)
     return last

@@ -17,7 +17,9 @@ async def read_slots(cluster: ClusterClient) -> SlotsReport:
     """Return the primary's report. Raises `HoldfastError` if there is no primary or its agent does not respond."""
     primary = await cluster.find_serving_primary()
     if primary is None:
-        raise HoldfastError("could not read the logical slots: no primary is serving; see `holdfast status`")
+        raise HoldfastError(
+            "could not read the logical slots: no agent confirms that it is the primary; see `holdfast status`"
+        )
     try:
         agent = cluster.agent_client(primary)
         return await agent.get(SLOTS_PATH, SlotsReport.from_json, Timeouts.slot_report_timeout_ms)

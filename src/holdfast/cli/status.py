@@ -82,14 +82,15 @@ def _render_nodes(snapshot: ClusterStatus) -> Iterator[RenderableType]:
     rows = [[Text(heading, style="bold") for heading in headings]]
     for node in snapshot.nodes:
         is_primary = node.name == snapshot.primary
+        in_quorum = None if snapshot.epoch is None else node.in_quorum
         cells: tuple[str | Text, ...] = (
             node.name,
             Text(_format_role(node), style="bold green" if is_primary else "" if node.streaming else "yellow"),
             "-" if node.epoch is None else str(node.epoch),
             node.position or "-",
             "-" if node.lag_bytes is None else f"{node.lag_bytes:,} B",
-            "" if is_primary else "yes" if node.streaming else "no",
-            "leader" if is_primary else "relay" if node.name == snapshot.relay else "yes" if node.in_quorum else "no",
+            "" if is_primary else _ANSWERS[node.streaming],
+            "leader" if is_primary else "relay" if node.name == snapshot.relay else _ANSWERS[in_quorum],
             "alive" if node.agent_alive else Text("no response", style="red"),
             str(node.postgres_port or "-"),
         )
@@ -137,11 +138,14 @@ def _format_state(snapshot: ClusterStatus) -> str:
         return "stopped"
     if (region := snapshot.region) is not None and region.role is not RegionRole.PRIMARY:
         return "FENCED region" if region.role is RegionRole.FENCED else f"standby region of {region.peer}"
+    if snapshot.epoch is None:
+        return "no cluster state" if snapshot.dcs_reachable else "state unknown: etcd does not respond"
     if snapshot.primary_lost is not None:
         return f"epoch {snapshot.epoch}, {snapshot.primary} has failed ({snapshot.primary_lost})"
     return f"epoch {snapshot.epoch}, {_PHASE_DESCRIPTIONS.get(snapshot.phase or '', snapshot.phase)}"
 
 
+_ANSWERS = {True: "yes", False: "no", None: "unknown"}
 _PHASE_DESCRIPTIONS = {
     "electing": "electing: standbys stop streaming, and the one with the most WAL is chosen",
     "promoting": "promoting: the chosen standby is being promoted",

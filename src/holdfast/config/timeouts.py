@@ -11,6 +11,15 @@ from holdfast.config.validation import Section
 
 MAX_LEASE_MS = 120_000
 
+MAX_TIMEOUT_PERIODS = 16
+"""Multiple of its timeout for which a request may wait for a process that is slow but alive."""
+COMMAND_REQUEST_TIMEOUT_S = 2.0
+"""Time after which a command waits for an agent or for etcd only if there is other evidence that it is alive."""
+COMMAND_DCS_TIMEOUT_MS = 10_000
+"""Timeout of a request to etcd without which a command fails."""
+PROXY_STATUS_TIMEOUT_MS = 5000
+COMMAND_RETRY_TIMEOUT_S = 60.0
+"""Time for which a long command repeats a request that times out."""
 THROTTLE_REPORT_TTL_S = 3.0
 """Time for which an agent passes a proxy's throttling report on to the other proxies."""
 HTTP_ANONYMOUS_TIMEOUT_S = 5.0

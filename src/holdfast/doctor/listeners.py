@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from holdfast.config.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.doctor.types import ListenerFacts, TlsState
 from holdfast.security.tls import create_verifying_context
+from holdfast.system.cpu_wait import CpuAwareTimeout
 
 _SSL_REQUEST: Final = struct.pack("!II", 8, 80877103)
 """PostgreSQL manual, "Message Formats", SSLRequest."""
@@ -33,7 +34,7 @@ async def probe_listener(subject: str, url: str, files: TlsFiles) -> ListenerFac
     parts = urlsplit(url)
     facts = ListenerFacts(subject, parts.netloc)
     try:
-        async with asyncio.timeout(DOCTOR_TIMEOUT_S):
+        async with CpuAwareTimeout(DOCTOR_TIMEOUT_S):
             port = parts.port or (443 if parts.scheme == "https" else 80)
             reader, writer = await asyncio.open_connection(parts.hostname, port)
             try:

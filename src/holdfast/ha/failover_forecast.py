@@ -120,6 +120,11 @@ def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
     return ClusterForecast(leader.node, on_primary_loss, tuple(lost_standbys), durability_risks=risks)
 
 
+def list_unknown_nodes(reports: NodeReports) -> list[str]:
+    """Return the nodes whose agent or server has not responded. They may be failed or only slow."""
+    return [name for name, report in reports.items() if report is None or report.status is ServerStatus.UNRESPONSIVE]
+
+
 def summarize_region(state: ClusterState | None, reports: NodeReports) -> RegionHealth | None:
     """Return the best measurement among the agents. The cluster state, if available, determines the role."""
     measured = [r.region for r in reports.values() if r is not None and r.region is not None]

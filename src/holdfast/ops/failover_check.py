@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
 from holdfast.config.timeouts import Timeouts
-from holdfast.ha.failover_forecast import ClusterForecast, ClusterSnapshot, DurationEstimate, build_forecast
+from holdfast.ha.failover_forecast import (
+    ClusterForecast,
+    ClusterSnapshot,
+    DurationEstimate,
+    build_forecast,
+    list_unknown_nodes,
+)
 from holdfast.incident.failover_history import FailoverHistory, find_last_failover
 from holdfast.model.errors import HoldfastError
 
@@ -25,7 +33,13 @@ async def forecast_failover(cluster: ClusterClient, rto: DurationEstimate | None
     if cluster_state is None:
         raise HoldfastError("the DCS has no cluster state: see `holdfast status`")
     reports = await cluster.fetch_voter_reports()
-    return build_forecast(ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), rto))
+    forecast = build_forecast(ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), rto))
+    unknown = [name for name in list_unknown_nodes(reports) if name != forecast.primary]
+    loss = forecast.on_primary_loss
+    if not unknown or loss.candidate is not None:
+        return forecast
+    reason = f"{loss.reason} (not counting {', '.join(unknown)}, whose state is unknown)"
+    return replace(forecast, on_primary_loss=replace(loss, reason=reason))
 
 
 def estimate_rto(history: FailoverHistory | None) -> DurationEstimate | None:

@@ -20,6 +20,7 @@ from holdfast.ha.failover_forecast import (
     ClusterSnapshot,
     NodeReports,
     build_forecast,
+    list_unknown_nodes,
     summarize_region,
 )
 from holdfast.ha.health_checks import HealthCondition, find_finding, is_receiving
@@ -56,7 +57,8 @@ class NodeStatus:
     epoch: int | None
     position: str | None
     lag_bytes: int | None
-    streaming: bool
+    streaming: bool | None
+    """None if the agent or its server does not respond."""
     in_quorum: bool
     """True if the quorum names the node's current data directory, and that was not promoted outside Holdfast."""
     agent_alive: bool
@@ -169,10 +171,12 @@ async def _read_dcs(cluster: ClusterClient) -> _DcsContents:
     """Read the DCS. If it becomes unavailable, return what was read until then."""
     read = _DcsContents(reachable=False)
     with suppress(DcsUnavailableError):
-        read = read._replace(cluster_state=await cluster.read_cluster_state())
-        read = read._replace(records=await cluster.node_records())
-        policy, plan = await cluster.read_policy(), await read_scheduled_switchover(cluster)
-        read = read._replace(policy=policy, plan=plan, lease=await cluster.read_lease(), reachable=True)
+        async with cluster.limit_dcs_wait():
+            read = read._replace(cluster_state=await cluster.read_cluster_state())
+            read = read._replace(records=await cluster.node_records())
+            policy = await cluster.read_policy()
+            plan = await read_scheduled_switchover(cluster)
+            read = read._replace(policy=policy, plan=plan, lease=await cluster.read_lease(), reachable=True)
     return read
 
 
@@ -385,10 +389,10 @@ _OPERATOR_HINTS = {
 
 def _build_voter_status(name: str, report: NodeReport | None) -> VoterStatus:
     if report is None:
-        return VoterStatus(name, None, "its agent does not respond, so it cannot vote", None, False, ())
+        return VoterStatus(name, None, "its agent does not respond, so its vote is unknown", None, False, ())
     health_status = report.health_status
     if health_status is None:
-        return VoterStatus(name, None, "there is no primary to assess", None, False, ())
+        return VoterStatus(name, None, "it has not assessed a primary", None, False, ())
     return VoterStatus(
         name,
         health_status.state.value,
@@ -456,7 +460,12 @@ def _summarize_tolerance(
 ) -> str:
     if cluster_state is None and running:
         return _summarize_without_cluster_state(tolerated, reports, dcs_reachable=dcs_reachable)
-    return describe_lost_primary(prediction) or describe_tolerance(
+    unknown = list_unknown_nodes(reports)
+    is_serving = prediction is not None and prediction.primary is not None
+    suffix = ""
+    if unknown and is_serving:
+        suffix = f" (not counting {', '.join(unknown)}, whose state is unknown)"
+    text = describe_lost_primary(prediction) or describe_tolerance(
         tolerated,
         policy.max_failover_lag_bytes if cluster_state and is_async(cluster_state.committed.quorum) else None,
         serving=cluster_state is not None and cluster_state.leader is not None,
@@ -465,6 +474,7 @@ def _summarize_tolerance(
         has_successor=prediction is not None and prediction.on_primary_loss.candidate is not None,
         may_degrade=policy.allows_async_commit,
     )
+    return text + suffix
 
 
 def _summarize_without_cluster_state(
@@ -472,6 +482,9 @@ def _summarize_without_cluster_state(
 ) -> str:
     primary = next((r.node for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY), None)
     if primary is None:
+        if unknown := list_unknown_nodes(reports):
+            reason = "has no cluster state" if dcs_reachable else "does not respond"
+            return f"unknown: the DCS {reason}, and there is no response from {', '.join(unknown)}"
         return describe_tolerance(tolerated, None, serving=False)
     return describe_tolerance_without_cluster_state(tolerated, primary, dcs_reachable=dcs_reachable)
 
@@ -545,7 +558,7 @@ def _build_node_status(
         role = record.state.value if record else "unknown"
         epoch = record.epoch if record else None
         is_listed = any(member.node == name for member in members)
-        return NodeStatus(name, role, epoch, None, None, False, is_listed, False, postgres_port, None)
+        return NodeStatus(name, role, epoch, None, None, None, is_listed, False, postgres_port, None)
     upstream = reports.get(cluster_state.upstream_node or "") if cluster_state else None
     lag: int | None = None
     if report.status is ServerStatus.STANDBY and upstream is not None and upstream.position and report.position:
@@ -565,7 +578,7 @@ def _build_node_status(
         epoch=record.epoch if record else report.cluster_epoch,
         position=f"{report.position.timeline}:{report.position.lsn}" if report.position else None,
         lag_bytes=lag,
-        streaming=is_receiving(report),
+        streaming=None if report.status is ServerStatus.UNRESPONSIVE else is_receiving(report),
         in_quorum=report.member in members and find_finding(report, {PROMOTED_EXTERNALLY}) is None,
         agent_alive=True,
         postgres_port=postgres_port,

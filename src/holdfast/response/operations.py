@@ -9,6 +9,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.node_health import NodeHealth
+from holdfast.model.server_view import ServerStatus
 from holdfast.ops.status import ClusterStatus, read_status
 from holdfast.response.rules import ClusterFacts, NodeFacts, find_problems
 from holdfast.response.types import EVIDENCE_PATH, Diagnosis, NodeEvidence
@@ -38,12 +39,18 @@ async def diagnose(cluster: ClusterClient) -> Diagnosis:
     )
     primary, lag_ms = status.primary, status.policy.get("max_read_lag_ms", DEFAULT_POLICY.max_read_lag_ms)
     if not status.dcs_reachable:
-        unchecked.append("etcd does not respond, so no failover is possible")
+        unchecked.append("etcd does not respond; if it is down, no failover is possible")
+    is_primary_unknown = False
+    if status.running and status.epoch is None:
         primary = next((node.name for node in status.nodes if node.role == "primary"), None)
+        is_primary_unknown = primary is None and any(node.streaming is None for node in status.nodes)
+    if is_primary_unknown:
+        unchecked.append("the primary is unknown: there is no response from the nodes that could be the primary")
     wait_reason = status.wait_reason if status.running else "the cluster is stopped: start it with `holdfast up`"
     cluster_facts = ClusterFacts(
         primary, nodes, lag_ms, _find_failure(status), wait_reason, status.proxy_restrictions,
         status.region, [(node.name, finding) for node in status.nodes for finding in node.findings],
+        is_primary_unknown,
     )  # fmt: skip
     return Diagnosis(find_problems(cluster_facts), tuple(unchecked))
 
@@ -64,4 +71,5 @@ async def _read_node(cluster: ClusterClient, name: str) -> NodeFacts | str:
     except AgentUnavailableError as error:
         return str(error)
     codes = frozenset(finding.code for finding in report.findings)
-    return NodeFacts(evidence, codes, report.health or NodeHealth(), report.streaming)
+    is_streaming = None if report.status is ServerStatus.UNRESPONSIVE else report.streaming
+    return NodeFacts(evidence, codes, report.health or NodeHealth(), is_streaming)

@@ -59,7 +59,8 @@ class NodeFacts:
     evidence: NodeEvidence
     findings: frozenset[str] = frozenset()
     health: NodeHealth = field(default_factory=NodeHealth)
-    is_streaming: bool = True
+    is_streaming: bool | None = True
+    """None if the server does not respond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +79,8 @@ class ClusterFacts:
     region: RegionHealth | None = None
     findings: Sequence[tuple[str, HealthFinding]] = ()
     """The findings of all nodes, each with the node's name."""
+    is_primary_unknown: bool = False
+    """True if ``primary`` is None for lack of responses."""
 
     @property
     def expects_primary(self) -> bool:
@@ -118,7 +121,8 @@ def _describe_actions(problem: Problem, node: str, facts: ClusterFacts) -> str:
 
 def _diagnose_outage(facts: ClusterFacts) -> Iterator[Problem]:
     hint = "Follow the instruction in the message. Do not promote a standby by hand."
-    if facts.failure is None and facts.primary is not None:
+    may_have_primary = facts.primary is not None or facts.is_primary_unknown
+    if facts.failure is None and may_have_primary:
         if facts.wait_reason is not None:
             yield Problem(_OUTAGE, facts.primary, "writes_blocked", facts.wait_reason, hint)
         return
@@ -141,7 +145,7 @@ def _diagnose_region(facts: ClusterFacts) -> Iterator[Problem]:
             message = f"{finding.message}. {finding.detail}".rstrip(". ")
             yield Problem(incident, name, finding.code, message, finding.hint)
     if facts.region is not None and facts.region.role is RegionRole.STANDBY:
-        yield from (_describe_disconnected(name) for name, node in facts.nodes.items() if not node.is_streaming)
+        yield from (_describe_disconnected(name) for name, node in facts.nodes.items() if node.is_streaming is False)
 
 
 def _describe_disconnected(name: str) -> Problem:
@@ -251,7 +255,7 @@ def _diagnose_lag(name: str, node: NodeFacts, facts: ClusterFacts) -> Iterator[P
         cause, text, hint = _find_lag_cause(node, progress, primary, is_alone=bool(standbys.keys() - lagging))
         behind = format_bytes(progress.unreceived_bytes + progress.unreplayed_bytes) if progress else None
         yield Problem(_LAG, name, cause, f"the standby is {behind} behind: {text}" if behind else text, hint)
-    elif not node.is_streaming and facts.failure is None:
+    elif node.is_streaming is False and facts.failure is None:
         yield _describe_disconnected(name)
 
 

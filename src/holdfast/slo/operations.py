@@ -43,9 +43,7 @@ async def read_game_days(cluster: ClusterClient) -> tuple[GameDay, ...]:
 
 async def start_game_day(cluster: ClusterClient, fault: GameDayFault, *, dry_run: bool = False) -> str:
     """Have the primary's agent inject a fault, and return its message. Raises `HoldfastError` if it refuses."""
-    primary = await cluster.find_serving_primary()
-    if primary is None:
-        raise HoldfastError("game day refused: no primary is serving; see `holdfast status`")
+    primary = await cluster.require_serving_primary("start a game day")
     agent, body = cluster.agent_client(primary, build_requester_headers()), {"fault": fault.value, "dry_run": dry_run}
     try:
         reply = await agent.submit(GAME_DAY_PATH, body, cluster.timeouts.local_start_timeout_ms)

@@ -52,8 +52,7 @@ class PreflightResult:
 @asynccontextmanager
 async def open_primary(cluster: ClusterClient) -> AsyncIterator[tuple[str, Worker]]:
     """Yield the name of the primary, and a worker on it."""
-    if (primary := await cluster.find_serving_primary()) is None:
-        raise HoldfastError(f"{cluster.location} has no primary: see `holdfast status`, and run the command again")
+    primary = await cluster.require_serving_primary(f"use {cluster.location}")
     async with start_worker(cluster, primary) as worker:
         yield primary, worker
 

@@ -51,7 +51,9 @@ async def open_primary(cluster: ClusterClient, databases: Sequence[str]) -> Asyn
     deadline_s = time.monotonic() + _TIMEOUTS.primary_wait_ms / 1000
     while (node := await cluster.find_serving_primary()) is None:
         if time.monotonic() > deadline_s:
-            raise AgentUnavailableError(f"cluster {cluster.name} has no primary: see its `holdfast status`")
+            raise AgentUnavailableError(
+                f"cluster {cluster.name} has no primary that responds: see its `holdfast status`"
+            )
         await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
     async with start_worker(cluster, node) as worker:
         yield await worker.open(ReplicatedDatabases, DATABASE, *databases)
@@ -234,7 +236,7 @@ async def remove_replication(upgrade: Upgrade, active: ClusterClient) -> None:
     try:
         await other.discover()
         if await other.find_serving_primary() is None:
-            raise AgentUnavailableError("it has no primary")
+            raise AgentUnavailableError("it has no primary that responds")
         await _remove(other, keeps_fence=True)
     except HoldfastError as error:
         upgrade.report(f"leaving cluster {other.name} as it is: {error}")

@@ -28,6 +28,7 @@ from holdfast.ops.failover_check import estimate_rto, forecast_failover
 from holdfast.ops.status import read_status
 from holdfast.response.operations import diagnose
 from holdfast.slo.operations import read_slo_report
+from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.tuning.statements.operations import read_statements
 from holdfast.tuning.statements.types import StatementOrder
@@ -112,7 +113,7 @@ async def _answer(cluster: ClusterClient, key: str) -> None:
     name, *arguments = key.split("/")
     status, value = "error", json.dumps("an internal error occurred: see the agent's log")
     try:
-        async with asyncio.timeout(CONSOLE_SECTION_TIMEOUT_S):
+        async with CpuAwareTimeout(CONSOLE_SECTION_TIMEOUT_S):
             data = await SECTIONS[name](cluster, *map(int, arguments))
         status, value = "ok", json.dumps(data, allow_nan=False)
     except (HoldfastError, TimeoutError) as error:

@@ -6,7 +6,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.backup.operations import run_job
 from holdfast.backup.rescue.types import RESCUE_JOB, RescueRequest, RescueResult
 from holdfast.backup.types import JobProgress
-from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.model.errors import ConfigurationError
 
 
 async def rescue_table(
@@ -21,9 +21,7 @@ async def rescue_table(
             f"--node {node} is not a node of the cluster: choose one of {', '.join(cluster.nodes)}"
         )
     if node is None:
-        primary = await cluster.find_serving_primary()
-        if primary is None:
-            raise BackupError("the cluster has no primary that could receive the table: see `holdfast status`")
+        primary = await cluster.require_serving_primary("rescue the table")
         reports = await cluster.fetch_required_reports(*cluster.nodes)
         delayed = {name: report.delayed_standby for name, report in reports.items() if report is not None}
         ranks = {

@@ -30,6 +30,7 @@ from holdfast.postgres.session import SUPERUSER_SETTINGS
 from holdfast.postgres.wal.control_file import compute_record_end, read_control, skip_page_header
 from holdfast.postgres.wal.timelines import format_history_name
 from holdfast.system.account import OsUser
+from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.threads import run_in_thread
 
@@ -123,7 +124,7 @@ class ArchiveStandby:
         self.server.require_alive()
         await run_in_thread(require_space, self.server.data_dir, self._reserve_bytes)
         try:
-            async with asyncio.timeout(ISOLATED_QUERY_TIMEOUT_S):
+            async with CpuAwareTimeout(ISOLATED_QUERY_TIMEOUT_S, self._list_pids):
                 session = await self.server.connect(settings=SESSION_SETTINGS)
                 ((lsn, commit_ms, waits, is_paused),) = await (await session.execute(_STATE_QUERY)).fetchall()
         except (psycopg.OperationalError, TimeoutError):
@@ -165,7 +166,7 @@ class ArchiveStandby:
         """Shut down a server that accepts connections, so that its directory can be copied."""
         bulk_files: dict[int, set[int]] = {}
         with suppress(psycopg.Error, TimeoutError):  # unlisted files are copied
-            async with asyncio.timeout(ISOLATED_QUERY_TIMEOUT_S):
+            async with CpuAwareTimeout(ISOLATED_QUERY_TIMEOUT_S, self._list_pids):
                 session = await self.server.connect(settings=SESSION_SETTINGS)
                 cursor = await session.execute("SELECT oid, datname FROM pg_database WHERE datallowconn")
                 for oid, name in await cursor.fetchall():
@@ -182,6 +183,10 @@ class ArchiveStandby:
         await self.server.kill()
         with suppress(FileNotFoundError):
             (self.server.data_dir / "pg_tblspc").chmod(0o700)
+
+    def _list_pids(self) -> list[int]:
+        postmaster = self.server.postmaster
+        return [] if postmaster is None else list_process_tree(postmaster.pid)
 
     async def _spawn(self) -> None:
         server = self.server

@@ -1,0 +1,90 @@
+"""Commands wait for an agent that is slow, and report "unknown" about one that does not respond."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from holdfast.api import agent_client
+from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError
+from holdfast.api.client import ClusterClient
+from holdfast.api.service import ServiceRoute
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.topology import ClusterTopology
+from holdfast.ops.failover_check import forecast_failover
+from holdfast.ops.status import read_status
+from holdfast.response.operations import diagnose
+from tests.support.agent.routes import NODE, serve_routes
+from tests.support.dcs.cluster_client import create_client
+from tests.support.ha.builders import make_state
+
+KEYS = DcsKeys("main")
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[ClusterClient]:
+    async def respond_late(request: web.Request) -> web.Response:
+        await asyncio.sleep(0.3)
+        return web.Response(body=b"late")
+
+    async def never_respond(request: web.Request) -> web.Response:
+        await finished.wait()
+        return web.Response()
+
+    finished = asyncio.Event()
+    routes = ServiceRoute("GET", "/slow", respond_late), ServiceRoute("GET", "/hung", never_respond)
+    async with serve_routes(tmp_path, *routes) as client:
+        client._dcs = MemoryDcs("main")
+        yield client
+        finished.set()
+
+
+async def test_request_outlasts_its_timeout_while_agent_renews_its_lease(cluster: ClusterClient) -> None:
+    await cluster.dcs().put(KEYS.node(NODE), b"")
+    assert await cluster.agent_client(NODE).get("/slow", bytes, 100) == b"late"
+
+
+async def test_request_times_out_if_lease_has_expired(cluster: ClusterClient) -> None:
+    with pytest.raises(AgentTimeoutError):
+        await cluster.agent_client(NODE).get("/hung", bytes, 10)
+
+
+async def test_request_to_live_agent_does_not_wait_forever(cluster: ClusterClient) -> None:
+    await cluster.dcs().put(KEYS.node(NODE), b"")
+    with pytest.raises(AgentTimeoutError):
+        await cluster.agent_client(NODE).get("/hung", bytes, 10)
+
+
+async def test_long_command_repeats_request_that_timed_out(cluster: ClusterClient) -> None:
+    attempts = iter([("/hung", 10), ("/slow", 30_000)])
+
+    async def request() -> bytes:
+        path, timeout_ms = next(attempts)
+        return await cluster.agent_client(NODE).get(path, bytes, timeout_ms)
+
+    assert await agent_client.retry_on_timeout(request) == b"late"
+
+
+async def test_primary_is_unknown_if_neither_etcd_nor_agents_respond(tmp_path: Path) -> None:
+    async with serve_routes(tmp_path) as cluster:
+        status = await read_status(cluster)
+        diagnosis = await diagnose(cluster)
+    assert status.tolerates.startswith("unknown")
+    assert status.nodes[0].streaming is None
+    assert diagnosis.problems == ()
+    assert any("the primary is unknown" in line for line in diagnosis.unchecked)
+
+
+async def test_commands_name_the_nodes_whose_state_is_unknown() -> None:
+    cluster = create_client(MemoryDcs("main"))
+    cluster.topology = ClusterTopology("main", ("n1", "n2", "n3"))
+    await cluster.dcs().put(KEYS.cluster_state, make_state().to_json())
+    assert "n2, n3, whose state is unknown" in (await read_status(cluster)).tolerates
+    assert "n2, n3, whose state is unknown" in (await forecast_failover(cluster)).on_primary_loss.reason
+    with pytest.raises(AgentUnavailableError, match="the state of the primary is unknown"):
+        await cluster.require_serving_primary("rescue the table")
