@@ -13,6 +13,10 @@ MAX_LEASE_MS = 120_000
 
 MAX_TIMEOUT_PERIODS = 16
 """Multiple of its timeout for which a request may wait for a process that is slow but alive."""
+PROGRAM_IDLE_TIMEOUT_S = 60.0
+"""Time without any work after which a program such as pg_rewind is stopped; doubled for its next run."""
+MAX_FENCING_RETRY_DELAY_MS = 300_000
+"""Longest pause between runs of a failing `fencing.command`. It leaves a host time to boot after a reset."""
 COMMAND_REQUEST_TIMEOUT_S = 2.0
 """Time after which a command waits for an agent or for etcd only if there is other evidence that it is alive."""
 COMMAND_DCS_TIMEOUT_MS = 10_000
@@ -251,7 +255,8 @@ class Timeouts(Section):
     hold_timeout_ms: int = Field(30_000, ge=0, le=600_000)
     """Time that the proxy holds a statement while no server is available; it then fails with SQLSTATE 57P03."""
     server_connect_timeout_ms: int = Field(1000, ge=50, le=60_000)
-    """Time for the proxy to open and authenticate a server connection."""
+    """Time for the first attempt of the proxy to log in to a server; doubled after each timeout, up to 16 times. A
+    primary that has begun to respond gets longer."""
 
     replication_stall_timeout_ms: ClassVar[int] = 3000
     """Time that a heartbeat commit may wait for synchronous standbys before replication is reported as stalled."""
@@ -442,9 +447,9 @@ class LocalTimeouts(BaseModel):
     local_stop_timeout_ms: int = Field(30_000, ge=1000, le=600_000)
     """Time for a process to exit after SIGTERM, including PostgreSQL's shutdown checkpoint."""
     local_start_timeout_ms: int = Field(120_000, ge=1000, le=3_600_000)
-    """Time for the cluster to accept writes, including initdb and cloning."""
+    """Time without progress of any node after which the cluster must accept writes."""
     local_join_timeout_ms: int = Field(30_000, ge=0, le=3_600_000)
-    """Time that `holdfast up` waits for the standbys once the primary is ready."""
+    """Time without progress for which `holdfast up` waits for the standbys once the primary is ready."""
     local_stagger_ms: int = Field(700, ge=0, le=60_000)
     """Head start of the first agent of a new cluster, whose data directory the others clone."""
     local_outcome_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
@@ -508,11 +513,13 @@ class ProxyTimeouts(BaseModel):
     client_login_timeout_ms: int = Field(60_000, ge=1000, le=600_000)
     """Equivalent of PostgreSQL's authentication_timeout."""
     session_restore_timeout_ms: int = Field(5000, ge=100, le=600_000)
-    """Time to restore a session's parameters and prepared statements on a new server connection."""
+    """Time to restore a session's parameters and prepared statements on a standby."""
     max_retryable_read_ms: int = Field(5000, ge=0, le=600_000)
     """Longest-running read that is retried after its server is lost; a longer one may have caused the crash."""
     max_replay_execution_ms: int = Field(5000, ge=0, le=600_000)
     """Longest execution time of a transaction that is replayed, and of its replay."""
+    tcp_connect_timeout_ms: int = Field(2000, ge=100, le=60_000)
+    """Limit of the TCP handshake with a server, if the timeout of the login is longer."""
     dead_peer_timeout_ms: int = Field(5000, ge=500, le=600_000)
     """Time without a TCP acknowledgement after which a server's host is considered dead."""
     catalog_check_interval_ms: int = Field(500, ge=1, le=60_000)

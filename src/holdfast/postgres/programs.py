@@ -8,22 +8,31 @@ import os
 import re
 import signal
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import structlog
 
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.config.timeouts import PROGRAM_IDLE_TIMEOUT_S
+from holdfast.model.errors import HostEnvironmentError, PostgresError
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.system.account import OsUser
 from holdfast.system.priority import apply_priority
+from holdfast.system.progress import timeout_when_idle
 
 _log = structlog.get_logger(__name__)
 _MAX_STDERR_LINES = 400
 _SEPARATOR = re.compile(rb"[\r\n]")
+_MAX_IDLE_FACTOR = 64
+_IDLE_TIMEOUTS = {
+    name: RetryTimeout(PROGRAM_IDLE_TIMEOUT_S, _MAX_IDLE_FACTOR)
+    for name in ("initdb", "pg_basebackup", "pg_controldata", "pg_rewind", "pg_waldump", "postgres")
+}
+"""The programs that a node needs to join. Others, such as pg_dump, may wait for a statement of any duration."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +87,7 @@ async def run_executable(
     """Run a program with `build_environment` and ``variables``. On cancellation, kill its process group.
 
     `on_line` receives each line of standard error. ``input_fd`` and ``output_fd`` replace standard input and output.
-    Raises `HostEnvironmentError` if the program cannot be started.
+    Raises `HostEnvironmentError` if the program cannot be started, or as `require_progress` does.
     """
     try:
         process = await asyncio.create_subprocess_exec(
@@ -96,16 +105,41 @@ async def run_executable(
     apply_priority(process.pid)
     try:
         assert process.stderr is not None
-        output, errors, _ = await asyncio.gather(
-            _read_all(process.stdout), _read_lines(process.stderr, on_line), _write_stdin(process, stdin)
-        )
-        status = await process.wait()
+        async with require_progress(arguments[0], process.pid):
+            output, errors, _ = await asyncio.gather(
+                _read_all(process.stdout), _read_lines(process.stderr, on_line), _write_stdin(process, stdin)
+            )
+            status = await process.wait()
     except BaseException:
         await asyncio.shield(_kill_process_group(process))
         raise
     result = ProgramResult(status, output.decode(errors="replace"), errors)
     _log.debug("program exited", program=arguments[0], status=status, last_error=result.last_error)
     return result
+
+
+@contextlib.asynccontextmanager
+async def require_progress(program: str, pid: int) -> AsyncIterator[None]:
+    """Raise `PostgresError` if the program stands still. The caller must then kill it.
+
+    The next run gets twice the time, because the program may have been waiting for a long checkpoint of its source.
+    """
+    name = Path(program).name
+    timeout = _IDLE_TIMEOUTS.get(name)
+    if timeout is None:
+        yield
+        return
+    allowed_s = timeout.current_s
+    try:
+        async with timeout_when_idle(pid, allowed_s):
+            yield
+    except TimeoutError:
+        timeout.record_timeout(allowed_s)
+        raise PostgresError(
+            f"{name} was stopped: it made no progress for {allowed_s:g} s. "
+            "If this recurs, check the storage, and the server and network from which it reads"
+        ) from None
+    timeout.record_response(0)
 
 
 async def _read_all(stream: asyncio.StreamReader | None) -> bytes:

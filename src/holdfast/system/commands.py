@@ -9,6 +9,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
 from holdfast.system.systemd import PROTOCOL_VARIABLES
 
 _MAX_OUTPUT_BYTES = 4096
@@ -22,6 +23,7 @@ class CommandResult:
 
     ok: bool
     message: str
+    timed_out: bool = False
 
 
 def get_operator_environment() -> dict[str, str]:
@@ -36,7 +38,8 @@ def get_operator_environment() -> dict[str, str]:
 async def run_command(command: Sequence[str], env: Mapping[str, str], timeout_s: float, kill_ms: int) -> CommandResult:
     """Run ``command`` with additional environment variables. Failures are returned, not raised.
 
-    On timeout its process group is killed; the message says so if any process remains after ``kill_ms``.
+    On timeout its process group is killed; the message says so if any process remains after ``kill_ms``. Time in
+    which it waits for a CPU does not count.
     """
     try:
         process = await _start(command, env, kill_ms)
@@ -44,12 +47,13 @@ async def run_command(command: Sequence[str], env: Mapping[str, str], timeout_s:
         return CommandResult(False, f"could not be run: {error.strerror or error}")
     output = bytearray()
     try:
-        async with asyncio.timeout(timeout_s):
+        async with CpuAwareTimeout(timeout_s, lambda: list_process_tree(process.pid)):
             await _read_output(process, output)
             status = await process.wait()
     except TimeoutError:
         leftover = "" if await _kill(process, kill_ms) else f"; some processes remained {kill_ms / 1000:g} s later"
-        return CommandResult(False, f"killed after {timeout_s:g} s (timeout){leftover}{_format_last_line(output)}")
+        message = f"killed after {timeout_s:g} s (timeout){leftover}{_format_last_line(output)}"
+        return CommandResult(False, message, timed_out=True)
     except asyncio.CancelledError:
         await _kill(process, kill_ms)
         raise

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.programs import build_user_arguments
+from holdfast.postgres.programs import build_user_arguments, require_progress
 from holdfast.system.account import OsUser
 
 MAX_RECORD_TEXT_BYTES = 4 * 1024 * 1024
@@ -42,7 +42,7 @@ async def run_waldump(
 ) -> tuple[int, str]:
     """Pass each record's text to `on_record`, and return the exit status and standard error.
 
-    Raises `HostEnvironmentError` if pg_waldump cannot be started.
+    Raises `HostEnvironmentError` if pg_waldump cannot be started, and `PostgresError` if it makes no progress.
     """
     program = installation.get_program_path("pg_waldump")
     # A timestamp follows the name of a prepared transaction. Under a random name for UTC, it cannot be forged.
@@ -57,10 +57,11 @@ async def run_waldump(
     assert process.stdout is not None
     assert process.stderr is not None
     try:
-        async for raw in _read_records(process.stdout, f" {zone}".encode()):
-            on_record(raw.decode(errors="replace").rstrip())
-        stderr = (await process.stderr.read()).decode(errors="replace").strip()
-        return await process.wait(), stderr
+        async with require_progress(program, process.pid):
+            async for raw in _read_records(process.stdout, f" {zone}".encode()):
+                on_record(raw.decode(errors="replace").rstrip())
+            stderr = (await process.stderr.read()).decode(errors="replace").strip()
+            return await process.wait(), stderr
     except BaseException:
         process.kill()
         await process.wait()
