@@ -40,6 +40,7 @@ from holdfast.proxy.replication.session import ReplicationSession
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.serialization import SessionSnapshot, detach_session
 from holdfast.proxy.session.session import Session
+from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
@@ -388,7 +389,7 @@ class TakeoverClient:
         try:
             with suppress(OSError):
                 await self._channel.send({"cancel": process_id, "secret": secret.decode("latin-1")})
-                async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                async with CpuAwareTimeout(RESPONSE_TIMEOUT_S):
                     await done
         finally:
             del self._pending_cancels[done]
@@ -415,7 +416,7 @@ async def find_predecessor(settings: ListenerSettings) -> TakeoverClient | None:
         log.warning("proxy.takeover_peer_untrusted", fix="run both proxies as the same user")
         return None
     try:
-        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+        async with CpuAwareTimeout(RESPONSE_TIMEOUT_S):
             message, descriptors = await channel.receive()
     except OSError as error:  # includes TimeoutError
         channel.close()
@@ -430,7 +431,7 @@ async def find_predecessor(settings: ListenerSettings) -> TakeoverClient | None:
 async def _connect(sock: socket.socket, address: str) -> None:
     """Connect, retrying while the listen queue is full: any local user can fill it. Raises OSError or TimeoutError."""
     sock.setblocking(False)
-    async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+    async with CpuAwareTimeout(RESPONSE_TIMEOUT_S):
         while True:
             with suppress(BlockingIOError):
                 sock.connect(address)

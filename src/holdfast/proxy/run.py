@@ -66,8 +66,8 @@ from holdfast.proxy.net.tls import ServerTls, check_frontend_certificates, watch
 from holdfast.proxy.online_restart import TakeoverClient, TakeoverServer
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.databases import DatabaseRegistry
+from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import PoolLimits
-from holdfast.proxy.pool.server_connection import send_cancel
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts
 from holdfast.proxy.reads.standbys import ReadReplicaSet
@@ -195,7 +195,12 @@ class Proxy:
         users, timeouts = self.users, settings.timeouts
         limits = PoolLimits.from_settings(settings)
         self.replicas = ReadReplicaSet(
-            self._reactor, self.routing, users, timeouts.server_connect_timeout_ms, limits, self._refresh_routing
+            self._reactor,
+            self.routing,
+            users,
+            LoginTimeouts(timeouts.server_connect_timeout_ms),
+            limits,
+            self._refresh_routing,
         )
         admissions = {endpoint_kind: Admission(self._record_event) for endpoint_kind in EndpointKind}
         self.quarantine = Quarantine(
@@ -588,12 +593,11 @@ class Proxy:
             return
         if (server := session.cancel()) is not None:
             session.endpoint.counters.cancels += 1
-            connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
             server.pending_cancels += 1
             server.cancelled_s = math.inf
             delivered = False
             try:
-                delivered = await send_cancel(server.target, server.process_id, server.cancel_key, connect_timeout_ms)
+                delivered = await session.endpoint.cancel(server)
             finally:
                 server.pending_cancels -= 1
                 server.has_unconfirmed_cancel |= not delivered

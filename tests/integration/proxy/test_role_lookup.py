@@ -14,6 +14,7 @@ from holdfast.agent.role_lookup import RoleReader
 from holdfast.model.cluster_state import NodeRecord, NodeState
 from holdfast.model.role_lookup import ROLE_PATH, RoleAccess
 from holdfast.postgres.session import SuperuserSession
+from holdfast.proxy.endpoint.role_lookup import RoleLookupClient
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
@@ -186,3 +187,19 @@ async def is_refused(cluster: Cluster, replication: str) -> bool:
             raise
         return True
     return False
+
+
+async def test_slow_agent_gets_more_time_for_each_retry(agent: AgentRoute, monkeypatch: pytest.MonkeyPatch) -> None:
+    proxy = await agent.start_proxy()
+    role = await agent.reader.read("newcomer")
+
+    async def read_slowly(name: str) -> object:
+        await asyncio.sleep(0.3)
+        return role
+
+    monkeypatch.setattr(agent.reader, "read", read_slowly)
+    client = RoleLookupClient(proxy.routing)
+    try:
+        assert await client.fetch("newcomer", "auth", 100, retry=True) == role
+    finally:
+        await client.close()

@@ -33,6 +33,7 @@ from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefuse
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.routing.router import Routing
+from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -171,19 +172,19 @@ class AuthQueryRunner:
         token, access = self._endpoint.routing.auth_token, None
         # A second agent must get its turn after the first one has timed out.
         cached_timeout_ms = timeouts.server_connect_timeout_ms * (1 if token is None else 2)
+        limit_ms = cached_timeout_ms if is_cached else timeouts.hold_timeout_ms
         try:
-            async with asyncio.timeout((cached_timeout_ms if is_cached else timeouts.hold_timeout_ms) / 1000):
-                async with self._slots[is_cached]:
-                    query.is_running = True
-                    if token is None:
-                        secret, valid_until_s = _parse_auth_rows(await self._fetch_rows(name, query))
-                    else:
-                        self._mark_sent(name, query)
-                        timeout_ms = timeouts.server_connect_timeout_ms
-                        role = await self._agents.fetch(name, token, timeout_ms, retry=not is_cached)
-                        secret, access = role.secret, role.access
-                        valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
-                        self._endpoint.users.hba_rules = role.hba_rules
+            async with CpuAwareTimeout(limit_ms / 1000), self._slots[is_cached]:
+                query.is_running = True
+                if token is None:
+                    secret, valid_until_s = _parse_auth_rows(await self._fetch_rows(name, query))
+                else:
+                    self._mark_sent(name, query)
+                    timeout_ms = timeouts.server_connect_timeout_ms
+                    role = await self._agents.fetch(name, token, timeout_ms, retry=not is_cached)
+                    secret, access = role.secret, role.access
+                    valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
+                    self._endpoint.users.hba_rules = role.hba_rules
         except (HoldFailedError, TimeoutError) as ended:
             if self._agents.last_error:
                 self._warn(self._agents.last_error)
@@ -216,7 +217,7 @@ class AuthQueryRunner:
                 self._mark_sent(name, query)
             attempts += 1
             try:
-                with _abort_on_reroute(endpoint, server):
+                with abort_on_reroute(endpoint, server):
                     rows = await server.query(endpoint.settings.proxy.auth_query, name)
             except ServerUnavailableError:
                 if server.is_open:
@@ -241,7 +242,7 @@ class AuthQueryRunner:
 
 
 @contextmanager
-def _abort_on_reroute(endpoint: ConnectionProvider, server: ServerConnection) -> Iterator[None]:
+def abort_on_reroute(endpoint: ConnectionProvider, server: ServerConnection) -> Iterator[None]:
     """Abort the connection if the cluster state invalidates it, because a hung server may never respond."""
     timer: asyncio.TimerHandle | None = None
 

@@ -25,6 +25,7 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.security.http_client import create_session
 from holdfast.sql.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
+from holdfast.system.progress import timeout_unless
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
@@ -136,7 +137,7 @@ class CommitVerifier:
     async def _run(self, target: ServerTarget) -> None:
         while True:
             batch, self._pending = self._pending, []
-            progress = await self._fetch(self._routing.get_primary() or target)
+            progress = await self._fetch(self._routing.get_primary() or target, batch)
             must_pause = True
             for verification in batch:
                 result = verification.decide(progress)
@@ -151,15 +152,20 @@ class CommitVerifier:
             if not self._pending:
                 return
 
-    async def _fetch(self, target: ServerTarget) -> ReplicationProgress | None:
+    def _must_wait(self, batch: list[_Verification]) -> bool:
+        """Return whether every waiting commit needs the agent's answer, so that a new request would help none."""
+        return bool(batch) and all(entry.decide(None) is None for entry in (*batch, *self._pending))
+
+    async def _fetch(self, target: ServerTarget, batch: list[_Verification]) -> ReplicationProgress | None:
         if self._http_session is None:
-            timeout = aiohttp.ClientTimeout(total=_TIMEOUTS.commit_verification_timeout_ms / 1000)
-            self._http_session = create_session(self._routing.agent_tls, timeout)
+            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
         requested_s, token = time.monotonic(), self._routing.agent_token
+        url = build_api_url(target.api_url, "/replication")
         try:
-            async with self._http_session.get(
-                build_api_url(target.api_url, "/replication"), headers=token.headers
-            ) as response:
+            async with (
+                timeout_unless(lambda: self._must_wait(batch), _TIMEOUTS.commit_verification_timeout_ms / 1000),
+                self._http_session.get(url, headers=token.headers) as response,
+            ):
                 token.record_response(response.status)
                 response.raise_for_status()
                 progress = ReplicationProgress.model_validate_json(await response.read())

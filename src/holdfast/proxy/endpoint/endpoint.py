@@ -9,20 +9,19 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from enum import StrEnum
-from itertools import compress
 
 import structlog
 
 from holdfast.admission.limiter import Permit
 from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS, ProxyTimeouts
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.replication import get_replication_mode
 from holdfast.pgwire.startup import StartupMessage
-from holdfast.proxy.endpoint.auth_query import AuthQueryRunner
+from holdfast.proxy.endpoint.auth_query import AuthQueryRunner, abort_on_reroute
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.endpoint.commit_verifier import CommitVerifier
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
@@ -42,6 +41,7 @@ from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.counters import EndpointCounters
 from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.handle import PoolHandle
+from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import Pool, PoolLimits, PoolWaiter
 from holdfast.proxy.pool.registry import PoolManager, make_pool_key
 from holdfast.proxy.pool.server_connection import (
@@ -51,6 +51,7 @@ from holdfast.proxy.pool.server_connection import (
     ServerUnavailableError,
     check_connection,
     log_in,
+    send_cancel,
 )
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
@@ -65,6 +66,7 @@ from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.orphans import OrphanedStatements
 from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.throttle import Throttle
+from holdfast.system.progress import timeout_unless
 
 log = structlog.get_logger(__name__)
 
@@ -122,6 +124,7 @@ class Endpoint:
     _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
     _connect_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_CONNECTS_MAX))
     _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
+    _login_timeouts: LoginTimeouts = field(init=False)
     _round_robin_index: int = 0
     _last_connect_error: str = ""
     _login_errors: dict[tuple[str, str], str] = field(default_factory=dict)
@@ -130,6 +133,7 @@ class Endpoint:
 
     def __post_init__(self, standbys: ReadReplicaSet | None) -> None:
         self.replicas = standbys or ReadReplicaSet(self.reactor, self.routing, self.users)
+        self._login_timeouts = LoginTimeouts(self.settings.timeouts.server_connect_timeout_ms)
         self.commit_tracker = CommitTracker(self.routing)
         self.commit_verifier = CommitVerifier(self.routing)
         self.orphans = OrphanedStatements(self.admission, self.record_lost_statement)
@@ -255,21 +259,24 @@ class Endpoint:
 
     async def find_snapshot_exporters(self, snapshot: bytes, parameters: dict[str, str]) -> list[ServerTarget]:
         """Return the servers on which a session with these startup ``parameters`` can import a snapshot."""
-        connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
+        timeout_ms = MAX_TIMEOUT_PERIODS * self.settings.timeouts.server_connect_timeout_ms
+        exporters: list[ServerTarget] = []
 
-        async def can_import(target: ServerTarget) -> bool:
+        async def try_import(target: ServerTarget) -> None:
+            # A slow server is waited for only while it may be the one that has the snapshot.
+            limit = timeout_unless(lambda: not exporters, 2 * self.settings.timeouts.server_connect_timeout_ms / 1000)
             with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
-                async with self._connect_slots, asyncio.timeout(2 * connect_timeout_ms / 1000):
-                    server = await log_in(self.reactor, target, parameters, self.users, connect_timeout_ms)
+                async with self._connect_slots, limit:
+                    server = await log_in(self.reactor, target, parameters, self.users, timeout_ms)
                     try:
                         await server.query(build_import_probe(snapshot))
                     finally:
                         server.close()
-                    return True
-            return False
+                    exporters.append(target)
 
         targets = self._list_targets()
-        return list(compress(targets, await asyncio.gather(*map(can_import, targets))))
+        await asyncio.gather(*map(try_import, targets))
+        return [target for target in targets if target in exporters]
 
     async def connect(self, target: ServerTarget, requester: ServerRequester) -> ServerConnection | None:
         """Connect a session to ``target``, or return None if it is unavailable. Raises `ServerRefusedError`."""
@@ -527,11 +534,12 @@ class Endpoint:
             with self.breakers.attempt(target) as may_try:
                 if not may_try:
                     return None
-                server = await preconnect.take(target) or await self._log_in(target, parameters)
-                if not server.is_walsender:  # it never becomes idle, so WAIT_CLOSE would not return
-                    self.databases.connections.add(server)
-                    server.catalog = self.databases.get_catalog(server.database, self.kind)
-                await check_connection(server, self.settings.timeouts.server_connect_timeout_ms)
+                with self._login_timeouts.attempt(target, parameters) as timeout_ms:
+                    server = await preconnect.take(target) or await self._log_in(target, parameters, timeout_ms)
+                    if not server.is_walsender:  # it never becomes idle, so WAIT_CLOSE would not return
+                        self.databases.connections.add(server)
+                        server.catalog = self.databases.get_catalog(server.database, self.kind)
+                    await check_connection(server, timeout_ms)
                 await self._replay_session_state(server, requester)
         except ServerUnavailableError as unavailable:
             self.report_outcome(target, unavailable.outcome)
@@ -547,13 +555,17 @@ class Endpoint:
         limit_errors.pop(parameters["user"], None)
         return server
 
-    async def _log_in(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
+    async def _log_in(self, target: ServerTarget, parameters: dict[str, str], timeout_ms: int) -> ServerConnection:
         if get_replication_mode(parameters) is None:
             self._last_login_parameters = parameters
         if self.kind is EndpointKind.READ:
             self.replicas.set_sampler_login(parameters["user"], parameters.get("database") or parameters["user"])
-        connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
-        return await log_in(self.reactor, target, parameters, self.users, connect_timeout_ms)
+        return await log_in(self.reactor, target, parameters, self.users, timeout_ms)
+
+    async def cancel(self, server: ServerConnection) -> bool:
+        """Send a CancelRequest, and wait for a slow server until it is replaced. Return whether it was received."""
+        timeout_ms = self.settings.timeouts.server_connect_timeout_ms
+        return await send_cancel(server, timeout_ms, lambda: self.get_drop_reason(server) is None)
 
     async def probe_servers(self) -> None:
         """Periodically probe servers whose circuit breaker is open, so that it closes even without client traffic."""
@@ -568,16 +580,21 @@ class Endpoint:
         try:
             with self.breakers.attempt(target) as may_try:
                 if may_try:
-                    server = await self._log_in(target, self._last_login_parameters)
-                    (await check_connection(server, self.settings.timeouts.server_connect_timeout_ms)).close()
+                    with self._login_timeouts.attempt(target, self._last_login_parameters) as timeout_ms:
+                        server = await self._log_in(target, self._last_login_parameters, timeout_ms)
+                        (await check_connection(server, timeout_ms)).close()
         except (ServerUnavailableError, ServerRefusedError) as error:
             log.debug("server.probe_failed", port=self.kind, node=target.node, reason=str(error))
 
     async def _replay_session_state(self, server: ServerConnection, requester: ServerRequester) -> None:
-        """Run `ServerConnection.replay` with a timeout, and drop the connection if it fails."""
+        """Run `ServerConnection.replay`, and drop the connection if it fails. A primary has until it is replaced."""
+        timeout_ms = ProxyTimeouts().session_restore_timeout_ms
+        if server.target.is_primary:
+            timeout_ms = max(timeout_ms, self.settings.timeouts.hold_timeout_ms)
         try:
-            async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
-                requester.mark_stale(await server.replay(requester.get_replay_steps(server)))
+            async with asyncio.timeout(timeout_ms / 1000):
+                with abort_on_reroute(self, server):
+                    requester.mark_stale(await server.replay(requester.get_replay_steps(server)))
         except (TimeoutError, ProtocolViolationError) as error:
             server.drop()
             reason = str(error) or "timed out"

@@ -11,9 +11,11 @@ from pydantic import ValidationError
 
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.api_version import build_api_url
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.model.role_lookup import NAME_BYTES_MAX, ROLE_PATH, RoleLookup
 from holdfast.proxy.routing.router import Routing
 from holdfast.security.http_client import create_session
+from holdfast.system.cpu_wait import CpuAwareTimeout
 
 _SLOW_AGENT_DELAY_S: Final = 5.0
 """Time for which an agent that did not answer in time is asked last, so that it does not delay every login."""
@@ -37,13 +39,16 @@ class RoleLookupClient:
     async def fetch(self, name: str, token: str, timeout_ms: int, *, retry: bool) -> RoleLookup:
         """Return the first answer; ``timeout_ms`` applies to each request. Raises `RoleLookupError`.
 
-        With ``retry``, keep asking until cancelled, unless the agents reject the token.
+        With ``retry``, keep asking until cancelled, unless the agents reject the token. A round in which a
+        request has timed out doubles the time for the next one.
         """
+        timeout = RetryTimeout(timeout_ms / 1000)
         while True:
+            allowed_s = timeout.current_s
             problems, statuses, now_s = [], set[int](), time.monotonic()
             for url in sorted(self._routing.list_agent_urls(), key=lambda u: self._slow_until_s.get(u, 0) > now_s):
                 try:
-                    status, body = await self._request(url, name, token, timeout_ms)
+                    status, body = await self._request(url, name, token, allowed_s)
                     if status == 200:
                         self.last_error = ""
                         return RoleLookup.model_validate_json(body)
@@ -53,6 +58,7 @@ class RoleLookupClient:
                     problems.append(f"{url}: invalid response")
                 except (aiohttp.ClientError, TimeoutError, OSError) as error:
                     if isinstance(error, TimeoutError):
+                        timeout.record_timeout(allowed_s)
                         self._slow_until_s[url] = time.monotonic() + _SLOW_AGENT_DELAY_S
                     problems.append(f"{url}: {str(error) or 'timeout'}")
             self.last_error = "; ".join(problems) or "no node is serving"
@@ -62,12 +68,12 @@ class RoleLookupClient:
                 raise RoleLookupError(self.last_error)
             await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
 
-    async def _request(self, url: str, name: str, token: str, timeout_ms: int) -> tuple[int, bytes]:
+    async def _request(self, url: str, name: str, token: str, timeout_s: float) -> tuple[int, bytes]:
         if self._http_session is None:
             self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
         query, headers = {"name": name[: NAME_BYTES_MAX + 1]}, {"Authorization": f"Bearer {token}"}
         async with (
-            asyncio.timeout(timeout_ms / 1000),
+            CpuAwareTimeout(timeout_s),
             self._http_session.get(build_api_url(url, ROLE_PATH), params=query, headers=headers) as response,
         ):
             return response.status, await response.read()

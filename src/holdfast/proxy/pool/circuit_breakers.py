@@ -12,6 +12,7 @@ from pydantic import JsonValue
 
 from holdfast.admission.circuit_breaker import AttemptOutcome, BreakerLimits, BreakerState, CircuitBreaker
 from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS
 from holdfast.proxy.pool.server_connection import ServerNotReadyError, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.routing.router import ServerTarget
 
@@ -45,11 +46,11 @@ class CircuitBreakers:
         self.opened_count = 0
 
     def _build_limits(self, policy: Policy) -> BreakerLimits:
-        # A probe is a login and a role check, each limited by the connect timeout.
+        # A probe is a login and a role check, each limited by the connect timeout, which may have grown.
         return BreakerLimits(
             policy.breaker_failure_threshold,
             policy.breaker_open_ms,
-            2 * self._connect_timeout_ms + policy.breaker_open_ms,
+            2 * MAX_TIMEOUT_PERIODS * self._connect_timeout_ms + policy.breaker_open_ms,
         )
 
     def apply_policy(self, policy: Policy) -> None:

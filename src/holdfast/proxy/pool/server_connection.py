@@ -36,6 +36,8 @@ from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.statement_descriptions import PLACEHOLDER, compute_shape
 from holdfast.proxy.routing.router import ServerTarget
 from holdfast.sql.commit_settings import FLAGS_SQL, scan_settings
+from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.progress import WaitCondition, timeout_unless
 
 ROLE_CHECK_SQL: Final = (
     "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
@@ -124,6 +126,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """Monotonic time at which `checked_lsn` was received."""
         self.on_end: Callable[[ServerConnection], None] | None = None
         self.has_ended = False
+        self.has_responded = False
         self._parser = FrameDecoder()
         self._frames: deque[tuple[int, bytes]] = deque()
         self._waiter: asyncio.Future[None] | None = None
@@ -161,6 +164,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         if self._session is not None:
             self._session.on_server_data(data)
             return
+        self.has_responded = True
         try:
             buffer, frames = self._parser.feed(data)
         except ProtocolViolationError as violation:
@@ -446,7 +450,9 @@ async def _open_socket(target: ServerTarget) -> socket.socket:
     """Connect through the server's Unix socket if possible, otherwise over TCP. Raises `OSError`."""
     if target.socket_dir and (sock := connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")) is not None:
         return sock
-    return await connect(target.host, target.port)
+    # The kernel accepts a connection however busy the server is, and a new attempt avoids TCP's growing backoff.
+    async with CpuAwareTimeout(ProxyTimeouts().tcp_connect_timeout_ms / 1000):
+        return await connect(target.host, target.port)
 
 
 async def log_in(
@@ -473,9 +479,10 @@ async def check_connection(connection: ServerConnection, connect_timeout_ms: int
 
 @asynccontextmanager
 async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> AsyncIterator[None]:
+    """Limit the wait, but let a primary finish a login that it has begun: no other server could do it sooner."""
     target = connection.target
     try:
-        async with asyncio.timeout(timeout_ms / 1000):
+        async with timeout_unless(lambda: target.is_primary and connection.has_responded, timeout_ms / 1000):
             yield
     except (OSError, TimeoutError, ProtocolViolationError) as error:
         connection.drop()
@@ -486,10 +493,11 @@ async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> Asy
         raise
 
 
-async def send_cancel(target: ServerTarget, process_id: int, secret: bytes, connect_timeout_ms: int) -> bool:
-    """Send a CancelRequest. Return whether the server is known to have received it."""
+async def send_cancel(server: ServerConnection, timeout_ms: int, should_wait: WaitCondition) -> bool:
+    """Send a CancelRequest. Return whether the server is known to have received it. See `timeout_unless`."""
+    target = server.target
     try:
-        async with asyncio.timeout(connect_timeout_ms / 1000):
+        async with timeout_unless(should_wait, timeout_ms / 1000):
             reader, writer = await asyncio.open_connection(sock=await _open_socket(target))
             try:
                 if target.tls is not None and writer.get_extra_info("socket").family != socket.AF_UNIX:
@@ -498,7 +506,7 @@ async def send_cancel(target: ServerTarget, process_id: int, secret: bytes, conn
                         await writer.start_tls(target.tls.context, server_hostname=target.host)
                     elif target.tls.mode != "prefer":
                         return False
-                writer.write(m.cancel_request(process_id, secret))
+                writer.write(m.cancel_request(server.process_id, server.cancel_key))
                 await reader.read()
             finally:
                 writer.close()

@@ -24,6 +24,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.model.session_options import build_parameters
 from holdfast.proxy.net.reactor import Reactor
+from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import PoolKey, PoolLimits
 from holdfast.proxy.pool.server_connection import (
     ServerConnection,
@@ -230,7 +231,7 @@ class ReadReplicaSet:
     reactor: Reactor
     routing: Routing
     users: UserRegistry
-    connect_timeout_ms: int = 1000
+    login_timeouts: LoginTimeouts = field(default_factory=lambda: LoginTimeouts(1000))
     limits: PoolLimits = field(default_factory=lambda: PoolLimits(20, 600, 3600, 0))
     on_change: Callable[[], None] = lambda: None
     """Callback for the exclusion or readmission of a standby."""
@@ -279,8 +280,9 @@ class ReadReplicaSet:
 
     async def connect(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
         """Log in and check the server's role. Raises `ServerUnavailableError` or `ServerRefusedError`."""
-        connection = await log_in(self.reactor, target, parameters, self.users, self.connect_timeout_ms)
-        return await check_connection(connection, self.connect_timeout_ms)
+        with self.login_timeouts.attempt(target, parameters) as timeout_ms:
+            connection = await log_in(self.reactor, target, parameters, self.users, timeout_ms)
+            return await check_connection(connection, timeout_ms)
 
     def reroute(self) -> None:
         """Update the samplers and members after a routing change."""

@@ -15,6 +15,7 @@ from holdfast.model.api_version import build_api_url
 from holdfast.model.replication_progress import CLOSE_CODE_BASE, QUORUM_LSN_PATH, QuorumProgress
 from holdfast.proxy.routing.router import Routing
 from holdfast.security.http_client import create_session
+from holdfast.system.progress import timeout_unless
 
 _TIMEOUTS: Final = ProxyTimeouts()
 _MIN_PAUSE_S: Final = 0.0005
@@ -76,7 +77,9 @@ class QuorumLsnSampler:
         # A socket is reused only after a complete exchange, so that a late response cannot answer another request.
         socket, self._socket = self._socket, None
         try:
-            async with asyncio.timeout(_TIMEOUTS.quorum_lsn_timeout_ms / 1000):
+            async with timeout_unless(
+                lambda: self._routing.get_primary() == primary, _TIMEOUTS.quorum_lsn_timeout_ms / 1000
+            ):
                 if socket is None or self._url != primary.api_url:
                     socket = await self._connect(primary.api_url)
                 await socket.send_bytes(b"")

@@ -23,7 +23,7 @@ from holdfast.pgwire.replication import ReplicationMode, build_keepalive, get_re
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX
-from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, send_cancel
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.replication.output_queue import OutputQueue
 from holdfast.proxy.replication.sampler import QuorumLsnError, QuorumLsnSampler
@@ -110,8 +110,7 @@ class ReplicationSessions:
         """Forward a cancel request if it has the key of a replication connection."""
         for session in self:
             if session.process_id == process_id and hmac.compare_digest(session.cancel_key, secret):
-                server, timeout_ms = session.server, self.endpoint.settings.timeouts.server_connect_timeout_ms
-                await send_cancel(server.target, server.process_id, server.cancel_key, timeout_ms)
+                await self.endpoint.cancel(session.server)
 
     def status(self) -> dict[str, float]:
         sessions, now_s = list(self), time.monotonic()

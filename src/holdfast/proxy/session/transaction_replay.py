@@ -241,7 +241,7 @@ class TransactionReplay:
             self._give_up()
             if server is not None:  # a backend that waits for a lock does not notice a closed connection
                 timeout_ms = session.endpoint.settings.timeouts.server_connect_timeout_ms
-                await send_cancel(server.target, server.process_id, server.cancel_key, timeout_ms)
+                await send_cancel(server, timeout_ms, lambda: session.endpoint.get_drop_reason(server) is None)
         else:
             self._succeed()
 
