@@ -43,7 +43,7 @@ from holdfast.sandbox.layout import (
 from holdfast.sandbox.ports import iter_free_ports
 from holdfast.sandbox.processes import find_postmaster, open_process_group
 from holdfast.sandbox.servers import find_servers, make_plan
-from holdfast.sandbox.startup_progress import PRIMARY_STATUS_TEXT, describe_node
+from holdfast.sandbox.startup_progress import PRIMARY_STATUS_TEXT, StallClock, describe_node
 from holdfast.sandbox.supervisor_plan import RunFiles, SupervisorState
 from holdfast.system.files import write_atomically
 
@@ -280,7 +280,6 @@ class LocalCluster(ClusterClient):
         """
         last_status: dict[str, str] = {}
         monitor = StartupMonitor(self.diagnostics, progress)
-        deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
         while True:
             self._check_processes()
             reports = await self.fetch_reports()
@@ -298,7 +297,7 @@ class LocalCluster(ClusterClient):
                 break
             if self.file.complete and await self.has_started():
                 return
-            if time.monotonic() > deadline:
+            if monitor.clock.stalled_s > self.timeouts.local_start_timeout_ms / 1000:
                 last = "; ".join(f"{name} {text}" for name, text in sorted(last_status.items()))
                 raise HoldfastError(
                     f"timed out waiting for a primary ({last or 'no agent responds'}); {self.format_log_hint()}"
@@ -314,14 +313,13 @@ class LocalCluster(ClusterClient):
     async def wait_until_joined(self, progress: StartupProgressCallback) -> None:
         """Wait for all nodes to join. Raises `ClusterStartupError` if one cannot join without intervention."""
         monitor, prefix = StartupMonitor(self.diagnostics, progress, fatal_grace_s=0), "the cluster is running without "
-        deadline = time.monotonic() + self.timeouts.local_join_timeout_ms / 1000
         while not await self.wait_until_healthy(0):
             self._check_processes()
             if await self.awaits_rejoin():
                 progress("the region does not follow the primary region: see `holdfast region status`")
                 return
             await monitor.poll(await self.fetch_reports(), prefix)
-            if time.monotonic() > deadline:
+            if monitor.clock.stalled_s > self.timeouts.local_join_timeout_ms / 1000:
                 monitor.raise_if_unresolved(prefix)
                 progress("some nodes are still joining: follow their progress with `holdfast status`")
                 return
@@ -329,7 +327,7 @@ class LocalCluster(ClusterClient):
 
     async def wait_until_proxy_ready(self) -> None:
         """Wait until the proxy accepts connections. Raises `HostEnvironmentError` or, on timeout, `HoldfastError`."""
-        deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
+        clock = StallClock(self.diagnostics.list_pids)
         address = LOOPBACK, self.file.ports.write
         while True:
             with contextlib.suppress(OSError):
@@ -337,7 +335,8 @@ class LocalCluster(ClusterClient):
                 writer.close()
                 return
             self._check_processes()
-            if time.monotonic() > deadline:
+            clock.advance()
+            if clock.stalled_s > self.timeouts.local_start_timeout_ms / 1000:
                 raise HoldfastError(f"timed out waiting for the proxy; {self.format_log_hint()}")
             await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
@@ -363,8 +362,9 @@ class LocalCluster(ClusterClient):
         from holdfast.postgres.session import UNTRACKED, connect
 
         dsn = self.superuser_dsn(primary, "postgres")
+        timeout_s = self.timeouts.local_start_timeout_ms // 1000
         try:
-            async with await connect(dsn, UNTRACKED, connect_timeout=10) as connection:
+            async with await connect(dsn, UNTRACKED, connect_timeout=timeout_s) as connection:
                 verifier = connection.pgconn.encrypt_password(
                     self.layout.read_secret("app").encode(), APP_USER.encode(), b"scram-sha-256"
                 ).decode()

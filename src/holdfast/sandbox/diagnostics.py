@@ -7,7 +7,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,10 +20,14 @@ from holdfast.model.event import Event
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.layout import InstanceLayout as ServerLayout
+from holdfast.postgres.process import read_child_titles
 from holdfast.postgres.startup_errors import find_recent_fatal_error
 from holdfast.sandbox.layout import ClusterFile, ClusterLayout
+from holdfast.sandbox.processes import find_postmaster
 from holdfast.sandbox.servers import make_plan
+from holdfast.sandbox.startup_progress import StallClock
 from holdfast.sandbox.supervisor_plan import SupervisorState
+from holdfast.system.cpu_wait import list_process_tree
 
 FATAL_GRACE_S = 5.0
 """Time for the other nodes to start serving without a node that has a fatal problem."""
@@ -95,6 +99,22 @@ class Diagnostics:
             if problem := self._find_agent_problem(name, events) or self._find_postgres_problem(name):
                 problems.append(problem)
         return tuple(problems)
+
+    def list_pids(self) -> list[int]:
+        """Return the IDs of the supervisor and its descendants."""
+        supervisor = self.read_supervisor_state().supervisor
+        return [] if supervisor is None else list_process_tree(supervisor.pid)
+
+    def list_states(self, reports: Mapping[str, NodeReport | None]) -> Iterator[Hashable]:
+        """Yield values that change as long as a node advances towards serving."""
+        for name, report in reports.items():
+            if report is None:
+                continue
+            yield name, report.status, report.progress, None if report.streaming else report.replay_lsn
+            if report.status is ServerStatus.STARTING and (postmaster := find_postmaster(self.layout.data_dir(name))):
+                # During crash recovery, only the title of the startup process shows the position.
+                titles = read_child_titles(postmaster.pid).values()
+                yield from ((name, title) for title in titles if " startup" in title)
 
     def find_crash_loops(self) -> tuple[ProcessProblem, ...]:
         looping = {name: s for name, s in self.read_supervisor_state().processes.items() if s.is_crash_looping()}
@@ -169,6 +189,7 @@ class StartupMonitor:
         self._first_seen: dict[str, float] = {}
         self._reported: set[str] = set()
         self._next_poll_at = 0.0
+        self.clock = StallClock(diagnostics.list_pids)
         self._persistent: tuple[ProcessProblem, ...] = ()
 
     async def poll(self, reports: Mapping[str, NodeReport | None], prefix: str = "") -> None:
@@ -177,6 +198,7 @@ class StartupMonitor:
         if now < self._next_poll_at:
             return
         self._next_poll_at = now + POLL_INTERVAL_S
+        self.clock.advance(self._diagnostics.list_states(reports))
         problems = await self._diagnostics.find_problems(reports)
         self._persistent = tuple(problem for problem in problems if not _TRANSIENT_ERRORS.search(problem.message))
         persistent = {problem.process_name for problem in self._persistent}
@@ -184,7 +206,10 @@ class StartupMonitor:
         for problem in problems:
             fatal = problem.fatal or _FATAL_ERRORS.search(problem.message)
             limit_s = self._fatal_grace_s if fatal else PROBLEM_TIMEOUT_S
-            if problem.process_name in persistent and now - self._first_seen[problem.process_name] >= limit_s:
+            lasted_s = now - self._first_seen.get(problem.process_name, now)
+            if not fatal:
+                lasted_s = min(lasted_s, self.clock.stalled_s)
+            if problem.process_name in persistent and lasted_s >= limit_s:
                 raise ClusterStartupError(problem, prefix)
             if problem.message not in self._reported:
                 self._reported.add(problem.message)

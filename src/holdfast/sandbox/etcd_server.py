@@ -15,6 +15,7 @@ import aiohttp
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.sandbox.etcd_installation import EtcdInstallation, build_environment, format_user_suffix, resolve_os_user
+from holdfast.system.cpu_wait import CpuAwareTimeout
 
 _HEARTBEAT_MS = 50
 _ELECTION_MS = 250
@@ -130,7 +131,7 @@ class PrivateEtcd:
     async def wait_until_ready(self) -> None:
         """Wait until etcd is healthy. Raises `HostEnvironmentError` if it exits or times out."""
         try:
-            async with asyncio.timeout(self._timeouts.etcd_start_timeout_ms / 1000), aiohttp.ClientSession() as http:
+            async with CpuAwareTimeout(self._timeouts.etcd_start_timeout_ms / 1000), aiohttp.ClientSession() as http:
                 while not await self._is_healthy(http):
                     if self._process is not None and self._process.returncode is not None:
                         raise HostEnvironmentError(
@@ -156,7 +157,7 @@ class PrivateEtcd:
         process.send_signal(signal.SIGTERM)
         process.send_signal(signal.SIGCONT)  # a stopped process must be resumed to handle SIGTERM
         try:
-            async with asyncio.timeout(self._timeouts.etcd_stop_timeout_ms / 1000):
+            async with CpuAwareTimeout(self._timeouts.etcd_stop_timeout_ms / 1000):
                 await process.wait()
         except TimeoutError as error:
             if not kill:
