@@ -99,7 +99,7 @@ class Agent:
         )
         self._hooks = RoleChangeHooks(settings.hooks, settings.cluster.name, name, event_log, timeouts.kill_timeout_ms)
         self._fencing = FencingCommand(
-            settings.fencing, settings.cluster.name, name, event_log, timeouts.kill_timeout_ms
+            settings.fencing, settings.cluster.name, name, dcs, event_log, timeouts.kill_timeout_ms
         )
         self._isolation = NodeIsolation(settings, dependencies.access_control, dcs, event_log, self._wake.set)
         self._watchdog = Watchdog(settings.fencing, settings.node.state_dir, lambda: self._runs_primary)
@@ -269,6 +269,7 @@ class Agent:
         self._health_recorder.record(o.health_status)
         self._capture.observe(o)
         self._isolation.observe(o)
+        self._fencing.observe(o)
         self._update_role(o)
         systemd.set_status(f"PostgreSQL: {o.server.status.value}; epoch {self.epoch}; {decision.rule.id}")
         if o.state_problem is None:

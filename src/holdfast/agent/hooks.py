@@ -17,10 +17,12 @@ import structlog
 from holdfast.config.settings import HookSettings, WebhookSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.model.errors import ConfigurationError
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.system.commands import run_command
 
 log = structlog.get_logger(__name__)
 
+_MAX_TIMEOUT_FACTOR = 4
 MAX_PENDING_CHANGES = 100
 """Queue length beyond which the oldest changes are dropped."""
 SIGNATURE_HEADER = "X-Holdfast-Signature"
@@ -63,7 +65,7 @@ class RoleChange:
 
 
 class RoleChangeHooks:
-    """The queue of role changes. Each is delivered once, and the result is recorded in the event log."""
+    """The queue of role changes. They are delivered in order, and the results are recorded in the event log."""
 
     def __init__(
         self,
@@ -95,12 +97,24 @@ class RoleChangeHooks:
     async def run(self) -> None:
         while True:
             change = await self._pending.get()
-            if self.settings.on_role_change:
-                command = self.settings.on_role_change
-                outcome = await run_command(command, change.to_env(), self.settings.timeout_s, self._kill_ms)
-                self._record_result(change, command[0], outcome.ok, outcome.message)
-            for webhook in self.settings.webhooks:
-                await self._post(webhook, change)
+            await asyncio.gather(self._run_command(change), self._post_all(change))
+
+    async def _post_all(self, change: RoleChange) -> None:
+        for webhook in self.settings.webhooks:
+            await self._post(webhook, change)
+
+    async def _run_command(self, change: RoleChange) -> None:
+        """Run the command, and repeat it with more time after a timeout, unless the role has changed again."""
+        command = self.settings.on_role_change
+        if not command:
+            return
+        timeout = RetryTimeout(self.settings.timeout_s, _MAX_TIMEOUT_FACTOR)
+        for _ in range(self.settings.max_attempts):
+            outcome = await run_command(command, change.to_env(), timeout.current_s, self._kill_ms)
+            self._record_result(change, command[0], outcome.ok, outcome.message)
+            if not outcome.timed_out or not self._pending.empty():
+                return
+            timeout.record_timeout(timeout.current_s)
 
     async def _post(self, webhook: WebhookSettings, change: RoleChange) -> None:
         message, delay_s = "", self.settings.retry_delay_s

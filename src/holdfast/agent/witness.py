@@ -61,7 +61,7 @@ class Witness:
         self._publisher = NodePublisher(dcs, keys, timeouts)
         self._coordinator = Coordinator(dcs, self._dcs_cache, self._peers, keys, event_log)
         self._fencing = FencingCommand(
-            settings.fencing, settings.cluster.name, name, event_log, timeouts.kill_timeout_ms
+            settings.fencing, settings.cluster.name, name, dcs, event_log, timeouts.kill_timeout_ms
         )
         self._health_recorder = HealthStatusRecorder(event_log)
         self.control = ClusterControl(

@@ -309,8 +309,8 @@ class FencingSettings(Section):
     """``[fencing]``: additional fencing of a failed primary."""
 
     command: tuple[str, ...] = ()
-    """Command that fences a failed primary, for example by powering it off. The voter that starts the failover runs it
-    once."""
+    """Command that fences a failed primary, for example by powering it off. The voter that starts the failover runs it.
+    The new primary repeats it until it succeeds or the node responds, so it must be idempotent."""
     command_timeout_s: float = Field(30.0, gt=0, le=3600)
     """Time after which the command and its children are killed."""
     watchdog_device: Path | None = None
@@ -479,7 +479,7 @@ class HookSettings(Section):
     timeout_s: float = Field(10.0, gt=0, le=600)
     """Timeout of the command and of each request."""
     max_attempts: int = Field(5, ge=1, le=100)
-    """Number of attempts to obtain a 2xx response."""
+    """Number of attempts to obtain a 2xx response, and of runs of a command that times out."""
     retry_delay_s: float = Field(1.0, gt=0, le=600)
     """Delay after the first failed request; doubled each time."""
 

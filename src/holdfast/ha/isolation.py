@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 
-from holdfast.ha.observation import Observation
+from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.state_table import ObservedState, get_observed_state
-from holdfast.model.cluster_state import EpochPhase
-from holdfast.model.isolation import NetworkFenceRecord
+from holdfast.model.cluster_state import DeposedLeader, EpochPhase
+from holdfast.model.isolation import FencingRecord, NetworkFenceRecord
 from holdfast.model.server_view import ServerStatus
 
 
@@ -114,4 +114,41 @@ def next_fence_request(records: Mapping[str, NetworkFenceRecord], o: Observation
         if node == o.node or node in rejoined or node not in state.voters:
             return NetworkFenceRequest(node, lift=True)
     due -= {member.node for member in state.committed.quorum.members}
-    return NetworkFenceRequest(min(due), lift=False) if due else None
+    untried = due - isolated  # a command that keeps failing for one node must not hold up another
+    return NetworkFenceRequest(min(untried or due), lift=False) if due else None
+
+
+class FencingAction(Enum):
+    """The primary's next step for ``fencing.command`` against a former primary."""
+
+    WAIT = auto()
+    RUN = auto()
+    SETTLE = auto()
+
+
+def has_stepped_down(deposed: DeposedLeader, o: Observation) -> bool:
+    """Return whether a former primary is known to have stopped serving since it was replaced."""
+    if any(replica.member.node == deposed.node for replica in o.server.replicas):
+        return True
+    report = o.peers.get(deposed.node, PeerState()).report
+    if report is None or report.cluster_epoch < deposed.epoch:
+        return False
+    return report.status not in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE)
+
+
+def decide_fencing(
+    deposed: DeposedLeader, record: FencingRecord, o: Observation, pending_ms: int, command_timeout_ms: float
+) -> FencingAction:
+    """Decide about a former primary whose fencing this primary has known to be open for ``pending_ms``."""
+    is_settled = record.is_settled and record.epoch >= deposed.epoch
+    if is_settled or has_stepped_down(deposed, o):
+        return FencingAction.SETTLE
+    if o.policy.paused:
+        return FencingAction.WAIT
+    if pending_ms < o.timeouts.unreachable_timeout_ms:  # the node and the runner must have time to respond
+        return FencingAction.WAIT
+    responded_ms = o.peers.get(record.runner or "", PeerState()).responded_ms
+    is_runner_alive = responded_ms is not None and o.now_ms - responded_ms < o.timeouts.unreachable_timeout_ms
+    if is_runner_alive and pending_ms < command_timeout_ms:
+        return FencingAction.WAIT
+    return FencingAction.RUN

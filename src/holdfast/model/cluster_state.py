@@ -223,7 +223,7 @@ class ClusterState(JsonRecord):
     failed_candidates: tuple[Member, ...] = ()
     """Candidates since the committed epoch whose promotion failed, the most recent last."""
     deposed_leaders: tuple[DeposedLeader, ...] = ()
-    """Nodes whose last term as the primary ended in a failover. Only ``isolation.command`` depends on it."""
+    """Nodes whose last term as the primary ended in a failover. Only the external commands depend on it."""
     node_change: NodeChange | None = None
     """The one addition, removal or reinitialization of a node that is in progress."""
     region: Region | None = None

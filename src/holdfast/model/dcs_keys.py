@@ -50,6 +50,7 @@ class DcsKeys:
         self.quarantined_queries = f"{self.prefix}suspects/"
         self.crashes = f"{self.prefix}crashes/"
         self.network_fences = f"{self.prefix}cut-off/"
+        self.fencing_records = f"{self.prefix}fencing/"
         self.archive = f"{self.prefix}archive"
         """A copy of the primary's `ArchiveState`."""
         self.write_probe = f"{self.prefix}write-probe"
@@ -103,6 +104,9 @@ class DcsKeys:
 
     def network_fence(self, name: str) -> str:
         return f"{self.network_fences}{name}"
+
+    def fencing_record(self, name: str) -> str:
+        return f"{self.fencing_records}{name}"
 
     def clock(self, owner: str) -> str:
         """Return the key of a process's hybrid logical clock."""

@@ -29,3 +29,14 @@ class IsolationRecord(JsonRecord):
 
     epoch: int
     measures: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class FencingRecord(JsonRecord):
+    """DCS record of ``fencing.command`` against one node, for the failovers up to ``epoch``."""
+
+    epoch: int
+    runner: str | None = None
+    """The voter that started the failover, while it runs the command."""
+    is_settled: bool = False
+    """True if the command has succeeded or is not needed."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,12 +11,26 @@ import pytest
 
 from holdfast.agent.fencing.command import FencingCommand
 from holdfast.agent.fencing.network_fencing import NetworkFencing
+from holdfast.config.policy import Policy
 from holdfast.config.settings import FencingSettings, IsolationSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.cluster_state import ClusterState, Member, Quorum
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.sim.host import build_node_settings
-from tests.support.ha.builders import N1, N2, N3, TIMEOUTS, at, make_state, observation, peer, primary, streaming
+from tests.support.ha.builders import (
+    N1,
+    N2,
+    N3,
+    NOW_MS,
+    TIMEOUTS,
+    at,
+    make_state,
+    observation,
+    peer,
+    primary,
+    streaming,
+)
 
 PROMOTING = make_state().open_epoch().with_candidate(N2)
 
@@ -38,10 +53,99 @@ async def test_fencing_command_runs_if_election_replaces_serving_primary(
     state: ClusterState, fenced: list[str]
 ) -> None:
     event_log = EventLog(MemoryDcs("main"), "n3", TIMEOUTS)
-    fencing = FencingCommand(FencingSettings(command=("true",)), "main", "n3", event_log, 1000)
+    fencing = FencingCommand(FencingSettings(command=("true",)), "main", "n3", MemoryDcs("main"), event_log, 1000)
     fencing.on_epoch_opened(observation(N3, cluster_state=state))
     await asyncio.gather(*fencing._tasks)
     assert [event.detail["node"] for event in event_log.recent] == fenced
+
+
+SERVING = PROMOTING.with_leader(N2, quorum(N3))
+
+
+class Voters:
+    """Agents that share a DCS after n2 has replaced n1."""
+
+    def __init__(self) -> None:
+        self.dcs = MemoryDcs("main")
+        self.event_log = EventLog(self.dcs, "n2", TIMEOUTS)
+        self.now_ms = NOW_MS
+
+    def start(self, node: str, script: str = "true", timeout_s: float = 30) -> FencingCommand:
+        settings = FencingSettings(command=("sh", "-c", script), command_timeout_s=timeout_s)
+        return FencingCommand(settings, "main", node, self.dcs, self.event_log, 1000)
+
+    async def lead(self, agent: FencingCommand, duration_s: int, *alive: Member, **changes: object) -> list[object]:
+        """Let n2 observe once a second, and return the results of all runs so far."""
+        for _ in range(duration_s):
+            self.now_ms += 1000
+            peers = {member.node: peer(member, self.now_ms, cluster_epoch=2) for member in alive}
+            agent.observe(observation(N2, cluster_state=SERVING, now_ms=self.now_ms, peers=peers, **changes))
+            await asyncio.gather(*agent._tasks)
+        return [event.detail["ok"] for event in self.event_log.recent]
+
+
+@pytest.fixture
+async def voters() -> Voters:
+    voters = Voters()
+    await voters.dcs.put(DcsKeys("main").cluster_state, SERVING.to_json())
+    return voters
+
+
+async def test_new_primary_fences_once_if_voter_died_before_the_command(voters: Voters) -> None:
+    assert await voters.lead(voters.start("n2"), 60) == [True]
+    assert await voters.lead(voters.start("n2"), 60) == [True]
+
+
+@pytest.mark.parametrize(("alive", "duration_s"), [((), 2), ((N3,), 30)], ids=["dead", "restarted"])
+async def test_new_primary_takes_over_from_interrupted_voter(
+    voters: Voters, alive: tuple[Member, ...], duration_s: int
+) -> None:
+    opener = voters.start("n3", "sleep 600")
+    opener.on_epoch_opened(observation(N3, cluster_state=make_state()))
+    leader = voters.start("n2")
+    assert await voters.lead(leader, 10, N3) == []
+    await opener.close()
+    assert await voters.lead(leader, duration_s, *alive) == [True]
+
+
+@pytest.mark.parametrize(("script", "results"), [("true", [True]), ("false", [False, True])])
+async def test_new_primary_repeats_only_a_failed_command(voters: Voters, script: str, results: list[bool]) -> None:
+    opener = voters.start("n3", script)
+    opener.on_epoch_opened(observation(N3, cluster_state=make_state()))
+    await asyncio.gather(*opener._tasks)
+    assert await voters.lead(voters.start("n2"), 60, N3) == results
+
+
+async def test_hanging_fencing_command_is_repeated_with_more_time(voters: Voters) -> None:
+    await voters.lead(voters.start("n2", "sleep 600", timeout_s=0.05), 25)
+    outcomes = [event.detail["outcome"] for event in voters.event_log.recent]
+    assert outcomes == ["killed after 0.05 s (timeout)", "killed after 0.1 s (timeout)"]
+
+
+async def test_node_that_has_stepped_down_is_not_fenced_when_it_stops_later(voters: Voters) -> None:
+    assert await voters.lead(voters.start("n2"), 5, N1) == []
+    assert await voters.lead(voters.start("n2"), 60) == []
+
+
+async def test_replaced_primary_does_not_fence(voters: Voters) -> None:
+    await voters.dcs.put(DcsKeys("main").cluster_state, SERVING.open_epoch().to_json())
+    assert await voters.lead(voters.start("n2"), 60) == []
+
+
+async def test_paused_cluster_does_not_fence(voters: Voters) -> None:
+    assert await voters.lead(voters.start("n2"), 60, policy=Policy(paused=True)) == []
+
+
+async def test_failed_isolation_command_is_repeated(tmp_path: Path, voters: Voters) -> None:
+    command = ("sh", "-c", f"! mkdir {tmp_path / 'tried'}")
+    settings = build_node_settings("n2", SERVING.voters, TIMEOUTS)
+    settings = settings.model_copy(update={"isolation": IsolationSettings(command=command)})
+    agent = NetworkFencing(settings, voters.dcs, voters.event_log)
+    for _ in range(5):
+        agent.observe(observation(N2, cluster_state=SERVING, now_ms=sys.maxsize))
+        assert agent._task is not None
+        await agent._task
+    assert [event.detail["ok"] for event in voters.event_log.recent] == [False, True]
 
 
 class Primaries:

@@ -1,26 +1,57 @@
-"""The operator's fencing command, which the voter that opened an epoch runs once in the background."""
+"""The operator's fencing command, which the voter that opens an epoch starts and the new primary completes."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+
+import structlog
 
 from holdfast.config.settings import FencingSettings
+from holdfast.config.timeouts import MAX_FENCING_RETRY_DELAY_MS
 from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import Dcs
+from holdfast.ha.isolation import FencingAction, decide_fencing, has_stepped_down
 from holdfast.ha.observation import Observation
+from holdfast.model.cluster_state import ClusterState, DeposedLeader
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.model.isolation import FencingRecord
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.system.clock import monotonic_ms
-from holdfast.system.commands import run_command
+from holdfast.system.commands import CommandResult, run_command
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _FencingProgress:
+    since_ms: int
+    timeout: RetryTimeout
+    retry_delay_ms: int
+    due_ms: int = 0
+    is_settled: bool = False
 
 
 class FencingCommand:
     """Runner of ``fencing.command``. The quorum already fences writes; the command can also stop stale reads."""
 
-    def __init__(self, settings: FencingSettings, cluster: str, node: str, event_log: EventLog, kill_ms: int) -> None:
+    def __init__(
+        self, settings: FencingSettings, cluster: str, node: str, dcs: Dcs, event_log: EventLog, kill_ms: int
+    ) -> None:
         self.settings = settings
         self._cluster = cluster
         self._node = node
         self._event_log = event_log
         self._kill_ms = kill_ms
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._dcs = dcs
+        self._keys = DcsKeys(cluster)
+        self._tasks: dict[asyncio.Task[None], str] = {}
+        """The running tasks, each with the node that it fences."""
+        self._progress: dict[DeposedLeader, _FencingProgress] = {}
+        self._observation: Observation | None = None
 
     def on_epoch_opened(self, o: Observation) -> None:
         """Start the command after this voter has started an election in the epoch that follows the one in ``o``.
@@ -33,16 +64,90 @@ class FencingCommand:
         lost_node = o.cluster_state.leader.node
         if lost_node == self._node:
             return
-        task = asyncio.create_task(self._run(lost_node, o.cluster_state.next_epoch))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._start(lost_node, self._run_first(lost_node, o.cluster_state.next_epoch))
+
+    def observe(self, o: Observation) -> None:
+        """On the primary, continue any fencing that has not succeeded, without waiting."""
+        self._observation = o
+        if not self.settings.command:
+            return
+        deposed_leaders = _list_deposed_leaders(o)
+        self._progress = {entry: known for entry, known in self._progress.items() if entry in deposed_leaders}
+        for deposed in deposed_leaders:
+            if deposed not in self._progress:
+                timeout = RetryTimeout(self.settings.command_timeout_s)
+                self._progress[deposed] = _FencingProgress(o.now_ms, timeout, o.timeouts.max_retry_delay_ms)
+            progress = self._progress[deposed]
+            if progress.is_settled or deposed.node in self._tasks.values():
+                continue
+            if o.now_ms >= progress.due_ms or has_stepped_down(deposed, o):
+                self._start(deposed.node, self._continue(deposed, progress))
 
     async def close(self) -> None:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _run(self, lost_node: str, epoch: int) -> None:
+    def _start(self, node: str, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks[task] = node
+        task.add_done_callback(self._tasks.pop)
+
+    async def _run_first(self, node: str, epoch: int) -> None:
+        # The command must not wait for the DCS, which may have lost a member together with the primary.
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._save(node, FencingRecord(epoch, runner=self._node)))
+            outcome = await self._run(node, epoch, self.settings.command_timeout_s)
+        await self._save(node, FencingRecord(epoch, is_settled=outcome.ok))
+
+    async def _continue(self, deposed: DeposedLeader, progress: _FencingProgress) -> None:
+        try:
+            record = await self._load(deposed.node)
+            entry = await self._dcs.get(self._keys.cluster_state)
+            state = None if entry is None else ClusterState.from_json(entry.value)
+        except (DcsUnavailableError, StoredStateError) as error:
+            log.debug("fencing.deferred", node=deposed.node, error=str(error))
+            return
+        o = self._observation
+        # With an outdated cluster state, this agent could fence the node that has replaced it in turn.
+        if o is None or state != o.cluster_state:
+            return
+        if deposed not in _list_deposed_leaders(o):
+            return
+        action = decide_fencing(
+            deposed, record, o, o.now_ms - progress.since_ms, self.settings.command_timeout_s * 1000
+        )
+        if action is FencingAction.WAIT:
+            progress.due_ms = o.now_ms + o.timeouts.heartbeat_interval_ms
+            return
+        if action is FencingAction.RUN:
+            started_ms = monotonic_ms()
+            outcome = await self._run(deposed.node, deposed.epoch, progress.timeout.current_s)
+            progress.due_ms = o.now_ms + (monotonic_ms() - started_ms) + progress.retry_delay_ms
+            progress.retry_delay_ms = min(2 * progress.retry_delay_ms, MAX_FENCING_RETRY_DELAY_MS)
+            if outcome.timed_out:
+                progress.timeout.record_timeout(progress.timeout.current_s)
+            if not outcome.ok:
+                return
+        progress.is_settled = await self._save(deposed.node, FencingRecord(deposed.epoch, is_settled=True))
+
+    async def _load(self, node: str) -> FencingRecord:
+        entry = await self._dcs.get(self._keys.fencing_record(node))
+        if entry is not None:
+            with suppress(StoredStateError):
+                return FencingRecord.from_json(entry.value)
+        return FencingRecord(0)
+
+    async def _save(self, node: str, record: FencingRecord) -> bool:
+        """Return whether the record was written. Without it, the command may be run again."""
+        try:
+            await self._dcs.put(self._keys.fencing_record(node), record.to_json())
+        except DcsUnavailableError as error:
+            log.warning("fencing.not_recorded", node=node, error=str(error))
+            return False
+        return True
+
+    async def _run(self, lost_node: str, epoch: int, timeout_s: float) -> CommandResult:
         started_ms = monotonic_ms()
         env = {
             "HOLDFAST_CLUSTER": self._cluster,
@@ -50,9 +155,19 @@ class FencingCommand:
             "HOLDFAST_NODE": self._node,
             "HOLDFAST_EPOCH": str(epoch),
         }
-        settings = self.settings
-        outcome = await run_command(settings.command, env, settings.command_timeout_s, self._kill_ms)
+        outcome = await run_command(self.settings.command, env, timeout_s, self._kill_ms)
         duration_ms = monotonic_ms() - started_ms
         self._event_log.record(
             "fence.done", epoch, None, node=lost_node, ok=outcome.ok, outcome=outcome.message, duration_ms=duration_ms
         )
+        return outcome
+
+
+def _list_deposed_leaders(o: Observation) -> list[DeposedLeader]:
+    """Return the former primaries that are still voters, if this node is the primary."""
+    state = o.cluster_state
+    if state is None or o.state_problem is not None:
+        return []
+    if state.leader is None or state.leader != o.member:
+        return []
+    return [deposed for deposed in state.deposed_leaders if deposed.node in state.voters]

@@ -14,6 +14,7 @@ from holdfast.ha.observation import Observation
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.model.isolation import NetworkFenceRecord
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import run_command
 from holdfast.system.tasks import cancel_and_wait
@@ -29,6 +30,7 @@ class NetworkFencing:
         self._cluster = settings.cluster.name
         self._node = settings.node.name
         self._timeouts = settings.timeouts
+        self._timeout = RetryTimeout(settings.isolation.command_timeout_s)
         self._dcs = dcs
         self._keys = DcsKeys(settings.cluster.name)
         self._event_log = event_log
@@ -85,7 +87,7 @@ class NetworkFencing:
             self._records[record.node] = record
 
     async def _execute(self, request: NetworkFenceRequest, epoch: int) -> bool:
-        """Return whether the request is finished. Fencing is tried once, unfencing until it succeeds."""
+        """Return whether the request is finished. Otherwise it is repeated."""
         node, record = request.node, self._records.get(request.node)
         if request.lift:
             if record is not None and not record.lifted and not await self._run_command(request, epoch):
@@ -93,7 +95,8 @@ class NetworkFencing:
             await self._save(NetworkFenceRecord(node, epoch, lifted=True))
             return True
         await self._save(NetworkFenceRecord(node, epoch))
-        await self._run_command(request, epoch)
+        if not await self._run_command(request, epoch):
+            return False
         await self._save(NetworkFenceRecord(node, epoch, command_ran=True))
         return True
 
@@ -111,8 +114,12 @@ class NetworkFencing:
             "HOLDFAST_EPOCH": str(epoch),
             "HOLDFAST_ISOLATION": operation,
         }
-        settings = self._settings
-        outcome = await run_command(settings.command, env, settings.command_timeout_s, self._timeouts.kill_timeout_ms)
+        allowed_s = self._timeout.current_s
+        outcome = await run_command(self._settings.command, env, allowed_s, self._timeouts.kill_timeout_ms)
+        if outcome.timed_out:
+            self._timeout.record_timeout(allowed_s)
+        else:
+            self._timeout.record_response((monotonic_ms() - started_ms) / 1000)
         message = f"{request}: {outcome.message}"
         if message != self._last_message or outcome.ok:
             self._last_message = message
