@@ -165,6 +165,14 @@ class ClusterClient:
                 return await self.dcs().get(keys[url]) is not None
         return False
 
+    async def use_dcs_endpoints(self, endpoints: tuple[str, ...]) -> None:
+        """Replace ``dcs.endpoints`` for this client, whose file may not list the current members of etcd."""
+        dcs = self.settings.dcs.model_copy(update={"endpoints": endpoints})
+        self.settings = self.settings.model_copy(update={"dcs": dcs})
+        if self._dcs is not None:
+            await self._dcs.close()
+            self._dcs = None
+
     def http(self) -> ClientSession:
         if self._http is None:
             from aiohttp import ClientTimeout

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.cluster_lookup import read_config, run_with_cluster
+from holdfast.cli.exit_status import TerminatedError, run_async
 from holdfast.cli.output import StepPrinter, cluster_options, expand_commands, json_option, print_json
+from holdfast.model.errors import HostEnvironmentError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -17,7 +21,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def dcs() -> None:
-    """Repair the cluster state in the DCS (etcd)."""
+    """Repair the cluster state in the DCS (etcd), or run a member of it."""
 
 
 @dcs.command()
@@ -59,6 +63,29 @@ def rebuild(dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -
         return proposal
 
     _print_result(run_with_cluster(run), as_json, done=not dry_run)
+
+
+@dcs.command()
+@click.option("--config", required=True, type=click.Path(path_type=Path), help="Configuration file (TOML).")
+def member(config: Path) -> None:
+    """Run the etcd member that the ETCD_* variables describe. This is the command of holdfast-etcd.service.
+
+    A host that is not a member, or no longer one, first waits for `holdfast node add`. The process then becomes etcd.
+    """
+    from holdfast.config.settings import parse_client_settings
+    from holdfast.dcs.local_member import LocalMember, prepare_start
+    from holdfast.system.logging_setup import configure_process_logs
+
+    local = LocalMember.from_environment(os.environ)
+    settings = parse_client_settings(read_config(config), config)
+    configure_process_logs(node=local.name)
+    try:
+        variables = run_async(prepare_start(local, settings.dcs, settings.cluster.name))
+        os.execvpe("etcd", ["etcd"], {**os.environ, **variables})
+    except TerminatedError:
+        return
+    except OSError as error:
+        raise HostEnvironmentError(f"could not start etcd ({error}): check the program and {local.data_dir}") from error
 
 
 def _print_proposal(proposal: RebuildProposal) -> None:

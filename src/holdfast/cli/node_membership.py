@@ -12,12 +12,17 @@ _HELP = {
 
     The node is cloned from the primary unless it has usable data. On a cluster made by `holdfast up`, the command also
     creates and starts the node. For a member, it cancels a removal or reinitialization that is still waiting.
+
+    If `holdfast init` has set up etcd, the host becomes an etcd member when one is lacking, and its member is replaced
+    if it does not work.
     """,
     "remove": """Remove the standby or witness NAME from the cluster, whether or not it is running.
 
     Its server is stopped and its data is kept. Its slots, address and policy entry are deleted. The request is refused
     for the primary, and for a node that the quorum or a failover needs. A name that is not a member is an error,
     unless the event log records its removal.
+
+    If `holdfast init` has set up etcd, the host's etcd member is removed, and another host takes its place.
     """,
     "reinit": """Replace the data of the standby NAME with a new clone of the primary or relay, after taking a capture.
 

@@ -149,6 +149,9 @@ class DcsSettings(SecuredSection):
 
     endpoints: tuple[str, ...] = Field(min_length=1)
     """URLs of the etcd members."""
+    managed: bool = False
+    """Treat etcd as set up by `holdfast init`: `holdfast node add`, `node remove` and `failover --force`
+    change its members, and running processes replace `endpoints` with the current members."""
     ca_file: Path | None = None
     """CA certificate for https endpoints. Default: `tls.ca_file`."""
     cert_file: Path | None = None

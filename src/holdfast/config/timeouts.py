@@ -350,6 +350,12 @@ class Timeouts(Section):
     """Longest time for which an event is buffered."""
     dcs_wait_log_interval_ms: ClassVar[int] = 10_000
     """Interval at which a starting process logs why it is still waiting for etcd."""
+    dcs_member_refresh_interval_ms: ClassVar[int] = 3000
+    """Interval at which a process with ``dcs.managed`` reads etcd's member list."""
+    dcs_member_poll_interval_ms: ClassVar[int] = 500
+    """Interval between checks while etcd's members are being changed."""
+    manual_failover_grace_ms: ClassVar[int] = 10_000
+    """Time for which an agent, an etcd member or etcd's quorum must be absent before a command proceeds without it."""
     dcs_retry_interval_ms: ClassVar[int] = 100
     """Delay between attempts to resume a watch while all endpoints refuse it."""
     etcd_poll_interval_ms: ClassVar[int] = 20

@@ -156,6 +156,7 @@ class EtcdDcs:
         return self._watch(prefix)
 
     async def _watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
+        self._gateway.follow_members()
         changes = cast("AsyncGenerator[WatchEvent, None]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
         async with contextlib.aclosing(changes):
             async for change in changes:

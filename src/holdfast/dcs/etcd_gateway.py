@@ -27,6 +27,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.model.etcd_facts import EtcdMember
 from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.security.file_cache import FileCache
 from holdfast.security.http_client import refuse_proxy
@@ -45,13 +46,14 @@ _UNAUTHENTICATED = 16
 _INDETERMINATE_CODES = frozenset({1, 2, 4, 10, 13, 14})
 """Cancelled, unknown, deadline, aborted, internal, unavailable: the request may or may not have taken effect."""
 
-_HEDGEABLE_PATHS = frozenset({"/v3/kv/range", "/v3/lease/keepalive"})
+_HEDGEABLE_PATHS = frozenset({"/v3/kv/range", "/v3/lease/keepalive", "/v3/cluster/member/list"})
 """Requests that may be sent to two endpoints at once, because a late duplicate is harmless."""
 
 _LIVENESS_REQUEST: JsonObject = {"key": b64encode(b"/holdfast/").decode(), "count_only": True}
 """A linearizable read, which a partitioned member cannot answer."""
 
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
+_LEARNER = "not supported for learner"
 _AUTH_DISABLED = "authentication is not enabled"
 _AUTH_REQUIRED = "user name is empty"
 
@@ -131,9 +133,10 @@ class EtcdGateway:
         self._hedge_delay = RetryTimeout(timeouts.dcs_hedge_delay_ms / 1000)
         """Longer while responses are slow, because each abandoned request costs both sides another TLS handshake."""
         self._token: str | None = None
-        self._login_locks = {endpoint: asyncio.Lock() for endpoint in self._endpoints}
+        self._login_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
         """One for each endpoint, so that a login at an unresponsive member does not delay a hedged request."""
         self._has_succeeded = False
+        self._member_task: asyncio.Task[None] | None = None
         self.closed = False
         if settings.user is not None:
             self._read_password()
@@ -193,10 +196,47 @@ class EtcdGateway:
         except (TimeoutError, aiohttp.ClientError, OSError, _EndpointError) as error:
             raise self._classify(endpoint, error) from error
         self._has_succeeded = True
-        self._preferred = self._endpoints.index(endpoint)
+        if endpoint in self._endpoints:  # the members may have changed meanwhile
+            self._preferred = self._endpoints.index(endpoint)
         self._last_response_at[endpoint] = asyncio.get_running_loop().time()
         self._hedge_delay.record_response(self._last_response_at[endpoint] - started_s)
         return EtcdResponse(payload, endpoint)
+
+    async def list_members(self) -> tuple[EtcdMember, ...]:
+        """Return the member list of an endpoint that has a leader. Raises like `call`."""
+        response = await self.call("/v3/cluster/member/list", {})
+        return tuple(
+            EtcdMember(
+                id=str(member["ID"]),
+                name=member.get("name", ""),
+                client_urls=tuple(member.get("clientURLs", ())),
+                is_learner=bool(member.get("isLearner")),
+                peer_urls=tuple(member.get("peerURLs", ())),
+            )
+            for member in response.body.get("members", ())
+        )
+
+    def follow_members(self) -> None:
+        """With ``dcs.managed``, keep the endpoints equal to etcd's members until `close`."""
+        if self._settings.managed and self._member_task is None:
+            self._member_task = asyncio.create_task(self._refresh_endpoints())
+
+    async def _refresh_endpoints(self) -> None:
+        while not self.closed:
+            await asyncio.sleep(self._timeouts.dcs_member_refresh_interval_ms / 1000)
+            try:
+                members = await self.list_members()
+            except (HoldfastError, EtcdRejectedError):
+                continue  # the watch reports it
+            # Former members are dropped, because after a forced failover they can form a second etcd cluster.
+            urls = {url for member in members for url in member.client_urls}
+            if not all(member.client_urls for member in members):  # one has not started yet
+                urls.update(self._endpoints)
+            if urls and urls != set(self._endpoints):
+                kept = [endpoint for endpoint in self._order_endpoints() if endpoint in urls]
+                self._endpoints = (*kept, *sorted(urls.difference(kept)))
+                self._preferred = 0
+                _log.info("dcs.endpoints_changed", endpoints=self._endpoints)
 
     def _order_endpoints(self) -> tuple[str, ...]:
         return self._endpoints[self._preferred :] + self._endpoints[: self._preferred]
@@ -249,6 +289,7 @@ class EtcdGateway:
 
     async def close(self) -> None:
         self.closed = True
+        await cancel_and_wait(self._member_task)
         if self._session is not None:
             await self._session.close()
 
@@ -299,6 +340,8 @@ class EtcdGateway:
             )
             return _EndpointError(f"{endpoint}: no JSON gateway", maybe_delivered=False, setup_error=absent)
         rejection = _parse_error(raw, status)
+        if _LEARNER in rejection.message:
+            return _EndpointError(f"{endpoint}: {rejection.message}", maybe_delivered=False)
         if rejection.code in _INDETERMINATE_CODES:
             return _EndpointError(f"{endpoint}: {rejection.message}", maybe_delivered=True)
         if (setup_error := self._find_auth_error(rejection)) is not None:

@@ -13,7 +13,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd_gateway import EtcdGateway, EtcdRejectedError, JsonObject
 from holdfast.dcs.etcd_users import READER
 from holdfast.model.errors import ConfigurationError, HoldfastError
-from holdfast.model.etcd_facts import EtcdFacts, EtcdMember
+from holdfast.model.etcd_facts import EtcdFacts
 
 _FAILURES = (HoldfastError, EtcdRejectedError)
 
@@ -44,12 +44,7 @@ async def _open_gateway(settings: DcsSettings, timeouts: Timeouts) -> AsyncItera
 
 async def _add_details(gateway: EtcdGateway, facts: EtcdFacts) -> EtcdFacts:
     with suppress(*_FAILURES):
-        listed = (await gateway.call("/v3/cluster/member/list", {})).body.get("members", ())
-        members = (
-            EtcdMember(str(m["ID"]), m.get("name", ""), tuple(m.get("clientURLs", ())), bool(m.get("isLearner")))
-            for m in listed
-        )
-        facts = replace(facts, members=tuple(members))
+        facts = replace(facts, members=await gateway.list_members())
     with suppress(*_FAILURES):
         alarms = (await gateway.call("/v3/maintenance/alarm", {"action": "GET"})).body.get("alarms", ())
         facts = replace(facts, alarms=tuple(sorted({str(alarm.get("alarm")) for alarm in alarms})))

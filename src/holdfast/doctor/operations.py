@@ -16,6 +16,7 @@ from holdfast.api.proxy_status import query_proxy
 from holdfast.config.settings import NodeSettings, WitnessSettings
 from holdfast.config.timeouts import DOCTOR_TIMEOUT_S, Timeouts
 from holdfast.dcs.etcd_inspection import inspect_endpoint
+from holdfast.dcs.etcd_members import find_endpoints
 from holdfast.doctor.host import collect_host_facts, inspect_certificate
 from holdfast.doctor.listeners import TlsFiles, probe_listener
 from holdfast.doctor.types import HOST_FACTS_PATH, AgentFacts, ClusterFacts, HostFacts, ListenerFacts, ProxyFacts
@@ -39,6 +40,8 @@ async def collect_cluster_facts(cluster: ClusterClient, own: VoterSettings | Non
         await cluster.discover()
     except HoldfastError as error:
         problem = str(error)
+    if cluster.settings.dcs.managed:
+        await cluster.use_dcs_endpoints(await find_endpoints(cluster.settings.dcs))
     topology, dcs = cluster.settings.cluster.to_topology().merge(cluster.topology), cluster.settings.dcs
     if problem is None and not topology.is_complete:
         problem = "neither etcd nor the configuration file has the list of members"

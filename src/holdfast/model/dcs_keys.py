@@ -17,6 +17,8 @@ class DcsKeys:
         """Each standby's former replication slot. Both keys exist only until the adoption is complete."""
         self.nodes = f"{self.prefix}nodes/"
         self.addresses = f"{self.prefix}addresses/"
+        self.spare_members = f"{self.prefix}spare-members/"
+        """The peer URL of each host that is ready to become an etcd member, bound to a lease."""
         self.all_participants = f"{self.prefix}elections/"
         self.proxies = f"{self.prefix}proxies/"
         self.proxy_addresses = f"{self.prefix}proxy-addresses/"

@@ -13,6 +13,7 @@ class EtcdMember:
     name: str
     client_urls: tuple[str, ...] = ()
     is_learner: bool = False
+    peer_urls: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

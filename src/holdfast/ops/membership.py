@@ -16,6 +16,7 @@ from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.node_report import NodeReport
+from holdfast.ops.dcs_members import change_members, describe_member_changes
 
 _POLL_INTERVAL_S = 0.2
 _QUORUM_WAIT_S = 5.0
@@ -31,7 +32,8 @@ async def plan_node_change(cluster: ClusterClient, operation: NodeOperation, nod
             f"create {node} in {cluster.location}, and start its agent",
             "clone the primary or the relay",
         ]
-    return await _submit(cluster, operation, node, dry_run=True)
+    lines = await _submit(cluster, operation, node, dry_run=True)
+    return [*lines, *await describe_member_changes(cluster, operation, node)]
 
 
 async def change_node(
@@ -46,7 +48,9 @@ async def change_node(
     was_voter = node in (*cluster.nodes, *cluster.witnesses)
     summary, *_ = await _submit(cluster, operation, node, is_starting=is_starting)
     if not wait:
-        return f"accepted: {summary}"
+        is_pending = bool(await describe_member_changes(cluster, operation, node))
+        hint = "; run the command again without --no-wait to change the members of etcd" if is_pending else ""
+        return f"accepted: {summary}{hint}"
     progress(summary)
     state, change = await _wait_for_completion(cluster, operation, node, progress)
     if (node in state.voters) is (operation is NodeOperation.REMOVE):
@@ -59,6 +63,7 @@ async def change_node(
         result = f"{node} is a witness"
     else:
         result = await _wait_for_streaming(cluster, node, change, progress)
+    await change_members(cluster, operation, node, progress)
     await cluster.discover()
     return f"{result}; the voters are {', '.join(state.voters)}"
 

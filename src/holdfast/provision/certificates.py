@@ -59,6 +59,11 @@ def is_proxy_certificate(issued: IssuedCertificate) -> bool:
     return PROXY_NAME in _list_dns_names(issued)
 
 
+def may_be_member(issued: IssuedCertificate, member_name: str | None) -> bool:
+    """Return whether etcd accepts this certificate on its peer port."""
+    return member_name is None or member_name in _list_dns_names(issued)
+
+
 def _list_dns_names(issued: IssuedCertificate) -> set[str]:
     return {name.value for name in _list_alternative_names(issued) if isinstance(name, x509.DNSName)}
 

@@ -13,8 +13,14 @@ from pydantic import ValidationError
 
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.config import read_secret as read_password
-from holdfast.provision.certificates import MEMBER_NAME, SuppliedCertificates, find_member_name, is_proxy_certificate
-from holdfast.provision.rendering import SECRETS, render_client, render_host, render_tls
+from holdfast.provision.certificates import (
+    MEMBER_NAME,
+    SuppliedCertificates,
+    find_member_name,
+    is_proxy_certificate,
+    may_be_member,
+)
+from holdfast.provision.rendering import SECRETS, render_client, render_client_settings, render_host, render_tls
 from holdfast.provision.types import (
     BACKUP_FILES,
     OPERATOR,
@@ -104,16 +110,21 @@ def plan_new_cluster(
 
 def plan_added_hosts(directory: Path, hosts: Sequence[Host], certificates: Path | None) -> OutputPlan:
     """Generate the files of more hosts, with the secrets and the CA in ``directory``. Raises `ConfigurationError`."""
-    inventory = add_hosts(_read_inventory(directory, "--add"), hosts)
+    previous = _read_inventory(directory, "--add")
+    inventory = add_hosts(previous, hosts)
     issuer = _load_issuer(directory, certificates)
     values = {secret: read_secret(directory / "secrets" / secret) for secret in (*SECRETS, *inventory.backup_files)}
     for host in hosts:
         if (taken := directory / "hosts" / host.name).exists():
             raise ConfigurationError(f"{taken} already exists, but is not in {INVENTORY_FILE}: remove it")
     issued = _issue_for_hosts(inventory, hosts, issuer)
-    return OutputPlan(
-        directory, inventory, _render_hosts(inventory, hosts, values, issuer.certificate_pem, issued), False
-    )
+    files = {}
+    for client in (OPERATOR, READER):  # they must find the cluster after all initial hosts have been replaced
+        path = directory / client / "holdfast.toml"
+        if path.exists() and path.read_text() == render_client_settings(previous, client):
+            files[f"{client}/{path.name}"] = render_client_settings(inventory, client)
+    files |= _render_hosts(inventory, hosts, values, issuer.certificate_pem, issued)
+    return OutputPlan(directory, inventory, files, False)
 
 
 def _read_inventory(directory: Path, option: str) -> Inventory:
@@ -160,11 +171,7 @@ def write_output(plan: OutputPlan) -> None:
 def _issue_for_hosts(inventory: Inventory, hosts: Sequence[Host], issuer: Issuer) -> dict[str, IssuedCertificate]:
     # The regions share a CA, but neither may join the other's etcd.
     member_name = f"{inventory.name.rstrip('-')}.{MEMBER_NAME}" if inventory.standby_of else MEMBER_NAME
-    extra = dict.fromkeys(inventory.dcs_members, (member_name,))
-    issued = {
-        host.name: issuer.issue(host.name, (host.address, host.name, *_LOOPBACK, *extra.get(host.name, ())))
-        for host in hosts
-    }
+    issued = {host.name: issuer.issue(host.name, (host.address, host.name, *_LOOPBACK, member_name)) for host in hosts}
     return issued | {host.proxy_name: _issue_for_proxy(host, issuer) for host in hosts if host.kind == "node"}
 
 
@@ -190,7 +197,9 @@ def _render_hosts(
         tls = render_tls(ca_pem, issued[host.name])
         if host.kind == "node":
             tls |= render_tls(ca_pem, issued[host.proxy_name], "proxy")
-        files |= {f"hosts/{host.name}/{path}": text for path, text in render_host(inventory, host, values, tls).items()}
+        runs_etcd = may_be_member(issued[host.name], inventory.dcs_member_name)
+        texts = render_host(inventory, host, values, tls, runs_etcd=runs_etcd)
+        files |= {f"hosts/{host.name}/{path}": text for path, text in texts.items()}
     return files | {INVENTORY_FILE: inventory.model_dump_json(indent=2) + "\n"}
 
 

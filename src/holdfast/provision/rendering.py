@@ -35,9 +35,11 @@ _TEMPLATES = jinja2.Environment(
 _TEMPLATES.filters["quote"] = shlex.quote
 
 
-def render_host(inventory: Inventory, host: Host, secrets: Mapping[str, str], tls: Mapping[str, str]) -> dict[str, str]:
+def render_host(
+    inventory: Inventory, host: Host, secrets: Mapping[str, str], tls: Mapping[str, str], *, runs_etcd: bool
+) -> dict[str, str]:
     """Return ``install.sh`` and the files that it installs. ``tls`` comes from `render_tls`."""
-    services = ["etcd"] if host.name in inventory.dcs_members else []
+    services = ["etcd"] if runs_etcd else []
     services += ["agent", "proxy"] if host.kind == "node" else ["witness"]
     config = {name: f"{secrets[name]}\n" for name in SECRETS if host.kind == "node" or name not in _NODE_SECRETS}
     config |= {name: f"{secrets[name]}\n" for name in inventory.backup_files if host.kind == "node"}
@@ -55,7 +57,11 @@ def render_client(
 ) -> dict[str, str]:
     """Return the directory of `OPERATOR` or `READER`, whose paths are relative so that it can be moved."""
     files = {secret: f"{secrets[secret]}\n" for secret in _CLIENT_SECRETS[name]}
-    return {**files, **tls, "holdfast.toml": _render("holdfast.toml", inventory, None, is_reader=name == READER)}
+    return {**files, **tls, "holdfast.toml": render_client_settings(inventory, name)}
+
+
+def render_client_settings(inventory: Inventory, name: str) -> str:
+    return _render("holdfast.toml", inventory, None, is_reader=name == READER)
 
 
 def render_tls(ca_pem: str, issued: IssuedCertificate, stem: str = "tls") -> dict[str, str]:
@@ -72,8 +78,10 @@ def _render(
         directory="" if host is None else "/etc/holdfast/",
         is_reader=is_reader,
         members=members,
+        # Every host can become a member.
         endpoints=[
-            member.build_url(inventory.dcs_port) for member in sorted(members, key=lambda member: member != host)
+            member.build_url(inventory.dcs_port)
+            for member in sorted(inventory.hosts, key=lambda member: member != host)
         ],
         urls=[voter.build_url(8008) for voter in inventory.hosts],
         **values,

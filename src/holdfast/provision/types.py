@@ -13,6 +13,7 @@ from pydantic import AfterValidator, Field, ValidationError
 
 from holdfast.config.settings import BackupSettings, ClusterName, ZoneName
 from holdfast.config.validation import Section, format_validation_error
+from holdfast.ha.dcs_members import count_members
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError
 
@@ -91,7 +92,7 @@ class Host(Section):
 
 
 class Inventory(Section):
-    """All hosts for which files have been written. ``dcs_members`` names those that run etcd."""
+    """All hosts for which files have been written. ``dcs_members`` names those that create the etcd cluster."""
 
     name: ClusterName
     hosts: tuple[Host, ...]
@@ -147,7 +148,7 @@ def plan_cluster(name: str, hosts: Sequence[Host]) -> Inventory:
         )
     # Take one host from each zone in turn, so that the loss of a zone costs as few members as possible.
     ranks = {host.name: sum(other.zone == host.zone for other in hosts[:i]) for i, host in enumerate(hosts)}
-    members = sorted(ranks, key=ranks.__getitem__)[: 5 if len(hosts) >= 5 else 3]
+    members = sorted(ranks, key=ranks.__getitem__)[: count_members(len(hosts))]
     try:
         return Inventory(name=name, hosts=tuple(hosts), dcs_members=tuple(members))
     except ValidationError as error:
@@ -186,7 +187,7 @@ def plan_backup(options: Mapping[str, str]) -> dict[str, str]:
 
 
 def add_hosts(inventory: Inventory, hosts: Sequence[Host]) -> Inventory:
-    """Return the inventory with more hosts, which run no etcd member. Raises `ConfigurationError`."""
+    """Return the inventory with more hosts. Raises `ConfigurationError`."""
     _validate_hosts((*inventory.hosts, *hosts))
     return inventory.model_copy(update={"hosts": (*inventory.hosts, *hosts)})
 

@@ -80,7 +80,7 @@ def test_files_for_an_adoption_describe_the_existing_servers_and_start_no_agent(
     assert ":2379" not in files["pg-1/config/etcd.env"]
     assert files["pg-1/config/superuser"] == files["pg-3/config/superuser"] == "current\n"
     assert "\nsystemctl enable --now holdfast-etcd\n" in files["pg-1/install.sh"]
-    assert "\nsystemctl enable --now holdfast-agent holdfast-proxy\n" in files["pg-3/install.sh"]
+    assert "\nsystemctl enable --now holdfast-etcd holdfast-agent holdfast-proxy\n" in files["pg-3/install.sh"]
     assert not any("state/bootstrap" in text for text in files.values())
 
 
@@ -113,16 +113,18 @@ def test_agent_may_write_to_a_directory_repository(tmp_path: Path) -> None:
 
 def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None:
     assert holdfast("init", tmp_path, *HOSTS).returncode == 0
+    (tmp_path / "reader/holdfast.toml").write_text("# edited\n")
     before = read_tree(tmp_path)
     assert_refused(holdfast("init", tmp_path, *HOSTS), "already exists", "--add")
     assert_refused(holdfast("init", tmp_path, "--add", "--node", "pg-2=10.0.4.10@a"), "two hosts use pg-2")
     assert read_tree(tmp_path) == before
     assert holdfast("init", tmp_path, "--add", "--node", "pg-3=10.0.4.10@a").returncode == 0
     after = read_tree(tmp_path)
-    assert [name for name in before if after[name] != before[name]] == ["inventory.json"]
+    assert [name for name in before if after[name] != before[name]] == ["inventory.json", "operator/holdfast.toml"]
+    assert "https://10.0.4.10:2379" in after["operator/holdfast.toml"]
     for name in ("ca.crt", "api-token", "replication"):
         assert after[f"hosts/pg-3/config/{name}"] == before[f"hosts/pg-1/config/{name}"]
-    assert "hosts/pg-3/config/etcd.env" not in after
+    assert "ETCD_INITIAL_CLUSTER" not in after["hosts/pg-3/config/etcd.env"]
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def create_disk(disk: Path, programs: Iterable[Path], environment: Mapping[str, 
     if any(path.parts[1] in ("home", "root") for path in programs):
         # The units hide the home directories, where an installation on a real host has no files.
         _write(disk / "etc/tmpfiles.d/provision.conf", "d /root 0755\n")
-        for service in ("etcd", "proxy", "witness"):
+        for service in ("proxy", "witness"):
             write_drop_in(disk, service, "programs", "[Service]\nProtectHome=read-only\n")
 
 

@@ -1,0 +1,60 @@
+"""Changes of etcd's members (etcd manual, "Runtime reconfiguration")."""
+
+from __future__ import annotations
+
+from contextlib import aclosing, suppress
+
+from holdfast.config.settings import DcsSettings
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.etcd_gateway import EtcdGateway, EtcdRejectedError, JsonObject
+from holdfast.dcs.etcd_watch import encode
+from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.etcd_facts import EtcdMember
+
+
+class EtcdMembers:
+    """A client of etcd's cluster API. Methods raise `DcsUnavailableError`, also if etcd refuses a change for now."""
+
+    def __init__(self, settings: DcsSettings, endpoints: tuple[str, ...] = ()) -> None:
+        """``endpoints`` replace those in ``settings``."""
+        settings = settings.model_copy(update={"endpoints": endpoints or settings.endpoints})
+        self._gateway = EtcdGateway(settings, Timeouts())
+
+    async def list(self) -> tuple[EtcdMember, ...]:
+        """Return the members according to an endpoint that has a quorum."""
+        try:
+            # Before etcd 3.5 the list is not linearizable, so the endpoint has to catch up first.
+            await self._gateway.call("/v3/kv/range", {"key": encode("/holdfast/"), "count_only": True})
+            return await self._gateway.list_members()
+        except EtcdRejectedError as error:
+            raise DcsUnavailableError(f"could not list the members of etcd: {error.message}") from error
+
+    async def add_learner(self, peer_url: str) -> None:
+        """Add a member that does not count for the quorum, so that its failure to start does no harm."""
+        await self._change("add", {"peerURLs": [peer_url], "isLearner": True})
+
+    async def promote(self, member: EtcdMember) -> None:
+        await self._change("promote", {"ID": member.id})
+
+    async def remove(self, member: EtcdMember) -> None:
+        await self._change("remove", {"ID": member.id})
+
+    async def aclose(self) -> None:
+        await self._gateway.close()
+
+    async def _change(self, operation: str, body: JsonObject) -> None:
+        try:
+            await self._gateway.call(f"/v3/cluster/member/{operation}", body, idempotent=False)
+        except EtcdRejectedError as error:
+            raise DcsUnavailableError(error.message) from error
+
+
+async def find_endpoints(settings: DcsSettings) -> tuple[str, ...]:
+    """Return the client URLs of the members if etcd is managed and all are known, and otherwise ``dcs.endpoints``."""
+    if settings.managed:
+        with suppress(HoldfastError):
+            async with aclosing(EtcdMembers(settings)) as client:
+                voting = [member for member in await client.list() if not member.is_learner]
+            if all(member.client_urls for member in voting):
+                return tuple(sorted(url for member in voting for url in member.client_urls))
+    return settings.endpoints

@@ -1,0 +1,182 @@
+"""The etcd member that ``holdfast init`` has set up on this host.
+
+etcd can join a cluster only with an empty data directory and the exact list of members, which is not known when the
+host's files are written. The service therefore asks the other members before each start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import structlog
+
+from holdfast.config.settings import DcsSettings
+from holdfast.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.dcs.etcd import EtcdDcs
+from holdfast.dcs.etcd_members import EtcdMembers
+from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.model.etcd_facts import EtcdMember
+from holdfast.system.commands import run_command
+from holdfast.system.files import remove_durably, write_durably
+from holdfast.system.tasks import cancel_and_wait
+
+ENVIRONMENT_FILE = Path("/etc/holdfast/etcd.env")
+UNIT = "holdfast-etcd"
+
+# Files in etcd's data directory.
+_DATA = "member"
+_FORMER_DATA = "member.removed"
+_FORCE_REQUEST = "force-new-cluster"
+_NOT_A_MEMBER = "not-a-member"
+"""Marker that keeps removed members from forming a second cluster while the current one is unreachable."""
+_JOINED_ID = "joined-id"
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalMember:
+    """The identity and the data directory of this host's etcd member."""
+
+    name: str
+    peer_url: str
+    client_url: str
+    data_dir: Path
+    is_initial: bool
+    """True if the host is one of those that create the etcd cluster."""
+
+    @classmethod
+    def from_environment(cls, variables: Mapping[str, str]) -> LocalMember:
+        """Read etcd's own variables. Raises `ConfigurationError`."""
+        try:
+            return cls(
+                name=variables["ETCD_NAME"],
+                peer_url=variables["ETCD_INITIAL_ADVERTISE_PEER_URLS"],
+                client_url=variables["ETCD_ADVERTISE_CLIENT_URLS"],
+                data_dir=Path(variables["ETCD_DATA_DIR"]),
+                is_initial="ETCD_INITIAL_CLUSTER" in variables,
+            )
+        except KeyError as error:
+            raise ConfigurationError(f"{error.args[0]} is not set: {UNIT} reads it from {ENVIRONMENT_FILE}") from error
+
+    @property
+    def has_data(self) -> bool:
+        return (self.data_dir / _DATA).exists()
+
+    @property
+    def was_removed(self) -> bool:
+        return (self.data_dir / _NOT_A_MEMBER).exists()
+
+
+def find_local_member(settings: DcsSettings) -> LocalMember | None:
+    """Return this host's member of the etcd in ``settings``, if it has one and this process may read its files."""
+    if not settings.managed or not os.access(ENVIRONMENT_FILE, os.R_OK):
+        return None
+    assignments = (line.partition("=") for line in ENVIRONMENT_FILE.read_text().splitlines())
+    local = LocalMember.from_environment({name: value for name, _, value in assignments})
+    is_member = local.has_data and not local.was_removed
+    return local if is_member and local.client_url in settings.endpoints else None
+
+
+async def restart_as_only_member(local: LocalMember) -> None:
+    """Restart the member so that it removes all others and keeps its data. Raises `HostEnvironmentError`."""
+    request = local.data_dir / _FORCE_REQUEST
+    timeout_s = LocalTimeouts().local_start_timeout_ms / 1000
+    try:
+        write_durably(request, "", None)
+        async with asyncio.timeout(timeout_s):
+            result = await run_command(("systemctl", "restart", UNIT), {}, timeout_s, Timeouts().kill_timeout_ms)
+            if not result.ok:
+                raise HostEnvironmentError(f"could not restart {UNIT} ({result.message}): run the command as root")
+            while request.exists():  # noqa: ASYNC110 - another process removes it
+                await asyncio.sleep(Timeouts.dcs_retry_interval_ms / 1000)
+    except OSError as error:
+        reason = error.strerror or "timed out"
+        raise HostEnvironmentError(f"could not restart etcd ({reason}): see `journalctl -u {UNIT}`") from error
+    finally:
+        remove_durably(request)  # at a later start, it could split a healthy cluster
+
+
+async def prepare_start(local: LocalMember, settings: DcsSettings, cluster: str) -> dict[str, str]:
+    """Wait until this host is a member, and return additional environment variables for etcd.
+
+    Raises `HostEnvironmentError` if the member must be replaced, `ConfigurationError` and `OSError`.
+    """
+    if remove_durably(local.data_dir / _FORCE_REQUEST):
+        log.warning("dcs.member_forced")
+        return {"ETCD_FORCE_NEW_CLUSTER": "true"}
+    async with aclosing(EtcdMembers(settings)) as client:
+        members = await _try_listing(client)
+        may_start_unconfirmed = (local.has_data or local.is_initial) and not local.was_removed
+        if not members and may_start_unconfirmed:
+            return {}  # the quorum may need this member
+        if members and _find_entry(local, members) is None:
+            write_durably(local.data_dir / _NOT_A_MEMBER, "", None)
+    while (entry := _find_entry(local, members)) is None:
+        members = await _wait_for_change(local, settings, cluster, members)
+    if entry.client_urls and not (entry.is_learner or local.has_data):
+        # Without its Raft log, it could vote twice, or create a cluster of its own.
+        raise HostEnvironmentError(f"this etcd member has lost its data: run `holdfast node add {local.name}`")
+    is_new = entry.is_learner or not entry.name
+    variables = _prepare_to_join(local, entry, members) if is_new else {}
+    remove_durably(local.data_dir / _NOT_A_MEMBER)
+    return variables
+
+
+async def _try_listing(client: EtcdMembers) -> Sequence[EtcdMember]:
+    try:
+        return await client.list()
+    except HoldfastError as error:
+        log.info("dcs.members_unknown", reason=str(error))
+        return ()
+
+
+def _find_entry(local: LocalMember, members: Sequence[EtcdMember]) -> EtcdMember | None:
+    return next((member for member in members if local.peer_url in member.peer_urls), None)
+
+
+async def _wait_for_change(
+    local: LocalMember, settings: DcsSettings, cluster: str, known: Sequence[EtcdMember]
+) -> Sequence[EtcdMember]:
+    """Offer this host as a member until the members differ from the ``known`` ones, and return them."""
+    log.info("dcs.not_a_member", hint=f"`holdfast node add {local.name}` adds this host if etcd lacks a member.")
+    urls = [url for member in known for url in member.client_urls]
+    endpoints = tuple(dict.fromkeys((*urls, *settings.endpoints)))
+    settings = settings.model_copy(update={"endpoints": endpoints})
+    dcs = EtcdDcs(settings, cluster, Timeouts())
+    offer = LeasedRecord(dcs, Timeouts())
+    offer.publish(f"{DcsKeys(cluster).spare_members}{local.name}", local.peer_url.encode())
+    publisher = asyncio.create_task(offer.run())
+    try:
+        async with aclosing(EtcdMembers(settings)) as client:
+            while True:
+                await asyncio.sleep(Timeouts.dcs_member_refresh_interval_ms / 1000)
+                with suppress(DcsUnavailableError):
+                    members = await client.list()
+                    if set(members) != set(known):
+                        return members
+    finally:
+        await cancel_and_wait(publisher)
+        await dcs.close()
+
+
+def _prepare_to_join(local: LocalMember, entry: EtcdMember, members: Sequence[EtcdMember]) -> dict[str, str]:
+    """Set aside the data of an earlier membership, and return the variables with which etcd joins ``members``."""
+    joined = local.data_dir / _JOINED_ID
+    has_joined = joined.exists() and joined.read_text() == entry.id
+    if not has_joined:
+        if local.has_data:
+            shutil.rmtree(local.data_dir / _FORMER_DATA, ignore_errors=True)
+            (local.data_dir / _DATA).rename(local.data_dir / _FORMER_DATA)
+        write_durably(joined, entry.id, None)
+    names = {member.id: member.name or member.id for member in members} | {entry.id: local.name}
+    peers = (f"{names[member.id]}={url}" for member in members for url in member.peer_urls)
+    return {"ETCD_INITIAL_CLUSTER": ",".join(peers), "ETCD_INITIAL_CLUSTER_STATE": "existing"}

@@ -1,0 +1,29 @@
+"""The choice of the hosts that run an etcd member (docs/admin/membership.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from holdfast.config.policy import Policy
+
+MIN_MEMBERS = 3
+
+
+def count_members(hosts: int) -> int:
+    """Return the number of etcd members for so many hosts. An even number would tolerate no more failures."""
+    return 5 if hosts >= 5 else MIN_MEMBERS
+
+
+def select_new_members(
+    voters: Collection[str], members: Collection[str], spares: Collection[str], policy: Policy
+) -> list[str]:
+    """Return the ``spares`` among the ``voters`` that must join the ``members``, from the least used zones first."""
+    zones = [policy.get_zone(name) for name in members]
+    remaining = sorted(name for name in spares if name in voters and name not in members)
+    selected = []
+    while remaining and len(zones) < count_members(len(voters)):
+        name = min(remaining, key=lambda spare: zones.count(policy.get_zone(spare)))
+        remaining.remove(name)
+        zones.append(policy.get_zone(name))
+        selected.append(name)
+    return selected
