@@ -75,6 +75,7 @@ nav:
       - runbooks/memory-and-connections.md
       - runbooks/lost-transactions.md
       - runbooks/dcs-loss.md
+      - runbooks/majority-loss.md
       - runbooks/disaster-recovery.md
   - Applications:
       - client/connecting.md

@@ -13,6 +13,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.ha.election import find_best_candidate, is_leader_suspected
 from holdfast.ha.failure_detection import any_standby_has_free_space, assess_local, assess_peer
 from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState, max_report_age_ms
+from holdfast.ha.manual_failover import check_forced_epoch
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from holdfast.ha.region import find_remote_primary, is_relay_failed, select_relay_upstream
 from holdfast.ha.slowdown import find_slowdown, scale_timeouts
@@ -205,6 +206,9 @@ class Observer:
 
     def _validate_cluster_state(self, poll: PollResult) -> ClusterStateProblem | None:
         problem = _check_cluster_state(poll, self._newest_state_version)
+        saved = poll.persistent_state
+        seen = self._membership or (saved.membership if saved else None)
+        problem = check_forced_epoch(poll.cluster_state, problem, seen, poll.peers.values())
         if problem is None and poll.cluster_state is not None:
             self._newest_state_version = poll.cluster_state.version
             if self._membership is None or self._membership.version != self._newest_state_version:

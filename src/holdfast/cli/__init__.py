@@ -31,6 +31,7 @@ _COMMANDS = {
     "down": "holdfast.cli.up:down",
     "drill": "holdfast.cli.drill:drill",
     "events": "holdfast.cli.events:show_events",
+    "failover": "holdfast.cli.failover:failover",
     "game-day": "holdfast.cli.slo:game_day",
     "incident": "holdfast.cli.incident:incident",
     "index": "holdfast.cli.index:index",

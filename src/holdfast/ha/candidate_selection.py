@@ -19,6 +19,7 @@ class ChoiceReason(StrEnum):
     MOST_WAL = "enough standbys joined the election, and this one has the most WAL"
     HAS_ALL_LEADER_WAL = "the former primary joined the election, and this node has all of its WAL"
     FORMER_LEADER = "only the former primary is known to have every acknowledged commit"
+    FORCED = "the operator has forced a failover to this node"
     SWITCHOVER_TARGET = "the primary has stopped, and this node has all of its WAL"
     WITHIN_LAG = "replication was asynchronous, the former primary is fenced, and lag is within max_failover_lag_bytes"
 

@@ -67,7 +67,7 @@ def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
     if _is_existing_state_valid(inputs, list(known.values())):
         epoch = inputs.existing_state.epoch if inputs.existing_state else 0
         return RebuildRefusal((f"the cluster state of epoch {epoch} is valid: nothing to do",))
-    newest = max((r for r in counted.values() if not _has_missed_rejoin(r, inputs, counted)), key=_wal_sort_key)
+    newest = max((r for r in counted.values() if not _has_missed_rejoin(r, inputs, counted)), key=rank_by_wal)
     known_epoch = max(
         [r.promised_epoch for r in known.values()]
         + [r.position.timeline for r in counted.values() if r.position is not None]
@@ -79,7 +79,7 @@ def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
     members = frozenset(r.member for r in counted.values() if r.member is not None and r.member != leader)
     phase, committed = EpochPhase.ELECTING, LeaderConfiguration(leader, known_epoch, Quorum(members, 0))
     if region is not None and not region.is_primary:
-        phase, committed = EpochPhase.STANDBY, LeaderConfiguration(leader, _wal_sort_key(newest)[0], NO_QUORUM)
+        phase, committed = EpochPhase.STANDBY, LeaderConfiguration(leader, rank_by_wal(newest)[0], NO_QUORUM)
     cluster_state = ClusterState(
         cluster=inputs.cluster,
         cluster_id=str(newest.cluster_id),
@@ -91,6 +91,7 @@ def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
         committed=committed,
         witnesses=inputs.witnesses,
         region=region,
+        forced_epoch=max((r.membership.forced_epoch for r in known.values() if r.membership), default=0),
     )
     risks = _list_risks(inputs, newest)
     if region is not None and region.is_primary and newest.status is not ServerStatus.PRIMARY:
@@ -108,14 +109,14 @@ def _apply_newest_membership(inputs: RebuildInput) -> RebuildInput:
         seen.append(inputs.existing_state.membership)
     # An ignored node's data is not trusted, but it may be the only one that knows of a demotion.
     ignored = (r for name in inputs.ignored if (r := inputs.reports.get(name)) and r.cluster_id in cluster_ids)
-    inputs = replace(inputs, region=_select_region([*seen, *(r.membership for r in ignored if r.membership)]))
+    inputs = replace(inputs, region=select_region([*seen, *(r.membership for r in ignored if r.membership)]))
     if not is_remembered:
         return inputs
     newest = max(seen)
     return replace(inputs, data_nodes=newest.data_nodes, witnesses=newest.witnesses, seen_epoch=newest.version[0])
 
 
-def _select_region(seen: Sequence[Membership]) -> Region | None:
+def select_region(seen: Sequence[Membership]) -> Region | None:
     """Return the current pairing in its highest term. A switchover or rejoin must be requested again."""
     if not seen or (current := max(seen).region) is None:
         return None
@@ -152,7 +153,7 @@ def _is_existing_state_valid(inputs: RebuildInput, known: Sequence[NodeReport]) 
 
 def _has_missed_rejoin(report: NodeReport, inputs: RebuildInput, counted: Mapping[str, NodeReport]) -> bool:
     """Return whether a node is on a timeline of this standby region that the others have left for a lower one."""
-    region, timeline = inputs.region, _wal_sort_key(report)[0]
+    region, timeline = inputs.region, rank_by_wal(report)[0]
     if region is None or region.is_primary or region.round_up(timeline) != timeline:
         return False
     running = {r.position.timeline for r in counted.values() if r.position and r.status is ServerStatus.STANDBY}
@@ -160,7 +161,8 @@ def _has_missed_rejoin(report: NodeReport, inputs: RebuildInput, counted: Mappin
     return any(other < timeline and region.round_up(other) != other for other in foreign)
 
 
-def _wal_sort_key(report: NodeReport) -> tuple[int, int, bool]:
+def rank_by_wal(report: NodeReport) -> tuple[int, int, bool]:
+    """Return a sort key that is highest for the newest WAL: timeline, LSN, and whether it is a primary."""
     if report.position is None:
         return 0, 0, False
     is_primary = report.status is ServerStatus.PRIMARY

@@ -17,7 +17,13 @@ from holdfast.ha.actions import (
     RevokeLease,
     WaitCondition,
 )
-from holdfast.ha.candidate_selection import CandidateChoice, SelectionCriteria, choose_candidate, is_within_loss_limit
+from holdfast.ha.candidate_selection import (
+    CandidateChoice,
+    ChoiceReason,
+    SelectionCriteria,
+    choose_candidate,
+    is_within_loss_limit,
+)
 from holdfast.ha.durability import WalLossLimit, get_loss_limit, is_async, is_lease_revoked
 from holdfast.ha.failover_blockers import FailoverBlocker, explain_prevote_failure, is_rebuilding
 from holdfast.ha.observation import Observation, PeerState
@@ -120,6 +126,8 @@ def _is_eligible(report: NodeReport, state: ClusterState) -> bool:
 
 def prevote_passes(o: Observation, state: ClusterState, available: frozenset[Member]) -> bool:
     """Return whether an election now would have enough participants to choose a candidate and confirm its barrier."""
+    if state.may_serve_alone and state.committed.leader in available:
+        return True
     promotable = [m for m in available if o.policy.is_promotable(m.node)]
     is_lossless = has_enough_participants(state.committed, available, o.unverified_members)
     enough = is_lossless or any(_is_within_lag(o, state, m) for m in promotable)
@@ -207,6 +215,9 @@ def _on_stalled(o: Observation, state: ClusterState) -> tuple[Action, ...]:
 
 def find_best_candidate(o: Observation, state: ClusterState) -> CandidateChoice | None:
     participants = [r for r in o.participants if r.epoch == state.epoch and region.may_be_elected(state, r)]
+    if (forced := state.forced_candidate) is not None:
+        has_joined = any(r.member == forced and r.epoch == state.epoch for r in o.participants)
+        return CandidateChoice(forced, ChoiceReason.FORCED) if has_joined else None
     criteria = SelectionCriteria(
         preferred=state.switchover_target,
         allow_former_leader=o.now_ms - o.phase_since_ms >= o.timeouts.leader_restart_grace_ms,

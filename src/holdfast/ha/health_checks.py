@@ -57,7 +57,8 @@ _C = HealthCondition
 _TEXTS = {
     _C.DCS_NOT_WRITABLE: (
         "the agent cannot write to etcd, which a failover requires",
-        "Check `etcdctl alarm list`, `etcdctl endpoint health`, the network and the permissions of dcs.user.",
+        "Check `etcdctl alarm list`, `etcdctl endpoint health`, the network and the permissions of dcs.user. "
+        "If most hosts are lost, see `holdfast failover --help`.",
     ),
     _C.HA_LOOP_STALLED: (
         "the agent's HA loop is stalled",

@@ -32,6 +32,7 @@ class ClusterStateProblem(StrEnum):
     SYSTEM_ID_MISMATCH = "the cluster state has another system identifier than this data directory"
     OLDER_THAN_PROMISED_EPOCH = "the cluster state is older than this node's promised epoch"
     OLDER_THAN_SEEN = "the cluster state is older than one that this node has seen before"
+    SUPERSEDED = "a forced failover has superseded the cluster state that this node knows"
     UNREADABLE = "the cluster state cannot be read"
     UNKNOWN_DATA_DIRECTORY = "there is a data directory, but neither agent state nor cluster state"
 
@@ -51,6 +52,8 @@ _HINTS = {
     "not needed, move postgres.data_dir away so that the node is cloned",
     ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH: _STALE_DCS_HINT,
     ClusterStateProblem.OLDER_THAN_SEEN: _STALE_DCS_HINT,
+    ClusterStateProblem.SUPERSEDED: "if this persists, stop the etcd members that the failover has left out, and "
+    "correct dcs.endpoints",
     ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if the value is damaged or has an "
     "earlier format, run `holdfast dcs rebuild`",
     ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or "

@@ -32,7 +32,7 @@ from holdfast.ha.actions import (
     WriteBarrier,
 )
 from holdfast.ha.durability import compute_num_sync
-from holdfast.ha.observation import Observation
+from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.read_fencing import have_old_read_leases_expired
 from holdfast.ha.region import (
@@ -115,6 +115,8 @@ def planned_quorum(
     by_node = {m.node: m for m in (*sorted(joined), *sorted(followers))}
     promotable = (m for m in by_node.values() if m.node != candidate.node and o.policy.is_promotable(m.node))
     members = ZoneRule(o.policy, state.data_nodes).select(candidate.node, promotable)
+    if state.may_serve_alone and candidate == state.committed.leader:
+        return Quorum(members, 0)  # the primary raises it once a standby has caught up
     num_sync = compute_num_sync(o.policy, len(members))
     return None if num_sync is None else Quorum(members, num_sync)
 
@@ -319,6 +321,9 @@ def _no_action(o: Observation) -> tuple[Action, ...]:
 
 def _raise_alarm(o: Observation) -> tuple[Action, ...]:
     alarm = RaiseAlarm(o.state_problem.description if o.state_problem else "the cluster state is not valid")
+    may_be_primary = o.server.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE)
+    if o.state_problem is ClusterStateProblem.SUPERSEDED and may_be_primary:
+        return (StopPostgres(immediate=True), alarm)
     is_wal_end_unknown = o.server.status is ServerStatus.STOPPED and o.stopped_end_of_wal is None
     return (alarm, ReadEndOfWal()) if is_wal_end_unknown else (alarm,)  # `holdfast dcs rebuild` needs the end of WAL
 
@@ -340,7 +345,9 @@ _ALL = (
         EpochPhase.PROMOTING,
     ),
     NodeRule("wait.cluster-state", "wait for the cluster to be created", _no_action),
-    NodeRule("alarm.raise", "the cluster state is not valid: raise an alarm and change nothing", _raise_alarm),
+    NodeRule(
+        "alarm.raise", "the cluster state is not valid: raise an alarm; stop only a superseded primary", _raise_alarm
+    ),
     NodeRule("wait.busy", "wait for the running operation to finish", _no_action),
     NodeRule("wait.evidence", "wait until it is known whether the local WAL has diverged", _no_action),
     NodeRule("wal.read-end", "read the end of WAL of the stopped server", lambda o: (ReadEndOfWal(),)),

@@ -197,6 +197,7 @@ class Membership:
     data_nodes: tuple[NodeName, ...]
     witnesses: tuple[NodeName, ...]
     region: Region | None = field(default=None, compare=False)
+    forced_epoch: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,6 +228,10 @@ class ClusterState(JsonRecord):
     node_change: NodeChange | None = None
     """The one addition, removal or reinitialization of a node that is in progress."""
     region: Region | None = None
+    forced_epoch: int = 0
+    """The epoch that the last ``holdfast failover --force`` opened. A state with a lower value is superseded."""
+    may_serve_alone: bool = False
+    """True from a forced failover until replication is synchronous again: the committed leader needs no standby."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
@@ -290,7 +295,13 @@ class ClusterState(JsonRecord):
 
     @property
     def membership(self) -> Membership:
-        return Membership(self.version, self.data_nodes, self.witnesses, self.region)
+        return Membership(self.version, self.data_nodes, self.witnesses, self.region, self.forced_epoch)
+
+    @property
+    def forced_candidate(self) -> Member | None:
+        """The only member that may be promoted, until a forced failover has completed."""
+        is_pending = self.may_serve_alone and self.committed.epoch < self.forced_epoch
+        return self.committed.leader if is_pending else None
 
     @property
     def lease_grantors(self) -> tuple[NodeName, ...]:
@@ -392,13 +403,15 @@ class ClusterState(JsonRecord):
 
     def _next_generation(self, **changes: Any) -> ClusterState:
         state = replace(self, generation=self.generation + 1, **changes)
+        if state.may_serve_alone and (state.committed.quorum.num_sync > 0 or state.relay is not None):
+            state = replace(state, may_serve_alone=False)
         if state.region is not None and state.region.is_switching and not (state.switchover_target and state.leader):
             return replace(state, region=replace(state.region, is_switching=False))
         return state
 
     def to_json(self) -> bytes:
         """Serialize the state, omitting the fields that are usually empty when they are."""
-        optional = ("failed_candidates", "deposed_leaders", "node_change", "region")
+        optional = ("failed_candidates", "deposed_leaders", "node_change", "region", "forced_epoch", "may_serve_alone")
         exclude = {name for name in optional if not getattr(self, name)}
         return get_adapter(ClusterState).dump_json(self, exclude=exclude)
 

@@ -52,8 +52,9 @@ def get_quorums_by_epoch(events: Sequence[Event]) -> dict[int, Quorum | None]:
 
 
 def find_skipped_epochs(events: Sequence[Event]) -> set[int]:
-    """Return the epochs that a failover or switchover has skipped because they belong to the other region."""
-    return {e.epoch - 1 for e in events if e.kind == "epoch.opened" and "skipped_epoch" in e.detail}
+    """Return the epochs that were left to the other region, or to the nodes absent from a forced failover."""
+    skipping = (e for e in events if e.kind == "epoch.opened" and "skipped_epoch" in e.detail)
+    return {number for e in skipping for number in range(int(str(e.detail["skipped_epoch"])), e.epoch)}
 
 
 def was_quorum_required(events: Sequence[Event], epochs: range) -> bool:
@@ -152,7 +153,7 @@ def assess_losses(
             doubts.append(f"{doubt}, {_QUORUM_CAVEAT}" if was_synchronous(report, events) else doubt)
     doubts += [*find_unexamined_wal(events, reports, epochs), *region_gaps]
     skipped = find_skipped_epochs(events)
-    previous = {n: n - 1 - (n - 1 in skipped) for n in epochs if n not in skipped}
+    previous = {n: next(m for m in range(n - 1, -2, -1) if m not in skipped) for n in epochs if n not in skipped}
     planned = {previous.get(number) for number in _find_switchovers(events)}
     exceptions = [e for e in events if e.epoch not in planned or e.detail.get("code") == UNLOGGED_TABLES]
     doubts += find_durability_exceptions(exceptions, previous.values())
@@ -214,6 +215,11 @@ def find_unexamined_wal(
     )
     leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
     result = find_failed_analyses(events, reports, epochs)
+    for event in events:
+        others = event.detail.get("overruled_nodes")
+        if isinstance(others, list) and event.epoch in epochs:
+            examined.add(event.epoch)
+            result += _explain_forced_failover(events, reports, event.epoch, [str(node) for node in others])
     for number in (n for n in epochs if n not in examined):
         former = leaders.get(max((served for served in leaders if served < number), default=0))
         quorum = quorums_by_epoch.get(number)
@@ -223,6 +229,15 @@ def find_unexamined_wal(
             mode = "required a quorum" if quorum.num_sync else "were asynchronous"
             result.append(f"commits {mode} before epoch {number}, and the former primary {former} {reason}")
     return result
+
+
+def _explain_forced_failover(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], epoch: int, others: Sequence[str]
+) -> list[str]:
+    """Describe the ``others`` that are not accounted for. Any of them may have been a primary that the log omits."""
+    listed = {report.member.node for report in reports if epoch in report.superseding_epochs}
+    reasons = {node: _explain_unexamined(events, node, epoch) for node in others if node not in listed}
+    return [f"epoch {epoch} was forced, and {node} {reason}" for node, reason in reasons.items() if reason]
 
 
 def _find_switchovers(events: Sequence[Event]) -> set[int]:

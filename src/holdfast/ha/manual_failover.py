@@ -1,0 +1,244 @@
+"""Decisions of ``holdfast failover`` (docs/runbooks/majority-loss.md). A refusal raises `HoldfastError`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from holdfast.config.policy import Durability, Policy
+from holdfast.ha.dcs_rebuild import rank_by_wal, select_region
+from holdfast.ha.failover_forecast import ClusterSnapshot, simulate_prevote
+from holdfast.ha.observation import ClusterStateProblem, PeerState
+from holdfast.ha.outage_diagnosis import find_cluster_blocker
+from holdfast.ha.state_table import ObservedState
+from holdfast.model.cluster_state import (
+    ClusterState,
+    DeposedLeader,
+    EpochPhase,
+    LeaderConfiguration,
+    Membership,
+    Quorum,
+)
+from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.node_report import NodeReport
+
+RESERVED_EPOCHS = 100
+"""Epochs that a forced failover skips. Absent nodes may use them, and pg_rewind cannot tell equal timelines apart."""
+FORCE_HINT = "If the missing hosts cannot return, see `holdfast failover --force --dry-run`"
+
+Reports = Mapping[str, NodeReport | None]
+"""The report of each voter, or None if its agent does not respond."""
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverPlan:
+    """The steps and risks of a failover. ``cluster_state`` is None if none has to be written."""
+
+    target: str | None
+    steps: tuple[str, ...]
+    risks: tuple[str, ...] = ()
+    cluster_state: ClusterState | None = None
+
+
+def find_working_primary(state: ClusterState | None, reports: Reports) -> str | None:
+    """Return the primary if it accepts writes, has the standbys to confirm them, and is not reported as failed."""
+    if state is None or state.leader is None:
+        return None
+    report = reports.get(state.leader.node)
+    if report is None or report.member != state.leader or report.observed_state != ObservedState.WRITABLE:
+        return None
+    if report.health_status is not None and report.health_status.requires_failover:
+        return None
+    quorum = state.committed.quorum
+    # A walsender outlives its standby's host for a while.
+    streaming = {r.member for r in report.replicas if r.state == "streaming" and reports.get(r.member.node)}
+    return report.node if len(quorum.members & streaming) >= quorum.num_sync else None
+
+
+def plan_election(state: ClusterState | None, policy: Policy, reports: Reports, target: str | None) -> FailoverPlan:
+    """Plan an ordinary election, which needs no votes and no approval but must preserve every acknowledged commit."""
+    if state is None:
+        raise HoldfastError("cannot fail over: etcd has no valid cluster state: run `holdfast dcs rebuild`")
+    _check_request(state.membership, policy, target)
+    if target is not None and reports.get(target) is None:
+        raise HoldfastError(f"cannot fail over to {target}: its agent does not respond: start it, or omit --to")
+    if target is not None and not policy.is_promotable(target):
+        raise HoldfastError(f"{target} is not promotable: run `holdfast policy set {target}.promotable=true`")
+    if (primary := find_working_primary(state, reports)) is not None:
+        steps = () if target in (None, primary) else (f"{primary} is working: switch over to {target}",)
+        return FailoverPlan(target or primary, steps)
+    snapshot = ClusterSnapshot(state, reports, policy)
+    available, passes = simulate_prevote(snapshot, frozenset())
+    if state.committed.quorum.num_sync == 0 and state.committed.leader not in available:
+        reason = f"replication was asynchronous, so only {state.committed.leader.node} is known to have every commit"
+        raise HoldfastError(f"cannot fail over safely: {reason}. {FORCE_HINT}")
+    if not passes:
+        blocker = find_cluster_blocker(snapshot) or "too few nodes can join an election"
+        raise HoldfastError(f"cannot fail over safely: {blocker}. {FORCE_HINT}")
+    afterwards = () if target is None else (f"if another node is elected, switch over to {target}",)
+    if state.phase is not EpochPhase.SERVING:
+        return FailoverPlan(target, (f"wait for the failover of epoch {state.epoch}", *afterwards))
+    new = state.open_epoch().with_switchover_target(target)
+    step = f"open epoch {new.epoch}, and elect a node that has every acknowledged commit"
+    return FailoverPlan(target, (step, *afterwards), cluster_state=new)
+
+
+def plan_forced_failover(
+    cluster: str, state: ClusterState | None, policy: Policy, reports: Reports, target: str | None
+) -> FailoverPlan:
+    """Plan the promotion of ``target``, or of the node with the newest WAL, whatever the absent nodes have.
+
+    ``state`` may be missing or outdated, because the surviving etcd member may have lagged.
+    """
+    responding = [report for report in reports.values() if report is not None]
+    seen = [report.membership for report in responding if report.membership is not None]
+    seen += [] if state is None else [state.membership]
+    if not seen:
+        raise HoldfastError("cannot fail over: neither etcd nor an agent knows the cluster: see `holdfast status`")
+    newest = max(seen, key=lambda membership: (membership.forced_epoch, membership.version))
+    _check_request(newest, policy, target)
+    is_current = state is not None and state.membership == newest
+    if state is not None and is_current and (plan := _find_progress(state, reports, target)) is not None:
+        return plan
+    survivors = [r for r in responding if r.node in newest.data_nodes and r.member is not None]
+    chosen = _choose_survivor(state, survivors, policy, target)
+    known_epoch = max(
+        *(membership.version[0] for membership in seen),
+        *(report.promised_epoch for report in responding),
+        *(report.position.timeline for report in survivors if report.position is not None),
+    )
+    region = select_region(seen)
+    epoch = known_epoch + RESERVED_EPOCHS + 1
+    epoch = epoch if region is None else region.round_up(epoch)
+    assert chosen.member is not None
+    standbys = frozenset(r.member for r in survivors if r.member is not None and r is not chosen)
+    new = ClusterState(
+        cluster=cluster,
+        cluster_id=str(chosen.cluster_id),
+        system_identifier=str(chosen.system_identifier),
+        epoch=epoch,
+        phase=EpochPhase.ELECTING,
+        candidate=None,
+        voters=(*newest.data_nodes, *newest.witnesses),
+        committed=LeaderConfiguration(chosen.member, known_epoch, Quorum(standbys, 0)),
+        witnesses=newest.witnesses,
+        deposed_leaders=_list_deposed(state, chosen.node, epoch),
+        region=region,
+        forced_epoch=epoch,
+        may_serve_alone=True,
+    )
+    assert chosen.position is not None
+    end = f"{chosen.position.lsn} of timeline {chosen.position.timeline}"
+    step = f"promote {chosen.node}, whose WAL ends at {end}, in epoch {epoch}"
+    return FailoverPlan(chosen.node, (step,), _assess_risks(new, policy, chosen, survivors), new)
+
+
+def _check_request(membership: Membership, policy: Policy, target: str | None) -> None:
+    if target is not None and target not in membership.data_nodes:
+        raise ConfigurationError(f"--to {target}: no such node (the nodes are {', '.join(membership.data_nodes)})")
+    if membership.region is not None and not membership.region.is_primary:
+        raise HoldfastError(
+            f"cannot fail over: region {membership.region.peer} has the primary: see `holdfast region promote`"
+        )
+    if policy.paused:
+        raise HoldfastError("cannot fail over: the cluster is paused: run `holdfast resume`, then this command again")
+
+
+def _find_progress(state: ClusterState, reports: Reports, target: str | None) -> FailoverPlan | None:
+    """Return the plan if no new forced epoch is needed."""
+    if (forced := state.forced_candidate) is not None and target in (None, forced.node):
+        report = reports.get(forced.node)
+        if report is not None and report.member == forced:
+            return FailoverPlan(forced.node, (f"wait for the forced promotion of {forced.node}",))
+    primary = find_working_primary(state, reports)
+    # An absent majority could elect another primary, so even a working one has to move to a forced epoch.
+    has_majority = sum(reports.get(name) is not None for name in state.voters) > len(state.voters) // 2
+    if primary is None or not (has_majority or state.may_serve_alone):
+        return None
+    if target not in (None, primary):
+        raise HoldfastError(f"{primary} is a working primary: run `holdfast switchover --to {target}` instead")
+    return FailoverPlan(primary, ())
+
+
+def _choose_survivor(
+    state: ClusterState | None, survivors: list[NodeReport], policy: Policy, target: str | None
+) -> NodeReport:
+    candidates = [report for report in survivors if target in (None, report.node)]
+    if not candidates:
+        raise HoldfastError(
+            f"cannot fail over: found no responding agent with a data directory on {target or 'any node'}: start "
+            "the agent, or see `holdfast restore`"
+        )
+    for report in candidates:
+        if report.position is None or (target is None and report.observed_state == ObservedState.FOREIGN_WAL):
+            raise HoldfastError(
+                f"cannot fail over: the WAL of {report.node} cannot be compared ({report.observed_state}): try again "
+                "in a moment, or choose a node with --to"
+            )
+    identities = {(report.cluster_id, report.system_identifier) for report in candidates}
+    if state is not None:
+        identities.add((state.cluster_id, state.system_identifier))
+    if len(identities) > 1:
+        raise HoldfastError("cannot fail over: a node belongs to another cluster: see `holdfast status`, and use --to")
+    return max(candidates, key=lambda report: (rank_by_wal(report), policy.is_promotable(report.node)))
+
+
+def _list_deposed(state: ClusterState | None, chosen: str, epoch: int) -> tuple[DeposedLeader, ...]:
+    if state is None:
+        return ()
+    deposed = (*state.deposed_leaders, DeposedLeader(state.committed.leader.node, epoch))
+    return tuple(entry for entry in deposed if entry.node != chosen)
+
+
+def _assess_risks(
+    new: ClusterState, policy: Policy, chosen: NodeReport, survivors: list[NodeReport]
+) -> tuple[str, ...]:
+    compared = {report.node for report in survivors if report.position is not None}
+    absent = ", ".join(name for name in new.data_nodes if name not in compared)
+    risks = list(describe_absence(chosen.node, absent)) if absent else []
+    risks += [
+        f"{r.node} has newer WAL, up to {r.position.lsn} of timeline {r.position.timeline}; the commits in it are lost"
+        for r in survivors
+        if r.position is not None and rank_by_wal(r) > rank_by_wal(chosen)
+    ]
+    if policy.durability is not Durability.ASYNCHRONOUS:
+        risks.append(describe_reduced_durability(chosen.node))
+    if new.region is not None:
+        risks.append(f"if region {new.region.peer} has been promoted and is unreachable, both regions accept writes")
+    return tuple(risks)
+
+
+def describe_absence(target: str, absent: str) -> tuple[str, ...]:
+    """Return the risks of promoting ``target`` without the ``absent`` hosts. Both arguments are phrases."""
+    return (
+        f"acknowledged commits that {target} has not received from {absent} are lost; their number is unknown "
+        "until those hosts rejoin and `holdfast lost show` lists them",
+        f"hosts that are running but cannot reach {target} may keep or elect another primary, whose commits are "
+        f"lost too: power off or disconnect from all clients {absent}",
+    )
+
+
+def describe_reduced_durability(target: str) -> str:
+    return f"new commits are only on {target} until a standby has caught up; the policy's durability then applies again"
+
+
+def check_forced_epoch(
+    state: ClusterState | None, problem: ClusterStateProblem | None, seen: Membership | None, peers: Iterable[PeerState]
+) -> ClusterStateProblem | None:
+    """Return ``problem``, or the one that a forced failover causes. ``seen`` is from the last valid cluster state.
+
+    Hosts that were left out can still have a working etcd, so the peers' reports are the evidence.
+    """
+    if state is None or problem is ClusterStateProblem.FOREIGN:
+        return problem
+    accepted = 0 if seen is None else seen.forced_epoch
+    if problem is None and state.forced_epoch < accepted:
+        problem = ClusterStateProblem.OLDER_THAN_SEEN
+    if problem is None:
+        accepted = state.forced_epoch
+    for report in (peer.report for peer in peers):
+        if report is None or report.membership is None or report.cluster_id != state.cluster_id:
+            continue
+        if report.membership.forced_epoch > accepted:
+            return ClusterStateProblem.SUPERSEDED
+    return problem

@@ -1,0 +1,144 @@
+"""Plans of ``holdfast failover``, the rules that apply to a forced epoch, and the choice of etcd members."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.ha.actions import StopPostgres
+from holdfast.ha.dcs_members import select_new_members
+from holdfast.ha.election import find_best_candidate, prevote_passes
+from holdfast.ha.manual_failover import FailoverPlan, check_forced_epoch, plan_election, plan_forced_failover
+from holdfast.ha.observation import ClusterStateProblem
+from holdfast.ha.rules import planned_quorum
+from holdfast.ha.state_table import decide
+from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Quorum, Region
+from holdfast.model.errors import HoldfastError
+from holdfast.model.node_report import NodeReport, ReplicaReport
+from holdfast.model.server_view import ServerStatus
+from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, participant, peer, primary, report
+
+SERVING = make_state()
+BEHIND = report(N2, position=at(1, 100), system_identifier="sys", membership=SERVING.membership)
+AHEAD = report(N3, position=at(1, 200), system_identifier="sys")
+PRIMARY = report(
+    N1,
+    status=ServerStatus.PRIMARY,
+    observed_state="writable",
+    system_identifier="sys",
+    replicas=(ReplicaReport(N2, "streaming", None),),
+)
+
+
+def by_name(*reports: NodeReport) -> dict[str, NodeReport | None]:
+    return {**dict.fromkeys(SERVING.voters), **{r.node: r for r in reports}}
+
+
+def force(state: ClusterState | None, *reports: NodeReport, to: str | None = None) -> FailoverPlan:
+    return plan_forced_failover("main", state, DEFAULT_POLICY, by_name(*reports), to)
+
+
+def forced_state(state: ClusterState | None, *reports: NodeReport) -> ClusterState:
+    new = force(state, *reports).cluster_state
+    assert new is not None
+    return ClusterState.from_json(new.to_json())
+
+
+@pytest.mark.parametrize("survivor", [BEHIND, replace(PRIMARY, membership=SERVING.membership)])
+@pytest.mark.parametrize(
+    "state", [None, SERVING, make_state(2, EpochPhase.ELECTING), make_state(2, EpochPhase.PROMOTING, N3)]
+)
+def test_lone_survivor_serves_even_after_a_timeout(state: ClusterState | None, survivor: NodeReport) -> None:
+    member = survivor.member
+    assert member is not None
+    new = forced_state(state, survivor)
+    assert new.epoch == (state or SERVING).epoch + 101
+    assert prevote_passes(observation(member), new, frozenset({member}))
+    new = new.with_candidate(member).open_epoch()
+    joined = (participant(member, new.epoch, 1, 100), participant(N3, new.epoch, 1, 900))
+    o = observation(member, cluster_state=new, participants=joined)
+    choice = find_best_candidate(o, new)
+    assert choice is not None
+    assert choice.candidate == member
+    assert planned_quorum(o, new, member, frozenset()) == NO_QUORUM
+
+
+def test_strict_durability_returns_with_first_synchronous_quorum() -> None:
+    alone = forced_state(SERVING, BEHIND).with_candidate(N2).with_leader(N2, NO_QUORUM)
+    assert alone.forced_candidate is None
+    assert prevote_passes(observation(), alone, frozenset({N2}))
+    restored = alone.with_quorum(Quorum(frozenset({N3}), 1))
+    assert not prevote_passes(observation(), restored, frozenset({N2}))
+    assert planned_quorum(observation(), restored, N2, frozenset()) is None
+
+
+def test_newest_wal_is_chosen_and_another_target_is_a_stated_risk() -> None:
+    assert force(SERVING, BEHIND, AHEAD).target == "n3"
+    risks = "\n".join(force(SERVING, BEHIND, AHEAD, to="n2").risks)
+    assert "n3 has newer WAL" in risks
+    assert "has not received from n1 are lost" in risks
+
+
+def test_repeated_or_needless_request_opens_no_epoch() -> None:
+    assert force(forced_state(SERVING, BEHIND), BEHIND).cluster_state is None
+    assert force(SERVING, PRIMARY, BEHIND).steps == ()
+    assert force(forced_state(SERVING, BEHIND), BEHIND, AHEAD, to="n3").cluster_state is not None
+
+
+def test_outdated_dcs_yields_to_members_and_epoch_that_agents_remember() -> None:
+    newer = replace(make_state(7, EpochPhase.ELECTING), voters=("n2", "n3", "n4"), region=Region(1, 1, "dr", "x", ()))
+    new = forced_state(SERVING, replace(BEHIND, membership=newer.membership))
+    assert (new.voters, new.epoch) == (newer.voters, 109)
+
+
+@pytest.mark.parametrize(
+    ("state", "other", "to", "message"),
+    [
+        (SERVING, AHEAD, "n9", "no such node"),
+        (SERVING, AHEAD, "n1", "no responding agent"),
+        (SERVING, PRIMARY, "n2", "holdfast switchover"),
+        (SERVING, replace(AHEAD, position=None), None, "cannot be compared"),
+        (SERVING, replace(AHEAD, cluster_id="other"), None, "another cluster"),
+        (make_state(2, EpochPhase.STANDBY), AHEAD, None, "region promote"),
+    ],
+)
+def test_forced_failover_is_refused(state: ClusterState, other: NodeReport, to: str | None, message: str) -> None:
+    with pytest.raises(HoldfastError, match=message):
+        force(state, BEHIND, other, to=to)
+
+
+def test_unforced_failover_keeps_committed_configuration_or_is_refused() -> None:
+    new = plan_election(SERVING, DEFAULT_POLICY, by_name(BEHIND, AHEAD), "n2").cluster_state
+    assert new is not None
+    assert (new.epoch, new.committed, new.may_serve_alone) == (2, SERVING.committed, False)
+    with pytest.raises(HoldfastError, match="--force"):
+        plan_election(SERVING, DEFAULT_POLICY, by_name(AHEAD), None)
+    with pytest.raises(HoldfastError, match="asynchronous"):
+        plan_election(SERVING.with_quorum(Quorum(BOTH.members, 0)), DEFAULT_POLICY, by_name(BEHIND, AHEAD), None)
+
+
+def test_primary_with_its_own_dcs_stops_when_a_peer_was_forced() -> None:
+    new = forced_state(SERVING, BEHIND)
+    peers = [peer(N2, membership=new.membership)]
+    problem = check_forced_epoch(SERVING, None, SERVING.membership, peers)
+    assert decide(observation(N1, server=primary(1, 100), state_problem=problem)).actions[0] == StopPostgres(True)
+    assert check_forced_epoch(new, None, SERVING.membership, peers) is None
+    assert check_forced_epoch(SERVING, None, None, [peer(N2, membership=new.membership, cluster_id="x")]) is None
+
+
+def test_higher_epoch_of_absent_nodes_does_not_undo_forced_failover() -> None:
+    new = forced_state(SERVING, BEHIND)
+    old = make_state(500, EpochPhase.ELECTING)
+    assert check_forced_epoch(old, None, new.membership, []) is ClusterStateProblem.OLDER_THAN_SEEN
+    peers = [peer(N2, membership=new.membership)]
+    problem = check_forced_epoch(new, ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH, old.membership, peers)
+    assert problem is ClusterStateProblem.SUPERSEDED
+
+
+def test_etcd_is_filled_to_three_or_five_members_from_unused_zones() -> None:
+    policy = Policy.model_validate({"nodes": {"a": {"zone": "x"}, "c": {"zone": "x"}, "d": {"zone": "y"}}})
+    assert select_new_members("abcd", "ab", "cde", policy) == ["d"]
+    assert select_new_members("abcd", "abc", "d", policy) == []
+    assert select_new_members("abcde", "abc", "de", policy) == ["d", "e"]
