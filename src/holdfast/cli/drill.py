@@ -59,6 +59,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast.drill.cdc.scenario import CDC_FAILOVER
     from holdfast.drill.game_day import GAME_DAY
     from holdfast.drill.major_upgrade import MAJOR_UPGRADE
+    from holdfast.drill.majority_loss import MAJORITY_LOSS
     from holdfast.drill.migration.scenario import ONLINE_MIGRATION
     from holdfast.drill.region.scenarios import REGION_DRILLS
     from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
@@ -75,6 +76,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         LAG_RISING,
         CPU_STARVATION,
         GAME_DAY,
+        MAJORITY_LOSS,
         CANARY,
     )
     return {**ADOPTION_DRILLS, **BACKUP_DRILLS, **REGION_DRILLS, **{drill.name: drill for drill in single}}

@@ -116,6 +116,18 @@ def test_operational_drill_passes(name: str, tmp_path: Path) -> None:
     assert any(result["phases_ms"].values()) is (name in ("membership", "zone-loss"))
 
 
+@pytest.mark.live
+@pytest.mark.timeout(900)
+def test_majority_loss_drill_passes(tmp_path: Path) -> None:
+    drill = start(tmp_path, "majority-loss")
+    try:
+        output, errors = drill.communicate(timeout=850)
+    finally:
+        drill.kill()
+    assert drill.returncode == 0, output + errors
+    assert "100 of 100 writes that only the old hosts had are listed" in output + errors
+
+
 HOLDER = """
 import fcntl, sys, time
 lock = open(sys.argv[1], "w")
