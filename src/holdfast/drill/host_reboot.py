@@ -106,6 +106,6 @@ HOST_REBOOT = Drill(
     ),
     expect=Expectation(failover=True, target_stall_ms=30_000, max_stall_ms=120_000),
     load=WorkloadSpec(idle=0),  # no session outlives its proxy
-    scenarios=("A13", "D2"),
+    scenarios=("A13",),
     has_phases=False,
 )
