@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
+from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext
 from holdfast.model.cluster_state import NodeOperation
 from holdfast.model.errors import HoldfastError
-from holdfast.ops.membership import change_node
+from holdfast.ops.membership import change_node, plan_node_change
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +34,7 @@ class ChangeNode(DrillAction):
         node = self.node or max(set(state.data_nodes) - {state.committed.leader.node})
         try:
             if node not in context.host_cluster.hosts:
-                host = await asyncio.to_thread(context.host_cluster.add_host, node)
-                await asyncio.to_thread(host.run, f"{node}/install.sh")
+                await _start_host(context, node)
             answer = await change_node(
                 context.host_cluster, self.operation, node, context.report_progress, wait=self.wait
             )
@@ -48,6 +48,22 @@ class ChangeNode(DrillAction):
 
     async def verify(self, context: DrillContext) -> str:
         return f"response: {context.saved['answer']}"
+
+
+async def _start_host(context: DrillContext, node: str) -> None:
+    cluster = context.host_cluster
+    host = await asyncio.to_thread(cluster.add_host, node)
+    await asyncio.to_thread(host.run, f"{node}/install.sh")
+
+    async def can_be_added() -> bool:
+        try:
+            await plan_node_change(cluster, NodeOperation.ADD, node)
+        except HoldfastError:
+            return False
+        return True
+
+    # The agent registers after it has started. After a timeout, the request itself reports the reason.
+    await wait_until(can_be_added, DrillTimeouts().healthy_timeout_s, interval_s=0.5)
 
 
 async def _wait_until_stopped(context: DrillContext, node: str) -> None:
