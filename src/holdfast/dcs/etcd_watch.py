@@ -133,22 +133,35 @@ class EtcdWatch:
         """Return None if the checkpoint has been compacted or is not in etcd's history."""
         prefix_range = build_key_range(self._prefix)
         at_checkpoint = {"revision": str(checkpoint.revision), "limit": "1"}
-        checkpoint_range = prefix_range if checkpoint.key is None else {"key": encode(checkpoint.key)}
         try:
-            checkpoint_response = await self._gateway.call("/v3/kv/range", {**checkpoint_range, **at_checkpoint})
+            is_in_history = await self._is_in_history(checkpoint)
             before = await self._gateway.call("/v3/kv/range", {**prefix_range, **at_checkpoint, "count_only": True})
         except EtcdRejectedError as rejection:
             if rejection.code != OUT_OF_RANGE:  # compacted, or a future revision after a restore
                 raise
             _log.warning("dcs.history_lost", prefix=self._prefix, reason=rejection.message)
             return None
-        if next(iter(parse_entries(checkpoint_response.body)), None) != checkpoint.entry:
+        if not is_in_history:
             _log.warning("dcs.history_lost", prefix=self._prefix, reason="history differs; etcd may have been restored")
             return None
         current = await self._gateway.call("/v3/kv/range", {**prefix_range, **_NEWEST})
         newest = max((entry.revision for entry in parse_entries(current.body)), default=0)
         pending = newest > checkpoint.revision or before.body.get("count") != current.body.get("count")
         return CatchUpTarget(current.revision, pending, newest)
+
+    async def _is_in_history(self, checkpoint: WatchCheckpoint) -> bool:
+        if await self._read_entry(checkpoint.key, checkpoint.revision) != checkpoint.entry:
+            return False
+        if checkpoint.key is None or checkpoint.entry is not None:
+            return True
+        # Another history can lack a deleted key too, so the key must have been deleted in this very revision.
+        return await self._read_entry(checkpoint.key, checkpoint.revision - 1) is not None
+
+    async def _read_entry(self, key: str | None, revision: int) -> DcsEntry | None:
+        """Return what ``key`` or, without one, the first key of the prefix had at ``revision``."""
+        keys = build_key_range(self._prefix) if key is None else {"key": encode(key)}
+        response = await self._gateway.call("/v3/kv/range", {**keys, "revision": str(revision), "limit": "1"})
+        return next(iter(parse_entries(response.body)), None)
 
     def _build_request(self) -> JsonObject:
         assert self._checkpoint is not None

@@ -17,7 +17,7 @@ import structlog.testing
 from holdfast.config.settings import DcsSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd import EtcdDcs
-from holdfast.dcs.interface import WatchDisconnected, WatchEvent, WatchResync
+from holdfast.dcs.interface import KeyDeleted, KeyPut, WatchDisconnected, WatchEvent, WatchResync
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
 from holdfast.model.event import Event
@@ -260,6 +260,27 @@ async def test_watch_resyncs_after_restore_from_backup(
         assert watcher.now == {keys.cluster_state: current.value}
         await etcd_client(own_etcd.settings()).put(keys.cluster_state, b"seen again")
         await watcher.until(lambda w: w.now == {keys.cluster_state: b"seen again"})
+
+
+async def test_watch_resyncs_if_its_last_deletion_is_not_in_the_history(
+    own_etcd: EtcdProcess, keys: DcsKeys, etcd_client: MakeClient
+) -> None:
+    dcs = etcd_client(own_etcd.settings())
+    await dcs.put(keys.node("n1"), b"1")
+    changes = dcs.watch(keys.prefix)
+    assert isinstance(await anext(changes), WatchResync)
+    await dcs.delete(keys.node("n1"))
+    while not isinstance(await anext(changes), KeyDeleted):
+        pass
+    own_etcd.stop()
+    shutil.rmtree(own_etcd.data_dir)
+    own_etcd.start()
+    for key in (keys.cluster_state, keys.policy, keys.config):
+        await etcd_client(own_etcd.settings()).put(key, b"another history")
+    while not isinstance(change := await anext(changes), (KeyPut, WatchResync)):
+        pass
+    assert isinstance(change, WatchResync)
+    assert len(change.snapshot.entries) == 3
 
 
 async def test_large_values_are_accepted_up_to_request_limit(
