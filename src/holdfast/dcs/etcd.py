@@ -203,9 +203,14 @@ class EtcdDcs:
         events = []
         for entry in parse_entries((await self._call("/v3/kv/range", body)).body):
             try:
-                events.append(Event.from_json(entry.value))
+                event = Event.from_json(entry.value)
             except StoredStateError as error:
                 _log.warning("event_log.entry_unreadable", key=entry.key, reason=str(error))
+                continue
+            if entry.key.startswith(self._keys.proxy_events) and not event.source.startswith(PROXY_SOURCE_PREFIX):
+                _log.warning("event_log.entry_unreadable", key=entry.key, reason="a proxy has named another source")
+                continue
+            events.append(event)
         return tuple(reversed(events))
 
     async def close(self) -> None:

@@ -367,6 +367,7 @@ async def test_proxy_user_waits_for_its_creation_and_writes_only_its_own_keys(
         await agent.append_event(Event(0, "n1", "test", 1, None, {}))
         for number in range(APPENDS_PER_TRIM):
             await proxy.append_event(Event(number, "proxy a:1", "test", 1, None, {}))
+        await proxy.put(f"{keys.proxy_events}forged", Event(0, "n2", "node.rejoined", 1, None, {}).to_json())
         assert [event.source for event in await proxy.read_events()] == ["n1", "proxy a:1"]
         await proxy.put(keys.proxy_epoch("a"), b"1", await proxy.grant_lease(60))
         assert await proxy.compare_and_swap(keys.quarantined_query("a"), b"1", 0)
