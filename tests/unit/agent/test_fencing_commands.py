@@ -127,6 +127,15 @@ async def test_node_that_has_stepped_down_is_not_fenced_when_it_stops_later(vote
     assert await voters.lead(voters.start("n2"), 60) == []
 
 
+async def test_late_failure_of_the_first_run_does_not_reopen_fencing(voters: Voters, tmp_path: Path) -> None:
+    opener = voters.start("n3", f"until test -e {tmp_path}/end; do sleep 0.01; done; false")
+    opener.on_epoch_opened(observation(N3, cluster_state=make_state()))
+    assert await voters.lead(voters.start("n2"), 5, N1) == []
+    (tmp_path / "end").touch()
+    await asyncio.gather(*opener._tasks)
+    assert await voters.lead(voters.start("n2"), 60) == [False]
+
+
 async def test_replaced_primary_does_not_fence(voters: Voters) -> None:
     await voters.dcs.put(DcsKeys("main").cluster_state, SERVING.open_epoch().to_json())
     assert await voters.lead(voters.start("n2"), 60) == []

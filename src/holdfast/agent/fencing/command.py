@@ -12,7 +12,7 @@ import structlog
 from holdfast.config.settings import FencingSettings
 from holdfast.config.timeouts import MAX_FENCING_RETRY_DELAY_MS
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.interface import Dcs
+from holdfast.dcs.interface import ABSENT_REVISION, Dcs
 from holdfast.ha.isolation import FencingAction, decide_fencing, has_stepped_down
 from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import ClusterState, DeposedLeader
@@ -102,7 +102,7 @@ class FencingCommand:
 
     async def _continue(self, deposed: DeposedLeader, progress: _FencingProgress) -> None:
         try:
-            record = await self._load(deposed.node)
+            record, _ = await self._load(deposed.node)
             entry = await self._dcs.get(self._keys.cluster_state)
             state = None if entry is None else ClusterState.from_json(entry.value)
         except (DcsUnavailableError, StoredStateError) as error:
@@ -131,17 +131,25 @@ class FencingCommand:
                 return
         progress.is_settled = await self._save(deposed.node, FencingRecord(deposed.epoch, is_settled=True))
 
-    async def _load(self, node: str) -> FencingRecord:
+    async def _load(self, node: str) -> tuple[FencingRecord, int]:
+        """Return the node's record and its revision."""
         entry = await self._dcs.get(self._keys.fencing_record(node))
-        if entry is not None:
-            with suppress(StoredStateError):
-                return FencingRecord.from_json(entry.value)
-        return FencingRecord(0)
+        if entry is None:
+            return FencingRecord(0), ABSENT_REVISION
+        with suppress(StoredStateError):
+            return FencingRecord.from_json(entry.value), entry.revision
+        return FencingRecord(0), entry.revision
 
     async def _save(self, node: str, record: FencingRecord) -> bool:
         """Return whether the record was written. Without it, the command may be run again."""
+        key = self._keys.fencing_record(node)
         try:
-            await self._dcs.put(self._keys.fencing_record(node), record.to_json())
+            while True:
+                stored, revision = await self._load(node)
+                if stored.is_settled and stored.epoch >= record.epoch:
+                    break  # if it were reopened, a node that has rejoined could be fenced during a later reboot
+                if await self._dcs.compare_and_swap(key, record.to_json(), revision) is not None:
+                    break
         except DcsUnavailableError as error:
             log.warning("fencing.not_recorded", node=node, error=str(error))
             return False
