@@ -96,9 +96,13 @@ async def test_rewind_salvage_and_new_node_handle_tablespaces(cluster: HostClust
     assert [event.source for event in await list_events(cluster, "rewind.done")] == ["n1"]
     assert [event.detail["rows"] for event in await list_events(cluster, "rows.salvaged")] == [1]
 
+    async def add_node() -> bool:
+        added = await cluster.holdfast("node", "add", "n4")
+        print(added.stderr)
+        return added.returncode == 0
+
     host = await asyncio.to_thread(cluster.add_host, "n4")
     await asyncio.to_thread(host.run, "n4/install.sh")
-    added = await cluster.holdfast("node", "add", "n4")
-    assert added.returncode == 0, added.stderr
+    assert await wait_until(add_node, TIMEOUT_S)  # refused until the new agent has registered
     await cluster.discover()
     await wait_for_table(cluster, "late", "n4")
