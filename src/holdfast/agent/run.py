@@ -118,9 +118,8 @@ async def run_node(
     statistics, trials = StatisticsService(instance), _create_trial_service(agent, instance, configuration)
     responder = _create_responder(agent, instance, backups.service, warmer)
     services = (
-        *(responder, slots, statistics, trials, warmer, *backups),
+        *(advisor, responder, slots, statistics, trials, warmer, *backups),
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
-        advisor,
         (statement_monitor := statements.StatementMonitor(instance)),
         DeadlockMonitor(agent, instance),
         RoleRepairService(agent, server),

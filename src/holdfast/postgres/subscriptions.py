@@ -11,7 +11,7 @@ from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.sql.commit_settings import SKIPS_WAIT, scan_settings
 
 DEFAULT_COMMIT_LEVEL: Final = "off"
-"""What CREATE SUBSCRIPTION stores by default. Any other text, even ``false``, is the operator's choice."""
+"""The default of CREATE SUBSCRIPTION. Any other text, even ``false``, is the operator's choice."""
 
 # An origin that was loaded from a checkpoint has no local LSN. It precedes the barrier, where the quorum LSN is 0.
 _SUBSCRIPTIONS_QUERY: Final = """

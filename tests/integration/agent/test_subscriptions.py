@@ -1,4 +1,4 @@
-"""What the subscriptions of a primary confirm to their publisher while its standby receives no WAL."""
+"""Feedback of a primary's subscriptions to their publisher while its standby receives no WAL."""
 
 from __future__ import annotations
 
