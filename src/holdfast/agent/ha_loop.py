@@ -240,7 +240,7 @@ class Agent:
                 await self._publisher.withdraw()
             await self._server.close()
 
-    async def _run_iteration(self) -> None:
+    async def _observe(self) -> Observation:
         self._collect_job_results()
         if self._dcs_cache.cluster_state is not None:
             self._executor.bootstrapping = False  # a later loss of the DCS must not create a second cluster
@@ -255,6 +255,10 @@ class Agent:
         self._probe.slowdown = o.slowdown
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         self._peers.fast_polling |= not o.is_wal_verified and o.position is not None
+        return o
+
+    async def _run_iteration(self) -> None:
+        o = await self._observe()
         try:
             decision = decide(o)
             coordination = coordinate(o)

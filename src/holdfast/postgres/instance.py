@@ -50,7 +50,7 @@ from holdfast.postgres.wal.retention import CheckpointTracker
 from holdfast.postgres.wal.shutdown_checkpoint import read_clean_shutdown
 from holdfast.postgres.wal.timelines import list_timelines, remove_histories_above
 from holdfast.system.account import resolve_os_user
-from holdfast.system.cpu_wait import CpuAwareDeadline, CpuWaitMeter
+from holdfast.system.cpu_wait import CpuAwareDeadline
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 from holdfast.system.files import remove_durably, write_durably
 
@@ -136,7 +136,6 @@ class Instance:
         """The epoch records seen since the server started, from which deleted rows are restored."""
         self._sessions: dict[str, SuperuserSession] = {}
         self._probe_role = ProbeRole()
-        self.cpu_wait = CpuWaitMeter(self.list_responding_pids)
         self.password = ""
         """Cached superuser password, so that a stalled disk does not block the event loop."""
         self._config_lock = asyncio.Lock()

@@ -120,7 +120,7 @@ async def run_executable(
 
 @contextlib.asynccontextmanager
 async def require_progress(program: str, pid: int) -> AsyncIterator[None]:
-    """Raise `PostgresError` if the program stands still. The caller must then kill it.
+    """Raise `PostgresError` if the program makes no progress. The caller must then kill it.
 
     The next run gets twice the time, because the program may have been waiting for a long checkpoint of its source.
     """

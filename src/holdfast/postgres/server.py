@@ -37,7 +37,7 @@ from holdfast.postgres.process import read_idle_startup_process, read_runnable_m
 from holdfast.postgres.role_repair import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
 from holdfast.postgres.unexpected_promotion import record_foreign_wal
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.cpu_wait import CpuAwareTimeout, CpuWaitMeter
 from holdfast.system.disk import read_completed_writes, read_disk_space, read_pressure, write_probe
 from holdfast.system.files import remove_durably
 
@@ -65,6 +65,7 @@ class Server:
         """Raise ConfigurationError for invalid settings, and HostEnvironmentError if no OS user can run the server."""
         self.instance = Instance(settings, node, installation, timeouts, state_dir)
         self._roles = RoleManager(self.instance)
+        self._cpu_wait = CpuWaitMeter(self.instance.list_responding_pids)
         self._before_rewind = before_rewind
         self.seed: rejoin.Seed | None = None
         self.crashes = CrashMonitor(self.instance)
@@ -356,7 +357,7 @@ class Server:
 
     def measure_cpu_wait_s(self, elapsed_s: float) -> float:
         """Return how long the agent, or a process that answers it, has waited for a CPU since the previous call."""
-        return self.instance.cpu_wait.measure_wait_s(elapsed_s)
+        return self._cpu_wait.measure_wait_s(elapsed_s)
 
     async def sample_resources(self) -> HostResources:
         """Measure free space for data and WAL, and the host's pressure stall information. Raises PostgresError."""

@@ -100,5 +100,5 @@ def _read_usage(root: int) -> dict[int, _Usage]:
         usage[pid] = _Usage(state in (b"R", b"D"), cpu_ticks, io_bytes)
         is_stopped = state in (b"T", b"t")
         if pid == root and (waits_for_network or is_stopped):
-            break  # the child of pg_basebackup keeps streaming WAL while the copy stands still
+            break  # the child of pg_basebackup keeps streaming WAL while the copy makes no progress
     return usage
