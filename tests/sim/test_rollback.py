@@ -93,6 +93,38 @@ def test_rolled_back_primary_that_is_started_by_hand_is_rejected(paused: str, mo
     assert "clone.done" in trace
 
 
+@pytest.mark.parametrize(
+    ("faults", "is_verified"),
+    [
+        (("at 2000 destroy-host n3",), False),
+        (("at 2000 lose-disk n3 for 2500",), True),
+        (("at 2000 crash-host n3 for 2500", "at 2001 remove-needed-wal n3", "at 6000 node reinit n3"), True),
+    ],
+)
+def test_primary_started_by_hand_does_not_wait_for_a_discarded_data_directory(
+    faults: tuple[str, ...], is_verified: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    results = []
+
+    def restart(world: World, args: tuple[str, ...]) -> None:
+        server = world.servers["n1"]
+        assert world.checks.cluster_state is not None
+        server.terminate()
+        server.start(standby=False)
+        server.reload(quorum_to_names(world.checks.cluster_state.committed.quorum))
+
+    def inspect(world: World, args: tuple[str, ...]) -> None:
+        report = world.collect_reports()["n1"]
+        assert report is not None
+        results.append((report.rule, report.is_wal_verified))
+
+    monkeypatch.setitem(FAULT_KINDS, "restart-by-hand", restart)
+    monkeypatch.setitem(FAULT_KINDS, "inspect", inspect)
+    pause = ("at 1000 policy paused=true", "at 4000 policy paused=false")
+    simulate(*pause, "at 2500 kill-agent n1 for 50", "at 2501 restart-by-hand", *faults, "at 8000 inspect")
+    assert results == [("serve.steady", is_verified)]
+
+
 def test_primary_that_runs_as_a_standby_beside_a_frozen_agent_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(FAULT_KINDS, "start-standby", lambda world, args: world.servers["n1"].start(standby=True))
     trace = format_trace(

@@ -206,8 +206,10 @@ def _complete_switchover(o: Observation) -> tuple[Action, ...]:
         return (StartPostgres(standby=False),)
     target = o.peers.get(state.switchover_target or "")
     report = target.report if target is not None else None
-    if report is not None and report.member is not None and has_all_wal(o, report):
-        return (OpenSwitchoverEpoch(report.member),)
+    # An unverified target is not promoted. It needs this agent's report, and the agent may exit after the switchover.
+    successor = report if report is not None and report.is_wal_verified else None
+    if successor is not None and successor.member is not None and has_all_wal(o, successor):
+        return (OpenSwitchoverEpoch(successor.member),)
     if o.now_ms - (o.stopped_ms or o.now_ms) > o.timeouts.switchover_drain_timeout_ms:
         # Restart before cancelling, so that the voters do not take the stopped server for a failure.
         return (StartPostgres(standby=False),)

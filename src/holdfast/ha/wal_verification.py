@@ -125,6 +125,8 @@ class WalVerifier:
             return False  # it may already have been promoted in this epoch
         if state.candidate == o.member and state.epoch <= self._last_old_epoch:
             return False
+        if self._target is not None and self._target.timeline < state.committed.epoch:
+            self._target = None  # it is from the former primary, whose timeline this node may have left
         if self._target is None and leader and leader.member == state.committed.leader and leader.is_wal_verified:
             # A report can describe an old poll. A position that has changed, or can no longer change, is current.
             has_changed = leader.position != self._first_positions.get(leader.node)
@@ -136,13 +138,16 @@ class WalVerifier:
 
     def _is_followed(self, state: ClusterState, reports: dict[str, NodeReport]) -> bool:
         """Return whether enough standbys have replayed new WAL of this running primary, which so continues theirs."""
-        following = set()
+        following = {}
         for name, report in reports.items():
             first = self._first_positions.get(name)
             if report.streaming and first is not None and (report.replay_lsn or 0) > first.lsn:
-                following.add(report.member)
+                following[name] = report.member
         quorum = state.committed.quorum
-        return len(quorum.members & following) >= min(quorum.participants_needed, len(quorum.members))
+        # A discarded data directory never follows, and only a verified primary removes it from the quorum.
+        replaced = {m for m in quorum.members if following.get(m.node, m) != m}
+        remaining = {m for m in quorum.members - replaced if not state.is_retiring(m)}
+        return len(remaining.intersection(following.values())) >= min(quorum.participants_needed, len(remaining))
 
     def _find_election_reason(self, o: Observation, state: ClusterState) -> str | None:
         """Return why a stopped, unverified primary gives up restarting in its epoch; None while it does not."""
