@@ -201,7 +201,13 @@ async def run_cpu_starvation(options: StandaloneOptions, duration_s: float = 300
     """
     async with host_cluster(progress=options.report, install=False) as cluster:
         load = Workload(
-            cluster.write_dsns, cluster.read_dsn, run_id="starvation", idle=0, primary_readers=2, seed=options.seed
+            cluster.write_dsns,
+            cluster.read_dsn,
+            run_id="starvation",
+            idle=0,
+            primary_readers=2,
+            seed=options.seed,
+            timeouts=DrillTimeouts(read_port_timeout_s=_TIMEOUTS.starved_step_timeout_s),
         )
         run = _StarvationRun(cluster, load, options.report)
         try:
