@@ -118,7 +118,7 @@ async def test_primary_that_is_rolled_back_in_a_pause_is_replaced(
     table = f"after_snapshot_{is_started_by_hand}"
     async with paused(cluster):
         await pg_ctl(cluster, installation, leader, "stop")
-        await asyncio.to_thread(subprocess.run, ["cp", "-a", data_dir, snapshot], check=True)
+        await asyncio.to_thread(subprocess.run, ["cp", "-a", str(data_dir), str(snapshot)], check=True)
         await pg_ctl(cluster, installation, leader, "restart")
         await fetch(cluster.write_dsn, f"CREATE TABLE {table} AS SELECT generate_series(1, 10000)")
         await pg_ctl(cluster, installation, leader, "stop")
