@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from holdfast.ha import wal_verification
 from holdfast.sim.clients import DirectClient
 from holdfast.sim.faults import FAULT_KINDS, Fault
 from holdfast.sim.plan import FIRST_ROLLBACK_SEED, FaultPlan, generate_plan
@@ -54,6 +55,20 @@ def test_cluster_waits_for_the_only_node_that_has_a_commit(restored: str, absent
     assert not blocked.recovered
     assert f"restart with its existing data: {absent}, or run `holdfast failover --force`" in format_trace(blocked)
     assert simulate(*faults, f"at 3000 crash-host {absent} for 10000").recovered
+
+
+def test_asynchronous_primary_that_is_far_behind_its_lease_is_not_elected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wal_verification, "PARTIAL_RECORD_BYTES", 0)  # simulated records are small
+    result = simulate(
+        "at 700 policy durability=asynchronous max_failover_lag_bytes=1000",
+        "at 1000 take-snapshot n1",
+        "at 8000 restore-snapshot n1 for 100",
+        "at 8000 crash-host n2 for 10000",
+        "at 8000 crash-host n3 for 10000",
+    )
+    trace = format_trace(result)
+    assert "its WAL is behind its leader lease" in trace
+    assert "candidate=n1" not in trace
 
 
 def test_rolled_back_standby_counts_again_once_it_has_caught_up() -> None:

@@ -327,7 +327,8 @@ class ActionExecutor(Coordinator):
         self._observer.wal_verifier.distrust()
         await self._server.mark_foreign_wal()
         await self._server.set_incarnation(await self._assign_new_incarnation())
-        reason = f"the primary's disk has gone back in time: it lacks WAL that it sent to {', '.join(o.standbys_ahead)}"
+        evidence = ", ".join(o.standbys_ahead) or "its leader lease"
+        reason = f"the primary's disk has gone back in time: its WAL is behind {evidence}"
         self._event_log.record("alarm", o.promised_epoch, rule, reason=reason)
         return True
 

@@ -108,8 +108,7 @@ async def run_node(
     process = ProcessControl(agent, settings, read_settings, configuration)
     await agent.prepare()
     log.info("agent.started", node=settings.node.name, postgresql=version)
-    lost_reports = partial(read_lost_transaction_reports, settings.node.state_dir)
-    outcomes = outcome.OutcomeService(agent, instance, lost_reports, token)
+    outcomes = _create_outcome_service(agent, instance, token)
     advisor = IndexAdvisor(agent, instance)
     warmer = _create_prewarm_service(agent, instance, token)
     backups = _create_backup_services(agent, instance, token)
@@ -221,6 +220,11 @@ def _create_trial_service(
     restart = partial(configuration.restarts.request, "standby")
     controls = canary.AgentControls(configuration.check, configuration.read_status, restart, agent.control.set_policy)
     return canary.TrialService(agent, instance, controls)
+
+
+def _create_outcome_service(agent: Agent, instance: Instance, token: Tokens) -> outcome.OutcomeService:
+    lost_reports = partial(read_lost_transaction_reports, agent.settings.node.state_dir)
+    return outcome.OutcomeService(agent, instance, lost_reports, token)
 
 
 def _create_subscription_service(agent: Agent, server: Server) -> SubscriptionService:

@@ -408,9 +408,7 @@ _ALL = (
     NodeRule("serve.steady", "continue as the primary", _persist_state_version),
     NodeRule("serve.unresponsive", "the primary does not respond: leave the decision to the voters", _no_action),
     NodeRule("verify.wait", "do not lead until the local WAL has been compared with that of other nodes", _no_action),
-    NodeRule(
-        "verify.reject", "standbys have WAL that the primary has lost: stop it, to be cloned", lambda o: (RejectWal(),)
-    ),
+    NodeRule("verify.reject", "the primary has lost WAL: stop it, to be cloned", lambda o: (RejectWal(),)),
     NodeRule("lease.await", "wait for the lease before enabling asynchronous commits", _no_action),
     NodeRule("lease.lost", "kill an asynchronous primary whose lease is expiring", lambda o: (KillPostgres(),)),
     NodeRule("lease.grant-wait", "join no election until the lease granted to the primary expires", _no_action),

@@ -74,7 +74,7 @@ class GoalState(StrEnum):
     VERIFY_WAL = "verify_wal"
     """This node is named as the primary or candidate, but its disk may have gone back in time."""
     REJECT_WAL = "reject_wal"
-    """This node runs as the primary although its disk has gone back in time."""
+    """This node is the primary, and its disk has gone back in time."""
     LEASE_EXPIRED = "lease_expired"
     """This node is an asynchronous primary without the lease."""
     SWITCHOVER = "switchover"
@@ -164,7 +164,7 @@ _ROWS: dict[GoalState, dict[ObservedState, str]] = {
         **dict.fromkeys(_S, "external.stop"), _S.WAL_END_UNKNOWN: "wal.read-end",
         **dict.fromkeys((_S.ABSENT, _S.REBUILDING, _S.STOPPED, _S.STARTING, _S.FOREIGN_WAL), "verify.wait"),
     },
-    _D.REJECT_WAL: dict.fromkeys((*_PRIMARIES, _S.MUST_STOP), "verify.reject"),
+    _D.REJECT_WAL: dict.fromkeys((*_PRIMARIES, *_STANDBYS, _S.MUST_STOP, _S.STOPPED), "verify.reject"),
     _D.LEASE_EXPIRED: {
         _S.BARRIER_REPLICATED: "lease.await", _S.WRITABLE: "lease.lost", _S.UNRESPONSIVE: "lease.lost",
         _S.MUST_STOP: "lease.lost",

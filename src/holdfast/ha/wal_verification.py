@@ -20,6 +20,8 @@ _ATTACHED = "attached"
 _ABSENT = "absent"
 _FOREIGN_WAL = "foreign-wal"
 """Values of `ObservedState`."""
+PARTIAL_RECORD_BYTES = 1024 * 1024
+"""Allowance for a flush LSN inside a record that a crash has left incomplete."""
 
 
 class WalVerifier:
@@ -160,7 +162,7 @@ class WalVerifier:
         for name, report in reports.items():
             if report.position is not None and report.position > end:
                 return f"its WAL ends at {end.lsn}, but {name} has WAL up to {report.position.lsn}"
-        responding = frozenset(r.member for r in reports.values() if r.member is not None) | {o.member}
+        responding = frozenset(r.member for r in reports.values() if r.member and r.position) | {o.member}
         if responding != self._responding:
             self._responding = responding
             self._responding_since_ms = o.now_ms
@@ -172,11 +174,25 @@ class WalVerifier:
 
 
 def is_rolled_back_primary(o: Observation) -> bool:
-    """Return whether this running primary lacks WAL that it has sent, so that all it writes diverges on its timeline.
+    """Return whether this primary is known to lack WAL that it had, so that it must not serve or be elected.
 
     One standby does not outweigh a verified primary, because that standby may be the one that was tampered with.
     """
-    return len(o.standbys_ahead) > (1 if o.is_wal_verified else 0)
+    if o.is_wal_verified:
+        return len(o.standbys_ahead) > 1
+    return bool(o.standbys_ahead) or _is_behind_own_lease(o)
+
+
+def _is_behind_own_lease(o: Observation) -> bool:
+    """Return whether an asynchronous primary has lost more WAL than the policy allows a failover to lose."""
+    state = o.cluster_state
+    if state is None or state.committed.leader != o.member or state.forced_candidate is not None:
+        return False
+    if state.committed.quorum.num_sync > 0 or not state.committed.quorum.members:
+        return False
+    if o.lease is None or o.lease.holder != o.member or o.lease.lsn is None or o.position is None:
+        return False
+    return o.lease.lsn - o.position.lsn > max(o.policy.max_failover_lag_bytes, PARTIAL_RECORD_BYTES)
 
 
 def _find_last_old_epoch(o: Observation) -> int:
