@@ -21,6 +21,7 @@ from holdfast.config.timeouts import LocalTimeouts, Timeouts
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.model.etcd_facts import EtcdMember
@@ -38,6 +39,8 @@ _FORCE_REQUEST = "force-new-cluster"
 _NOT_A_MEMBER = "not-a-member"
 """Marker that keeps removed members from forming a second cluster while the current one is unreachable."""
 _JOINED_ID = "joined-id"
+_JOINED_EPOCH = "joined-forced-epoch"
+"""The cluster's ``forced_epoch`` when the member joined. An etcd with a lower one belongs to hosts left out."""
 
 log = structlog.get_logger(__name__)
 
@@ -91,7 +94,7 @@ async def restart_as_only_member(local: LocalMember) -> None:
     request = local.data_dir / _FORCE_REQUEST
     timeout_s = LocalTimeouts().local_start_timeout_ms / 1000
     try:
-        write_durably(request, "", None)
+        write_durably(request, _read_boot_id(), None, 0o644)
         async with asyncio.timeout(timeout_s):
             result = await run_command(("systemctl", "restart", UNIT), {}, timeout_s, Timeouts().kill_timeout_ms)
             if not result.ok:
@@ -108,13 +111,18 @@ async def restart_as_only_member(local: LocalMember) -> None:
 async def prepare_start(local: LocalMember, settings: DcsSettings, cluster: str) -> dict[str, str]:
     """Wait until this host is a member, and return additional environment variables for etcd.
 
-    Raises `HostEnvironmentError` if the member must be replaced, `ConfigurationError` and `OSError`.
+    Raises `HostEnvironmentError` if the member must be replaced, other `HoldfastError`s and `OSError`.
     """
-    if remove_durably(local.data_dir / _FORCE_REQUEST):
+    if _consume_force_request(local):
         log.warning("dcs.member_forced")
         return {"ETCD_FORCE_NEW_CLUSTER": "true"}
     async with aclosing(EtcdMembers(settings)) as client:
         members = await _try_listing(client)
+        joined_epoch = local.data_dir / _JOINED_EPOCH
+        is_unlisted = bool(members) and _find_entry(local, members) is None
+        if is_unlisted and joined_epoch.exists():
+            is_superseded = await _read_forced_epoch(settings, cluster, members) < int(joined_epoch.read_text())
+            members = () if is_superseded else members
         may_start_unconfirmed = (local.has_data or local.is_initial) and not local.was_removed
         if not members and may_start_unconfirmed:
             return {}  # the quorum may need this member
@@ -125,10 +133,34 @@ async def prepare_start(local: LocalMember, settings: DcsSettings, cluster: str)
     if entry.client_urls and not (entry.is_learner or local.has_data):
         # Without its Raft log, it could vote twice, or create a cluster of its own.
         raise HostEnvironmentError(f"this etcd member has lost its data: run `holdfast node add {local.name}`")
-    is_new = entry.is_learner or not entry.name
-    variables = _prepare_to_join(local, entry, members) if is_new else {}
+    variables = {}
+    if entry.is_learner or not entry.name:
+        write_durably(joined_epoch, str(await _read_forced_epoch(settings, cluster, members)), None)
+        variables = _prepare_to_join(local, entry, members)
     remove_durably(local.data_dir / _NOT_A_MEMBER)
     return variables
+
+
+def _read_boot_id() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text()
+
+
+def _consume_force_request(local: LocalMember) -> bool:
+    """Remove the request, and return whether it was made since the host booted."""
+    request = local.data_dir / _FORCE_REQUEST
+    is_current = request.exists() and request.read_text() == _read_boot_id()
+    remove_durably(request)
+    return is_current
+
+
+async def _read_forced_epoch(settings: DcsSettings, cluster: str, members: Sequence[EtcdMember]) -> int:
+    endpoints = tuple(url for member in members for url in member.client_urls)
+    dcs = EtcdDcs(settings.model_copy(update={"endpoints": endpoints}), cluster, Timeouts())
+    try:
+        entry = await dcs.get(DcsKeys(cluster).cluster_state)
+    finally:
+        await dcs.close()
+    return 0 if entry is None else ClusterState.from_json(entry.value).forced_epoch
 
 
 async def _try_listing(client: EtcdMembers) -> Sequence[EtcdMember]:

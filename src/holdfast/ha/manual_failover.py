@@ -21,6 +21,7 @@ from holdfast.model.cluster_state import (
 )
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
 
 RESERVED_EPOCHS = 100
 """Epochs that a forced failover skips. Absent nodes may use them, and pg_rewind cannot tell equal timelines apart."""
@@ -38,6 +39,8 @@ class FailoverPlan:
     steps: tuple[str, ...]
     risks: tuple[str, ...] = ()
     cluster_state: ClusterState | None = None
+    absent_nodes: tuple[str, ...] = ()
+    """The nodes whose WAL a forced failover could not compare."""
 
 
 def find_working_primary(state: ClusterState | None, reports: Reports) -> str | None:
@@ -130,7 +133,9 @@ def plan_forced_failover(
     assert chosen.position is not None
     end = f"{chosen.position.lsn} of timeline {chosen.position.timeline}"
     step = f"promote {chosen.node}, whose WAL ends at {end}, in epoch {epoch}"
-    return FailoverPlan(chosen.node, (step,), _assess_risks(new, policy, chosen, survivors), new)
+    return FailoverPlan(
+        chosen.node, (step,), _assess_risks(new, policy, chosen, survivors), new, _list_absent(new, survivors)
+    )
 
 
 def _check_request(membership: Membership, policy: Policy, target: str | None) -> None:
@@ -190,21 +195,26 @@ def _list_deposed(state: ClusterState | None, chosen: str, epoch: int) -> tuple[
     return tuple(entry for entry in deposed if entry.node != chosen)
 
 
+def _list_absent(state: ClusterState, survivors: list[NodeReport]) -> tuple[str, ...]:
+    compared = {report.node for report in survivors if report.position is not None}
+    return tuple(name for name in state.data_nodes if name not in compared)
+
+
 def _assess_risks(
     new: ClusterState, policy: Policy, chosen: NodeReport, survivors: list[NodeReport]
 ) -> tuple[str, ...]:
-    compared = {report.node for report in survivors if report.position is not None}
-    absent = ", ".join(name for name in new.data_nodes if name not in compared)
+    absent = ", ".join(_list_absent(new, survivors))
     risks = list(describe_absence(chosen.node, absent)) if absent else []
-    risks += [
-        f"{r.node} has newer WAL, up to {r.position.lsn} of timeline {r.position.timeline}; the commits in it are lost"
-        for r in survivors
-        if r.position is not None and rank_by_wal(r) > rank_by_wal(chosen)
-    ]
+    for other in (report for report in survivors if report is not chosen):
+        if other.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE):
+            risks.append(f"{other.node} may still be committing; what {chosen.node} has not received is lost")
+        elif other.position is not None and rank_by_wal(other) > rank_by_wal(chosen):
+            end = f"{other.position.lsn} of timeline {other.position.timeline}"
+            risks.append(f"{other.node} has newer WAL, up to {end}; the commits in it are lost")
     if policy.durability is not Durability.ASYNCHRONOUS:
         risks.append(describe_reduced_durability(chosen.node))
     if new.region is not None:
-        risks.append(f"if region {new.region.peer} has been promoted and is unreachable, both regions accept writes")
+        risks.append(describe_region_risk(new.region.peer))
     return tuple(risks)
 
 
@@ -212,9 +222,16 @@ def describe_absence(target: str, absent: str) -> tuple[str, ...]:
     """Return the risks of promoting ``target`` without the ``absent`` hosts. Both arguments are phrases."""
     return (
         f"acknowledged commits that {target} has not received from {absent} are lost; their number is unknown "
-        "until those hosts rejoin and `holdfast lost show` lists them",
+        "until those hosts rejoin and `holdfast lost show` lists them; a WAL archive may have some of them",
         f"hosts that are running but cannot reach {target} may keep or elect another primary, whose commits are "
         f"lost too: power off or disconnect from all clients {absent}",
+    )
+
+
+def describe_region_risk(peer: str) -> str:
+    return (
+        f"the other region ({peer}) may have newer WAL, and then needs `holdfast region rejoin`; if it has been "
+        "promoted and is unreachable, both regions accept writes"
     )
 
 

@@ -15,7 +15,7 @@ from holdfast.api.requests import get_requester, require_operator_right
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.interface import ABSENT_REVISION
-from holdfast.dcs.local_member import UNIT, LocalMember, find_local_member, restart_as_only_member
+from holdfast.dcs.local_member import ENVIRONMENT_FILE, UNIT, LocalMember, find_local_member, restart_as_only_member
 from holdfast.ha import manual_failover as rules
 from holdfast.ha.manual_failover import FailoverPlan
 from holdfast.model.cluster_state import ClusterState
@@ -40,6 +40,8 @@ class FailoverProposal:
     revision: int = ABSENT_REVISION
     surviving_member: LocalMember | None = None
     """If etcd has no quorum, the member that is to continue alone. The plan is then provisional."""
+    expected_nodes: tuple[str, ...] = ()
+    """The nodes whose commits a provisional plan has promised to keep."""
 
 
 async def propose_failover(
@@ -62,7 +64,13 @@ async def apply_failover(cluster: ClusterClient, proposal: FailoverProposal, pro
     """Carry out the proposal, and return the cluster state once the primary accepts writes."""
     if (local := proposal.surviving_member) is not None:
         await _restore_dcs(cluster, local, progress)
+        confirmed = proposal
         proposal = await propose_failover(cluster, proposal.plan.target, progress, force=True)
+        if missing := sorted(set(confirmed.expected_nodes) & set(proposal.plan.absent_nodes)):
+            raise HoldfastError(
+                f"etcd works again, but no node was promoted, because the WAL of {', '.join(missing)} is unknown: "
+                "check the agent there, and run the command again for the current plan"
+            )
         if proposal.surviving_member is not None:
             raise DcsUnavailableError(f"etcd has failed again: see `journalctl -u {UNIT}`")
         for step in proposal.plan.steps:
@@ -153,8 +161,13 @@ async def _propose_without_dcs(cluster: ClusterClient, target: str | None) -> Fa
     if target is not None and target != local.name and reports.get(target) is None:
         raise HoldfastError(f"cannot fail over to {target}: its agent does not respond: start it, or omit --to")
     survivors = {name: report for name in cluster.nodes if (report := reports[name]) is not None}
+    is_witness = ENVIRONMENT_FILE.with_name("witness.toml").exists()
+    if is_witness and not survivors:
+        raise HoldfastError("cannot fail over: this host is a witness, and no node responds: run the command on a node")
+    expected = tuple(survivors) if is_witness else (local.name, *survivors)
+    regions = {r.membership.region.peer for r in survivors.values() if r.membership and r.membership.region}
     subject = target or "the new primary"
-    absent = ", ".join(name for name in cluster.nodes if name not in survivors and name != local.name)
+    absent = ", ".join(name for name in cluster.nodes if name not in expected)
     steps = (
         f"restart etcd on {local.name} as the only member, with its data",
         f"promote {target or 'the responding node with the newest WAL'}{_describe_positions(survivors)}",
@@ -163,9 +176,12 @@ async def _propose_without_dcs(cluster: ClusterClient, target: str | None) -> Fa
         *rules.describe_absence(subject, absent or "the other hosts"),
         *([f"commits that other survivors have and {target} lacks are lost"] if target and len(survivors) > 1 else []),
         rules.describe_reduced_durability(subject),
+        *map(rules.describe_region_risk, regions if survivors else ["if there is one"]),
         f"etcd depends on {local.name} alone until `holdfast node add`, and lacks changes that had not reached it",
     )
-    return FailoverProposal(FailoverPlan(target, steps, risks), is_forced=True, surviving_member=local)
+    return FailoverProposal(
+        FailoverPlan(target, steps, risks), is_forced=True, surviving_member=local, expected_nodes=expected
+    )
 
 
 def _describe_positions(reports: dict[str, NodeReport]) -> str:

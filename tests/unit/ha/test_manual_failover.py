@@ -142,3 +142,9 @@ def test_etcd_is_filled_to_three_or_five_members_from_unused_zones() -> None:
     assert select_new_members("abcd", "ab", "cde", policy) == ["d"]
     assert select_new_members("abcd", "abc", "d", policy) == []
     assert select_new_members("abcde", "abc", "de", policy) == ["d", "e"]
+
+
+def test_running_primary_that_is_not_chosen_is_a_stated_risk() -> None:
+    plan = force(SERVING, replace(PRIMARY, status=ServerStatus.UNRESPONSIVE, replicas=()), BEHIND, AHEAD)
+    assert plan.absent_nodes == ()
+    assert "n1 may still be committing" in plan.risks[0]
