@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from holdfast.ha.candidate_selection import ChoiceReason
-from holdfast.model.cluster_state import Quorum, Region
+from holdfast.model.cluster_state import NO_QUORUM, Quorum, Region
 from holdfast.model.event import Event
 from holdfast.model.findings import UNLOGGED_TABLES
 from holdfast.model.formatting import pluralize
@@ -47,7 +47,8 @@ def get_quorums_by_epoch(events: Sequence[Event]) -> dict[int, Quorum | None]:
     result: dict[int, list[Quorum | None]] = defaultdict(list)
     for event in events:
         if event.kind == "epoch.opened":
-            result[event.epoch].append(Quorum.parse(str(event.detail.get("quorum", ""))))
+            text = str(event.detail.get("quorum", ""))
+            result[event.epoch].append(NO_QUORUM if text == str(NO_QUORUM) else Quorum.parse(text))
     return {epoch: quorums[0] if len(quorums) == 1 else None for epoch, quorums in result.items()}
 
 
