@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 
 from holdfast.config.policy import Durability, Policy
 from holdfast.ha.dcs_rebuild import rank_by_wal, select_region
@@ -20,11 +21,14 @@ from holdfast.model.cluster_state import (
     Quorum,
 )
 from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.lsn import is_on_history
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 
 RESERVED_EPOCHS = 100
 """Epochs that a forced failover skips. Absent nodes may use them, and pg_rewind cannot tell equal timelines apart."""
+_EPOCHS_PER_NODE = 10
+"""Distance between the forced epochs of different nodes."""
 FORCE_HINT = "If the missing hosts cannot return, see `holdfast failover --force --dry-run`"
 
 Reports = Mapping[str, NodeReport | None]
@@ -111,7 +115,7 @@ def plan_forced_failover(
         *(report.position.timeline for report in survivors if report.position is not None),
     )
     region = select_region(seen)
-    epoch = known_epoch + RESERVED_EPOCHS + 1
+    epoch = _select_forced_epoch(known_epoch, chosen.node, newest.data_nodes)
     epoch = epoch if region is None else region.round_up(epoch)
     assert chosen.member is not None
     standbys = frozenset(r.member for r in survivors if r.member is not None and r is not chosen)
@@ -136,6 +140,18 @@ def plan_forced_failover(
     return FailoverPlan(
         chosen.node, (step,), _assess_risks(new, policy, chosen, survivors), new, _list_absent(new, survivors)
     )
+
+
+def _select_forced_epoch(known_epoch: int, node: str, nodes: tuple[str, ...]) -> int:
+    """Return an epoch that no other node gets, so that independent forced failovers do not share a timeline."""
+    lowest = known_epoch + RESERVED_EPOCHS + 1
+    remainder = sorted(nodes).index(node) * _EPOCHS_PER_NODE
+    return lowest + (remainder - lowest) % (len(nodes) * _EPOCHS_PER_NODE)
+
+
+def _are_independent(lower_epoch: int, higher_epoch: int) -> bool:
+    """Return whether two different forced epochs are too close for one failover to have known of the other."""
+    return higher_epoch - lower_epoch <= RESERVED_EPOCHS
 
 
 def _check_request(membership: Membership, policy: Policy, target: str | None) -> None:
@@ -185,6 +201,12 @@ def _choose_survivor(
         identities.add((state.cluster_id, state.system_identifier))
     if len(identities) > 1:
         raise HoldfastError("cannot fail over: a node belongs to another cluster: see `holdfast status`, and use --to")
+    forced_epochs = sorted({report.membership.forced_epoch for report in candidates if report.membership})
+    if any(_are_independent(lower, higher) for lower, higher in pairwise(forced_epochs)):
+        raise HoldfastError(
+            "cannot fail over: two nodes were forced independently, and each may have commits that the other lacks: "
+            "choose the one to keep with --to"
+        )
     return max(candidates, key=lambda report: (rank_by_wal(report), policy.is_promotable(report.node)))
 
 
@@ -205,12 +227,16 @@ def _assess_risks(
 ) -> tuple[str, ...]:
     absent = ", ".join(_list_absent(new, survivors))
     risks = list(describe_absence(chosen.node, absent)) if absent else []
+    assert chosen.position is not None
     for other in (report for report in survivors if report is not chosen):
         if other.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE):
             risks.append(f"{other.node} may still be committing; what {chosen.node} has not received is lost")
         elif other.position is not None and rank_by_wal(other) > rank_by_wal(chosen):
-            end = f"{other.position.lsn} of timeline {other.position.timeline}"
-            risks.append(f"{other.node} has newer WAL, up to {end}; the commits in it are lost")
+            # A risk whose text keeps changing could never be confirmed.
+            end = "" if other.streaming else f", up to {other.position.lsn} of timeline {other.position.timeline}"
+            risks.append(f"{other.node} has newer WAL{end}; the commits in it are lost")
+        elif other.position is not None and not is_on_history(other.position, chosen.position.timeline, chosen.history):
+            risks.append(f"{other.node} is on another timeline; its commits that {chosen.node} lacks are lost")
     if policy.durability is not Durability.ASYNCHRONOUS:
         risks.append(describe_reduced_durability(chosen.node))
     if new.region is not None:
@@ -256,6 +282,10 @@ def check_forced_epoch(
     for report in (peer.report for peer in peers):
         if report is None or report.membership is None or report.cluster_id != state.cluster_id:
             continue
-        if report.membership.forced_epoch > accepted:
+        forced_epoch = report.membership.forced_epoch
+        has_lost_dcs = report.cluster_epoch < forced_epoch and report.status is ServerStatus.STOPPED
+        if has_lost_dcs and _are_independent(accepted, forced_epoch):
+            continue  # a host that was forced earlier has returned without its etcd, and cannot serve
+        if forced_epoch > accepted:
             return ClusterStateProblem.SUPERSEDED
     return problem

@@ -53,7 +53,7 @@ _HINTS = {
     ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH: _STALE_DCS_HINT,
     ClusterStateProblem.OLDER_THAN_SEEN: _STALE_DCS_HINT,
     ClusterStateProblem.SUPERSEDED: "if this persists, stop the etcd members that the failover has left out, and "
-    "correct dcs.endpoints",
+    "correct dcs.endpoints; if two nodes were forced, keep one with `holdfast failover --force --to`",
     ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if the value is damaged or has an "
     "earlier format, run `holdfast dcs rebuild`",
     ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or "

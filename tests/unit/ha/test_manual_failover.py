@@ -54,7 +54,7 @@ def test_lone_survivor_serves_even_after_a_timeout(state: ClusterState | None, s
     member = survivor.member
     assert member is not None
     new = forced_state(state, survivor)
-    assert new.epoch == (state or SERVING).epoch + 101
+    assert new.epoch == {N1: 120, N2: 130}[member]
     assert prevote_passes(observation(member), new, frozenset({member}))
     new = new.with_candidate(member).open_epoch()
     joined = (participant(member, new.epoch, 1, 100), participant(N3, new.epoch, 1, 900))
@@ -88,9 +88,9 @@ def test_repeated_or_needless_request_opens_no_epoch() -> None:
 
 
 def test_outdated_dcs_yields_to_members_and_epoch_that_agents_remember() -> None:
-    newer = replace(make_state(7, EpochPhase.ELECTING), voters=("n2", "n3", "n4"), region=Region(1, 1, "dr", "x", ()))
+    newer = replace(make_state(27, EpochPhase.ELECTING), voters=("n2", "n3", "n4"), region=Region(1, 1, "dr", "x", ()))
     new = forced_state(SERVING, replace(BEHIND, membership=newer.membership))
-    assert (new.voters, new.epoch) == (newer.voters, 109)
+    assert (new.voters, new.epoch) == (newer.voters, 151)
 
 
 @pytest.mark.parametrize(
@@ -135,6 +135,31 @@ def test_higher_epoch_of_absent_nodes_does_not_undo_forced_failover() -> None:
     peers = [peer(N2, membership=new.membership)]
     problem = check_forced_epoch(new, ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH, old.membership, peers)
     assert problem is ClusterStateProblem.SUPERSEDED
+
+
+def test_independent_forced_failover_supersedes_another_only_while_it_has_its_own_dcs() -> None:
+    higher = forced_state(SERVING, BEHIND)
+    lower = forced_state(SERVING, AHEAD)
+    running = peer(N2, membership=higher.membership, cluster_epoch=higher.epoch)
+    assert check_forced_epoch(lower, None, lower.membership, [running]) is ClusterStateProblem.SUPERSEDED
+    returned = peer(N2, membership=higher.membership, cluster_epoch=lower.epoch, status=ServerStatus.STOPPED)
+    assert check_forced_epoch(lower, None, lower.membership, [returned]) is None
+    assert check_forced_epoch(lower, None, higher.membership, []) is ClusterStateProblem.OLDER_THAN_SEEN
+
+
+def test_operator_must_choose_between_independently_forced_nodes() -> None:
+    higher = forced_state(SERVING, BEHIND)
+    lower = forced_state(SERVING, AHEAD)
+    first = replace(BEHIND, position=at(higher.epoch, 300), membership=higher.membership)
+    second = replace(AHEAD, position=at(lower.epoch, 900), membership=lower.membership)
+    with pytest.raises(HoldfastError, match="forced independently"):
+        force(lower, first, second)
+    assert "its commits that n2 lacks are lost" in "\n".join(force(lower, first, second, to="n2").risks)
+
+
+def test_risks_stay_the_same_while_another_standby_streams() -> None:
+    standbys = [replace(AHEAD, position=at(1, lsn), streaming=True) for lsn in (200, 300)]
+    assert len({force(SERVING, BEHIND, standby, to="n2").risks for standby in standbys}) == 1
 
 
 def test_etcd_is_filled_to_three_or_five_members_from_unused_zones() -> None:
