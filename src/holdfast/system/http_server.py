@@ -13,6 +13,7 @@ import contextlib
 import hmac
 import math
 import re
+import select
 import socket
 import ssl
 import time
@@ -46,7 +47,7 @@ MAX_QUERY_PARAMETERS: Final = 16
 MAX_DISCARD_BYTES: Final = 256 * 1024
 """Input discarded after the response. Closing with unread input resets the connection, which may lose the response."""
 ACCEPT_SLICE_S: Final = 0.001
-"""Time spent on new connections per iteration of the event loop."""
+"""CPU time spent on new connections per iteration of the event loop."""
 MAX_RENDER_FRACTION: Final = 0.1
 """Share of the time that `cache_under_load` allows for a page."""
 
@@ -198,8 +199,8 @@ class HttpServer:
 
     def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + ACCEPT_SLICE_S
-        while loop.time() < until_s:
+        until_s = time.thread_time() + ACCEPT_SLICE_S  # CPU time, or a starved process would fall behind for good
+        while time.thread_time() < until_s:
             try:
                 sock, _ = listening.accept()
             except OSError as error:
@@ -210,6 +211,9 @@ class HttpServer:
                 return
             sock.setblocking(False)
             if self._tls is not None:
+                if _has_peer_closed(sock):  # handshakes for clients that gave up would make the next ones give up too
+                    sock.close()
+                    continue
                 try:
                     sock = cast(socket.socket, TlsSocket(sock, self._tls))
                 except OSError:
@@ -266,6 +270,12 @@ class HttpServer:
         if _has_valid_token(authorization, route.tokens):
             return await route.handler(request)
         return _forbidden(route) if _has_valid_token(authorization, self._tokens) else _unauthorized()
+
+
+def _has_peer_closed(sock: socket.socket) -> bool:
+    poller = select.poll()
+    poller.register(sock, select.POLLRDHUP)
+    return bool(poller.poll(0))
 
 
 class _AnonymousConnection:

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import gzip
 import socket
+import ssl
 import time
 from collections.abc import AsyncIterator
 from typing import Any
@@ -143,3 +144,27 @@ async def test_page_is_cached_only_while_rendering_exceeds_its_share(monkeypatch
         assert 5 < len(bodies) < 15
         now_s += 0.2
         assert page() not in bodies
+
+
+async def test_abandoned_connections_in_the_listen_queue_get_no_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    handshakes = []
+
+    def record_handshake(sock: socket.socket, context: ssl.SSLContext) -> None:
+        handshakes.append(sock.recv(100))
+        raise OSError
+
+    monkeypatch.setattr(http_server, "TlsSocket", record_handshake)
+    port = free_port()
+    sockets = await listen("127.0.0.1", port, LISTEN_BACKLOG)
+    for _ in range(20):
+        with socket.create_connection(("127.0.0.1", port)) as abandoned:
+            abandoned.sendall(b"abandoned")
+    server = HttpServer({}, [])
+    with socket.create_connection(("127.0.0.1", port)) as waiting:
+        waiting.sendall(b"waiting")
+        await server.start(sockets, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        try:
+            await until(lambda: b"waiting" in handshakes)
+        finally:
+            await server.stop()
+    assert handshakes == [b"waiting"]

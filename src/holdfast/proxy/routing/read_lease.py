@@ -25,6 +25,7 @@ from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing
 from holdfast.security.http_client import create_session
+from holdfast.system.cpu_wait import limit_attempt
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -62,6 +63,8 @@ class ReadLease:
         self._lease: DcsLease | None = None
         self._published_epoch = -1
         self._http_session: aiohttp.ClientSession | None = None
+        self._agent_timeout = RetryTimeout(timeouts.read_lease_ms / 1000)
+        """A late response extends nothing, but abandoning the request would cost a slow agent another TLS handshake."""
         self._log_limit = LogRateLimiter(lines=1)
 
     async def run(self) -> None:
@@ -155,11 +158,10 @@ class ReadLease:
             return
         if self._http_session is None:
             self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
-        timeout_ms = self._timeouts.read_lease_ms  # any earlier response can still extend the lease
         started_s = self.deadline.now_s()
         try:
             url, headers = build_api_url(primary.api_url, "/fresh"), self._routing.agent_token.headers
-            async with asyncio.timeout(timeout_ms / 1000), self._http_session.get(url, headers=headers) as response:
+            async with limit_attempt(self._agent_timeout), self._http_session.get(url, headers=headers) as response:
                 if mismatch := describe_version_mismatch(primary.api_url, response.status, response.headers):
                     self._log_limit.write(log.error, "agent.incompatible", error=mismatch)
                 body = await response.json()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import asdict
 from typing import Final
 
@@ -12,11 +13,13 @@ import structlog
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.errors import HoldfastError, IncompatibleVersionError
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.throttle import Throttle
 from holdfast.security.http_client import create_session
+from holdfast.system.cpu_wait import limit_attempt
 
 log = structlog.get_logger(__name__)
 
@@ -26,12 +29,14 @@ POLL_INTERVAL_S: Final = 0.5
 
 async def poll_load_during_ramp(admission: Admission, routing: Routing, timeout_ms: int) -> None:
     """Poll during each ramp until cancelled. Without a response, the ramp relies on statement latency alone."""
-    timeout = aiohttp.ClientTimeout(total=timeout_ms / 1000)
+    timeout = RetryTimeout(timeout_ms / 1000)
     while True:
         await admission.ramp_active.wait()
-        async with create_session(routing.agent_tls, timeout) as session:
+        async with create_session(routing.agent_tls, aiohttp.ClientTimeout()) as session:
             while admission.ramp_active.is_set():
-                await _poll_load(session, admission, routing)
+                with contextlib.suppress(TimeoutError):
+                    async with limit_attempt(timeout):
+                        await _poll_load(session, admission, routing)
                 await asyncio.sleep(POLL_INTERVAL_S)
 
 
