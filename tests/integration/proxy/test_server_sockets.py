@@ -39,6 +39,14 @@ async def test_missing_socket_falls_back_to_tcp(cluster: Cluster, shared_primary
         assert not await fetch(client, IS_UNIX_SOCKET)
 
 
+@pytest.mark.live
+async def test_superuser_cannot_use_the_socket_to_avoid_its_password(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    await cluster.start(users='postgres "guessed"', server_sockets={shared_primary.name: shared_primary.home})
+    with pytest.raises(psycopg.OperationalError, match="authentication failed"):
+        await cluster.connect(user="postgres", password="guessed")
+
+
 def test_connect_unix_does_not_block_on_full_backlog(tmp_path: Path) -> None:
     path = str(tmp_path / "s")
     assert connect_unix(path) is None

@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Final, Protocol, cast
 
 from holdfast.config.timeouts import ProxyTimeouts
@@ -438,8 +439,10 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                     raise ServerNotReadyError(report.text)
 
 
-async def _connect(reactor: Reactor, target: ServerTarget) -> socket.socket:
+async def _connect(reactor: Reactor, target: ServerTarget, user: str) -> socket.socket:
     """Connect and negotiate TLS if configured. Raises `OSError`."""
+    if user == "postgres":  # on the socket, peer authentication would check the proxy's user instead of the password
+        target = replace(target, socket_dir="")
     sock = await _open_socket(target)
     if target.tls is None or sock.family == socket.AF_UNIX:
         return sock
@@ -464,7 +467,7 @@ async def log_in(
     connection.database = parameters.get("database") or connection.user
     connection.is_walsender = get_replication_mode(parameters) is not None
     async with _drop_on_failure(connection, connect_timeout_ms):
-        SocketTransport(reactor, await _connect(reactor, target), connection, WRITE_BUFFER_BYTES)
+        SocketTransport(reactor, await _connect(reactor, target, connection.user), connection, WRITE_BUFFER_BYTES)
         await connection.login(parameters, users)
         connection.backend_state.application_name = parameters.get("application_name", "")
     return connection
