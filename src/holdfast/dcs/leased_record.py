@@ -13,6 +13,10 @@ from holdfast.model.errors import DcsUnavailableError
 
 log = structlog.get_logger(__name__)
 
+_SLOW_LEASE_FACTOR = 4
+_SLOW_PERIOD_S = 60
+"""Time after a slow renewal for which the longer lease is kept."""
+
 
 class LeasedRecord:
     """Background publisher of a record's latest value."""
@@ -38,6 +42,8 @@ class LeasedRecord:
         self._lease: DcsLease | None = None
         self._renew_s = timeouts.node_lease_s / 3
         self._renew_at_s = 0.0
+        self._ttl_s = self._lease_s
+        self._slow_until_s = 0.0
 
     def publish(self, key: str, value: bytes) -> None:
         """Set the value to publish, without blocking."""
@@ -71,6 +77,18 @@ class LeasedRecord:
             except DcsUnavailableError as error:
                 log.debug("record.withdraw_failed", error=str(error))
 
+    def _adjust_ttl(self, renewal_started_s: float) -> None:
+        """Use a longer lease while renewals are slow, so that a slow process does not appear to have stopped."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s - renewal_started_s > self._renew_s:
+            self._slow_until_s = now_s + _SLOW_PERIOD_S
+        ttl_s = self._lease_s
+        if now_s < self._slow_until_s:
+            ttl_s = max(ttl_s, _SLOW_LEASE_FACTOR * self._timeouts.node_lease_s)
+        if ttl_s != self._ttl_s:
+            self._ttl_s = ttl_s
+            self._lease = None  # the next write moves the key to a new lease
+
     async def _sync(self) -> None:
         """Write a changed value. Renew the lease only when it is due, because changes come in bursts."""
         now_s = asyncio.get_running_loop().time()
@@ -78,13 +96,14 @@ class LeasedRecord:
             if self._lease is not None and not await self._dcs.keep_alive(self._lease):
                 self._lease = None
             self._renew_at_s = now_s + self._renew_s
+            self._adjust_ttl(now_s)
         if self._desired is None:
             return
         is_new_lease = self._lease is None
         if self._before_write is not None:
             await self._before_write(is_new_lease)
         if self._lease is None:
-            self._lease = await self._dcs.grant_lease(self._lease_s)
+            self._lease = await self._dcs.grant_lease(self._ttl_s)
         if is_new_lease or self._changed.is_set():
             key, value = self._desired
             self._changed.clear()

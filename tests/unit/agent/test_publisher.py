@@ -11,7 +11,7 @@ import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.publisher import NodePublisher
-from holdfast.dcs.interface import KeyPut, WatchEvent, WatchResync
+from holdfast.dcs.interface import DcsLease, KeyPut, WatchEvent, WatchResync
 from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.cluster_state import NodeRecord, NodeState
 from holdfast.model.dcs_keys import DcsKeys
@@ -114,3 +114,28 @@ async def test_new_address_updates_cached_node(dcs: MemoryDcs) -> None:
     watching.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await watching
+
+
+async def test_lease_is_longer_while_renewals_are_slow(dcs: MemoryDcs, monkeypatch: pytest.MonkeyPatch) -> None:
+    ttls_s: asyncio.Queue[int] = asyncio.Queue()
+    delays_s = [0.4]
+    grant_lease = dcs.grant_lease
+
+    async def record_grant(ttl_s: int) -> DcsLease:
+        ttls_s.put_nowait(ttl_s)
+        return await grant_lease(60)
+
+    async def keep_alive(lease: DcsLease) -> bool:
+        if delays_s:
+            await asyncio.sleep(delays_s.pop())
+        return True
+
+    monkeypatch.setattr(dcs, "grant_lease", record_grant)
+    monkeypatch.setattr(dcs, "keep_alive", keep_alive)
+    monkeypatch.setattr("holdfast.dcs.leased_record._SLOW_PERIOD_S", 0.1)
+    publisher = NodePublisher(dcs, KEYS, TIMEOUTS.model_copy(update={"node_lease_s": 1}))
+    publisher.publish(RECORD)
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        task = group.create_task(publisher.run())
+        assert [await ttls_s.get() for _ in range(3)] == [1, 4, 1]
+        task.cancel()
