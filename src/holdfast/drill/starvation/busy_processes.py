@@ -13,7 +13,8 @@ from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.drill.overload.cpu_affinity import pin_process
 from holdfast.system.procfs import read_kernel_file
 
-BUSY_PROCESSES: Final = 19
+BUSY_PROCESSES: Final = 12
+"""About eight of the cluster's own processes are runnable too, which leaves each a twentieth of the CPU."""
 
 
 def get_starved_cpu() -> int:
