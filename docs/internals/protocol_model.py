@@ -302,9 +302,11 @@ def rollbacks(s: State, i: int, broken: str | None) -> Iterator[tuple[str, State
     elif r.leader != (i, n.incarnation):
         if lead.verified and lead.incarnation == r.leader[1] and n.wal == lead.wal:
             yield f"{me} is verified by catching up", verified
-    elif r.phase == "serving" and n.wal[-1][0] == r.epoch:
+    elif r.phase != "promoting" and n.wal[-1][0] == r.committed:
         has_most = s.partitioned is None and all(o.role != DOWN and end(o.wal) <= end(n.wal) for o in s.nodes)
-        if has_most or broken == "verify-primary":
+        if has_most and r.phase == "electing":
+            yield f"{me} is verified by comparison", verified
+        elif r.phase == "serving" and (has_most or broken == "verify-primary"):
             reports = tuple((o.incarnation, 0) for o in s.nodes)
             yield f"{me} continues epoch {r.epoch}", verified._replace(
                 nodes=put(verified, i, role=PRIMARY, reports=reports, members=r.members, k=r.k))

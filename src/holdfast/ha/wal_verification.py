@@ -75,7 +75,7 @@ class WalVerifier:
         reason = None if state is None else self._find_election_reason(o, state)
         if reason is None or o.health_status is None:
             return o
-        failed = replace(o.health_status, state=HealthState.DEAD, reason=reason, rule="health.wal-unverified")
+        failed = replace(o.health_status, state=HealthState.DEAD, reason=reason, rule="health.process-gone")
         return replace(o, health_status=failed)
 
     def _may_have_gone_back(self, o: Observation) -> bool:
@@ -115,11 +115,11 @@ class WalVerifier:
                 self._first_positions.setdefault(name, report.position)
         if state.committed.leader != o.member:
             return self._has_caught_up(o, state, reports.get(state.committed.leader.node))
-        if state.leader is None or o.position is None or o.position.timeline != state.epoch:
+        if state.candidate is not None or o.position is None or o.position.timeline != state.committed.epoch:
             return False
         if o.server.status is ServerStatus.PRIMARY:
-            return self._is_followed(state, reports)
-        return _has_most_wal(o, state)
+            return state.leader is not None and self._is_followed(state, reports)
+        return _has_most_wal(o, state)  # also in an election, which a node without usable WAL never joins
 
     def _has_caught_up(self, o: Observation, state: ClusterState, leader: NodeReport | None) -> bool:
         """Return whether this standby has all WAL that its verified primary had after the doubt arose."""

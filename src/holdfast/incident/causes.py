@@ -61,11 +61,6 @@ _CAUSES_BY_RULE = {
     "health.other-directory": _CauseTemplate(
         "the data directory was replaced", "recent changes to disks or directories on {old}", "lost-disk"
     ),
-    "health.wal-unverified": _CauseTemplate(
-        "the primary restarted, and was not known to have all of its WAL",
-        "whether the disk of {old} was restored from a snapshot or has lost writes",
-        "snapshot-rollback",
-    ),
     "health.not-primary": _CauseTemplate(
         "PostgreSQL was restarted or shut down while its agent was not working",
         "the logs of the server and of the agent on {old}",

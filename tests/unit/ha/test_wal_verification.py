@@ -36,3 +36,21 @@ def test_switchover_waits_until_its_target_is_verified(is_verified: bool, action
         peers={"n2": peer(N2, is_wal_verified=is_verified)},
     )
     assert decide(o).actions == (action,)
+
+
+@pytest.mark.parametrize(("standby_lsn", "is_verified"), [(100, True), (101, False)])
+def test_stopped_primary_is_compared_in_an_election_that_a_member_cannot_join(
+    standby_lsn: int, is_verified: bool
+) -> None:
+    peers = {
+        "n2": peer(N2, streaming=False, observed_state="foreign-wal"),
+        "n3": peer(N3, streaming=False, position=at(1, standby_lsn)),
+    }
+    o = observation(
+        N1,
+        cluster_state=make_state(2, EpochPhase.ELECTING),
+        server=ServerView(ServerStatus.STOPPED),
+        stopped_end_of_wal=at(1, 100),
+        peers=peers,
+    )
+    assert WalVerifier().observe(o).is_wal_verified is is_verified
