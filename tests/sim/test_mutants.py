@@ -17,7 +17,6 @@ SEED_BY_RULE = {
     "intersect": 7539,
     "revoke-first": 44,
     "best-log": 211,
-    "successor": 1297,
     "closed-until-serving": 11,
     "promise": 261,
     "generation": 261,
@@ -40,6 +39,7 @@ SEED_BY_RULE = {
     "report-blocker": 2,
 }
 SCRIPT_BY_RULE = {
+    "successor": ("at 1685 switchover n3", "at 1700 partition n1 n3 for 8000"),
     "barrier": ("at 500 slow-replay n3 900 for 7000", "at 1400 partition n1 n3 for 6000", "at 2500 destroy-host n1"),
     "discard-wal": ("at 1400 isolate n1 for 2500", "at 3320 destroy-host n2"),
 }

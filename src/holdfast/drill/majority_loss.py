@@ -194,7 +194,8 @@ class _MajorityLoss:
     async def _wait(self, description: str, condition: Callable[[], Awaitable[bool]]) -> None:
         async def attempt() -> bool:
             try:
-                return await asyncio.wait_for(condition(), _TIMEOUT_S)
+                async with asyncio.timeout(_TIMEOUT_S):
+                    return await condition()
             except (psycopg.Error, AgentUnavailableError, DcsUnavailableError, TimeoutError):
                 return False
 

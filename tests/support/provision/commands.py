@@ -19,6 +19,7 @@ ROUTINE = (
     ("pause", "pause"),
     ("resume", "is not paused"),
     ("! approve", "need no approval"),
+    ("failover --dry-run", "No failover is needed"),
     ("switchover --dry-run", "pg-prod-0"),
     ("slo", "(?s)availability .*latency "),
     ("! game-day run crash --dry-run", "does not permit a crash"),
@@ -104,7 +105,7 @@ RESCUE = (
 REMOTE = (*ROUTINE, *CONFIGURATION, *ADDED_HOST, *BACKUP, *RESCUE)
 
 LOCAL = {
-    "runs a process on its own host": ("agent", "proxy", "witness", "supervise"),
+    "runs a process on its own host": ("agent", "proxy", "witness", "supervise", "dcs member"),
     "changes the data directory on its own host": ("adopt", "release", "restore"),
     "manages a cluster on one machine": ("up", "down", "demo", "drill history", "drill list", "drill run"),
     "needs no cluster": (
