@@ -218,9 +218,12 @@ async def test_diagnostic_snapshot_shows_lock_queue_and_sequential_scan(lab: Lab
         await lab.until_rows("a", "select from pg_stat_activity where wait_event_type = 'Lock' offset 1")
         await lab.until_rows("a", "select from pg_stat_activity where wait_event = 'PgSleep'")
         async with asyncio.timeout(60):  # statistics are updated with a delay
-            while (  # noqa: ASYNC110
-                len(symptoms := detect_symptoms(await make_collector(server).record_diagnostic_snapshot("it"))) < 2
-            ):
+            while True:
+                found = detect_symptoms(await make_collector(server).record_diagnostic_snapshot("it"))
+                # On a slow machine, the sleeping statement becomes a long query meanwhile.
+                symptoms = [symptom for symptom in found if symptom.kind.value != "long_query"]
+                if len(symptoms) >= 2:
+                    break
                 await asyncio.sleep(0.1)
     finally:
         await holder.rollback()
