@@ -148,7 +148,9 @@ def test_primary_that_runs_as_a_standby_beside_a_frozen_agent_is_replaced(monkey
     assert trace.index("runs as a standby") < trace.index("epoch 2 serving") < trace.index("ended: freeze-agent")
 
 
-@pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 500), marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    "seeds", [range(10), range(1286, 1287), pytest.param(range(10, 500), marks=pytest.mark.extended)]
+)
 def test_random_rollbacks_violate_no_property(seeds: range) -> None:
     for seed in seeds:
         assert run_simulation(generate_plan(FIRST_ROLLBACK_SEED + seed)).violation is None, seed

@@ -247,8 +247,8 @@ def _choose(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     unpolled = set(state.data_nodes) - {o.node, *o.peers, *(r.member.node for r in o.participants)}
     if failed and choice.candidate in (*failed, leader) and (unpolled or missing.difference(failed)):
         grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
-    if missing and is_async(state.committed.quorum) and leader in o.unverified_members:
-        grace_ms = o.timeouts.election_timeout_ms  # a standby may have WAL that the former primary has lost
+    if missing and is_async(state.committed.quorum) and {leader, choice.candidate} & o.unverified_members:
+        grace_ms = o.timeouts.election_timeout_ms  # a standby may have WAL that a restarted node has lost
     if choice.candidate != o.member:
         grace_ms += o.timeouts.election_grace_ms
     if waited_ms < grace_ms:
