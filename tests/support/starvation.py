@@ -6,11 +6,12 @@ import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 
 @contextmanager
 def starve(pid: int) -> Iterator[None]:
-    """Leave a process of the caller's session at most a twentieth of a core. Its priority is not restored."""
+    """Leave a process at most a twentieth of a core. Its priority is not restored."""
     cpus = {min(os.sched_getaffinity(0))}
     with subprocess.Popen(["sh", "-c", "while :; do :; done"]) as rival:
         try:
@@ -18,6 +19,10 @@ def starve(pid: int) -> Iterator[None]:
             os.setpriority(os.PRIO_PROCESS, rival.pid, max(12, os.getpriority(os.PRIO_PROCESS, 0)))
             os.sched_setaffinity(pid, cpus)
             os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
+            # With autogroups, priorities count only within a session (sched(7)), and every backend has its own.
+            autogroup = Path(f"/proc/{pid}/autogroup")
+            if os.getsid(pid) == pid and autogroup.exists():
+                autogroup.write_text("19")
             yield
         finally:
             rival.kill()
