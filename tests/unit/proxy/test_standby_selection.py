@@ -108,6 +108,15 @@ def test_lag_is_unknown_until_a_record_end_is_flushed() -> None:
     assert primary.compute_lag_ms(EpochLsn(1, Lsn(100))) is None
 
 
+def test_lag_counts_from_a_flush_that_precedes_the_first_record_end() -> None:
+    primary = PrimaryWalTracker()
+    primary.record_sample(primary.begin_sample(), 0, EpochLsn(1, Lsn(120)), 1, Lsn(110))
+    for now_ms in (100, 2000):
+        primary.record_sample(primary.begin_sample(), now_ms, EpochLsn(1, Lsn(130)), now_ms)
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(110))) == 2000
+    assert primary.compute_lag_ms(EpochLsn(1, Lsn(109))) is None
+
+
 def test_standby_gets_a_grace_period_for_the_first_sample() -> None:
     """On a busy cluster, the standby has not replayed the first sample when a proxy starts or an epoch begins."""
     primary = PrimaryWalTracker()

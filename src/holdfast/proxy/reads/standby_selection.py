@@ -93,6 +93,7 @@ class PrimaryWalTracker:
         self._unflushed: deque[Lsn] = deque()
         self._flushed = Lsn(0)
         self._sendable: Lsn | None = None  # the last known record end that is flushed
+        self._flush_before_history: tuple[float, Lsn] | None = None  # the last sample without such a record end
         self._epoch_start: EpochLsn | None = None
 
     def begin_sample(self) -> int:
@@ -113,13 +114,16 @@ class PrimaryWalTracker:
             self._history.clear()
             self._unflushed.clear()
             self._sendable = None
+            self._flush_before_history = None
         if position.epoch < self._epoch_start.epoch:
             return
         self._samples.append((number, position))
         self._last_result_ms = now_ms
         self._flushed = position.lsn if flushed is None else flushed
         self._advance_sendable(position.lsn)
-        if self._sendable is not None and (not self._history or sent_ms - self._history[-1][0] >= HISTORY_INTERVAL_MS):
+        if self._sendable is None:
+            self._flush_before_history = (sent_ms, self._flushed)
+        elif not self._history or sent_ms - self._history[-1][0] >= HISTORY_INTERVAL_MS:
             self._history.append((sent_ms, self._sendable))
 
     def _advance_sendable(self, inserted: Lsn) -> None:
@@ -173,7 +177,10 @@ class PrimaryWalTracker:
         if replayed.lsn >= (self._flushed if self._sendable is None else self._sendable):
             return 0.0
         index = bisect_right(self._history, replayed.lsn, key=lambda entry: entry[1])
-        return max(0.0, self._last_result_ms - self._history[index - 1][0]) if index else None
+        reached = self._history[index - 1] if index else self._flush_before_history
+        if reached is None or replayed.lsn < reached[1]:
+            return None
+        return max(0.0, self._last_result_ms - reached[0])
 
 
 @dataclass(frozen=True, slots=True)
