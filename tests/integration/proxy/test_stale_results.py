@@ -100,6 +100,23 @@ async def test_annotated_read_gets_cached_result_while_primary_is_unavailable(
     assert harness.hits == 3
 
 
+async def test_result_is_cached_also_if_the_read_had_to_wait_for_a_connection(harness: StaleCacheHarness) -> None:
+    await harness.begin()
+    failing = READ.replace("price", "price / 0")
+    assert harness.cluster.proxy is not None
+    async with await harness.connect() as connection:
+        (session,) = harness.cluster.proxy._sessions.values()
+        await until(session.release_idle_server)
+        with pytest.raises(psycopg.errors.DivisionByZero):
+            await fetch(connection, failing)
+        await until(session.release_idle_server)
+        assert await fetch(connection, READ) == 10
+        await harness.start_switchover()
+        assert await fetch(connection, READ) == 10
+        await expect_error(connection, failing)
+    assert harness.hits == 1
+
+
 async def test_cached_result_requires_same_user_and_settings(harness: StaleCacheHarness) -> None:
     await harness.begin()
     harness.server.query("grant all on goods to public", "app")

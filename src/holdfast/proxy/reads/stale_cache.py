@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Hashable
 from typing import Any, Final
@@ -15,6 +16,8 @@ from holdfast.sql.readonly import is_read_only
 from holdfast.sql.sqlcommenter import strip_tags
 
 _MIB: Final = 1024 * 1024
+_SINGLE_RESULT: Final = re.compile(rb"1?2?T?D*CZ")
+"""Message types of one successful query, without notices or notifications."""
 
 
 class ResultRecorder:
@@ -35,6 +38,16 @@ class ResultRecorder:
             return False
         self._chunks.append(data)
         return True
+
+    def has_single_result(self) -> bool:
+        """Return whether the recorded messages are the whole response to one successful query, and nothing else."""
+        data = b"".join(self._chunks)
+        kinds = bytearray()
+        offset = 0
+        while offset < len(data):
+            kinds.append(data[offset])
+            offset += 1 + int.from_bytes(data[offset + 1 : offset + 5])
+        return offset == len(data) and _SINGLE_RESULT.fullmatch(kinds) is not None
 
     def finish(self) -> None:
         self._cache.put(self._cache_key, b"".join(self._chunks))

@@ -585,6 +585,10 @@ class Session(FastPath):
         if self.timer.phase or self.timer.server is None:
             self.timer.on_sent(self.server, time.monotonic())
         self.record_for_replay(buffer[start:end])
+        if self.response_queue.is_idle:
+            self._result_recorder = None
+            if self.endpoint.stale_cache.is_enabled:
+                self._result_recorder = self._get_stale_results().start_recording_messages(buffer[start:])
         injected = None
         if self._recovery.retry is not None:
             injected = self._recovery.retry.force_read_only(kind, buffer, start)
@@ -649,7 +653,15 @@ class Session(FastPath):
         return self._stale_results
 
     def _start_recording_result(self) -> ResultRecorder | None:
-        return self._get_stale_results().start_recording()
+        return self._get_stale_results().start_recording(self.fast_batch)
+
+    def _record_result(self, recorder: ResultRecorder, out: bytes) -> None:
+        if not recorder.add(out):
+            self._result_recorder = None
+        elif self.replies.became_idle:
+            self._result_recorder = None
+            if recorder.has_single_result():
+                recorder.finish()
 
     def _try_serve_stale(self, data: bytes) -> bool:
         return self._get_stale_results().try_serve(data)
@@ -1132,6 +1144,8 @@ class Session(FastPath):
         if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
             self._identify_pipelined_request()
         out = replies.feed(data)
+        if self._result_recorder is not None:
+            self._record_result(self._result_recorder, out)
         if out:
             if self.retryable_batch:
                 record_response(self, out)
@@ -1203,6 +1217,7 @@ class Session(FastPath):
         """Drop the server connection and its withheld data, and return it; return None if there is none."""
         server, self.server = self.server, None
         self._withheld_data, self._withheld_s = b"", 0.0
+        self._result_recorder = None
         if server is not None:
             server.drop()
         return server

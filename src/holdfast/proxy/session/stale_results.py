@@ -1,4 +1,4 @@
-"""Stale results: responses that the fast path records, to be served when the database is unavailable.
+"""Stale results: responses that are recorded, to be served when the database is unavailable.
 
 A cached result is served while no server is reachable, or instead of a rejection by admission control or a wait
 timeout. It is served only for a complete `FastBatch`, never inside a transaction, and never to another user.
@@ -31,14 +31,21 @@ class StaleResults:
         self._session, login = session, session.login
         self._pool_key: PoolKey = make_pool_key(login.user, login.database, login.parameters.items())
 
-    def start_recording(self) -> ResultRecorder | None:
-        """Return a recorder for the response to the fast batch, if that may be cached."""
-        session = self._session
-        cache = session.endpoint.stale_cache
-        if cache.get_max_age_s(session.fast_batch.text) is None:
+    def start_recording(self, batch: FastBatch) -> ResultRecorder | None:
+        """Return a recorder for the response to ``batch``, if that may be cached."""
+        cache = self._session.endpoint.stale_cache
+        if cache.get_max_age_s(batch.text) is None:
             return None
-        cache_key = self._build_cache_key(session.fast_batch)
+        cache_key = self._build_cache_key(batch)
         return None if cache_key is None else ResultRecorder(cache, cache_key)
+
+    def start_recording_messages(self, data: bytes) -> ResultRecorder | None:
+        """Do the same for the messages that an idle session sends on the general path, such as after a wait."""
+        session = self._session
+        batch = FastBatch()
+        if session.state.pins or not batch.try_begin(data, session.requests.texts):
+            return None
+        return self.start_recording(batch)
 
     def _build_cache_key(self, batch: FastBatch) -> tuple[Hashable, ...] | None:
         session = self._session
