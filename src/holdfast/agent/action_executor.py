@@ -152,16 +152,19 @@ class ActionExecutor(Coordinator):
 
         async def work() -> None:
             self._event_log.record("rewind.started", o.promised_epoch, rule, source=source.node, end=str(wal_end.lsn))
-            incarnation = await self._assign_new_incarnation()
+            incarnation = self._id_generator.new_incarnation()
+            await self._state_store.set_incarnation(incarnation, replaces=o.member.incarnation if o.member else None)
             try:
                 self._record_lost_transactions(
                     await self._server.rewind(source, wal_end, self._report_progress), o.promised_epoch, rule
                 )
             except PostgresError as error:
                 self._event_log.record("rewind.failed", o.promised_epoch, rule, reason=str(error))
+                await self.restore_incarnation()
                 await self._clone_from(source, rule)
                 return
             await self._server.set_incarnation(incarnation)
+            await self._state_store.set_incarnation(incarnation)
             self._capture.reset()
             self._observer.on_rewound()
             self._event_log.record("rewind.done", o.promised_epoch, rule, incarnation=incarnation)
@@ -232,9 +235,10 @@ class ActionExecutor(Coordinator):
         self._event_log.record("clone.done", cluster_state.epoch, rule, source=source.node, incarnation=incarnation)
 
     async def restore_incarnation(self) -> bool:
-        """Keep the identity of a data directory that an unfinished clone has left untouched; return whether it has.
+        """Keep the identity of a data directory that a clone or rewind has left untouched; return whether it has.
 
-        Under a new incarnation, the directory would be taken for the clone that the operator has asked for.
+        Under a new incarnation, the directory would be taken for the clone that the operator has asked for, and its WAL
+        would be missing from an election if the source has failed.
         """
         replaced = self._state_store.current.replaced_incarnation if self._state_store.current else None
         if replaced is None or self._server.get_system_identifier() is None:

@@ -40,7 +40,7 @@ class PersistentState:
     format: int = PERSISTENT_STATE_FORMAT
     membership: Membership | None = None
     replaced_incarnation: str | None = None
-    """The incarnation of the data directory that a clone in progress will replace."""
+    """The incarnation of the data directory that a clone or rewind in progress will replace."""
     first_epoch: int = 1
     """The epoch with which this node creates the cluster: the timeline of its data directory, after a restore."""
     verified_postmaster: str | None = None
@@ -86,10 +86,10 @@ class PersistentStateStore(ABC):
             epoch, generation = version
             await self.save(replace(self.current, epoch=epoch, generation=generation, membership=membership))
 
-    async def set_incarnation(self, incarnation: str | None) -> None:
+    async def set_incarnation(self, incarnation: str | None, *, replaces: str | None = None) -> None:
         state = self.current
-        if state is not None and (state.incarnation != incarnation or state.replaced_incarnation is not None):
-            await self.save(replace(state, incarnation=incarnation, replaced_incarnation=None))
+        if state is not None and (state.incarnation != incarnation or state.replaced_incarnation != replaces):
+            await self.save(replace(state, incarnation=incarnation, replaced_incarnation=replaces))
 
 
 class PersistentStateFile(PersistentStateStore):

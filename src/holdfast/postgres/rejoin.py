@@ -153,6 +153,7 @@ async def _run_rewind(
     finally:
         await run_in_thread(volumes.discard_staging, layout, target_volumes.paths)
     await run_in_thread(volumes.record_volumes, layout, target_volumes)
+    layout.remove_incarnation()  # up to here, the directory remains the same member after a failure
     for signal_file in ("standby.signal", "recovery.signal"):
         remove_durably(layout.data_dir / signal_file)
     write_durably(layout.incomplete_marker, b"rewind\n", instance.user)
