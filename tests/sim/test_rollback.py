@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -146,6 +147,26 @@ def test_primary_that_runs_as_a_standby_beside_a_frozen_agent_is_replaced(monkey
         simulate("at 2000 freeze-agent n1 for 15000", "at 2001 kill-postgres n1", "at 2002 start-standby")
     )
     assert trace.index("runs as a standby") < trace.index("epoch 2 serving") < trace.index("ended: freeze-agent")
+
+
+def test_standby_keeps_its_identity_if_the_source_fails_before_the_rewind_begins() -> None:
+    faults = (
+        "at 1300 switchover n2",
+        "at 1636 freeze-postgres n1 for 5148",
+        "at 6701 restore-snapshot n1 data for 1200",
+    )
+    plan = replace(generate_plan(FIRST_ROLLBACK_SEED + 1032), faults=tuple(map(Fault.parse, faults)))
+    result = run_simulation(plan)
+    assert "could not connect to n1" in format_trace(result)
+    assert result.violation is None
+    assert result.recovered
+
+
+def test_primary_does_not_start_if_no_standby_can_show_its_wal() -> None:
+    faults = ("at 3000 restore-snapshot n1 for 100", "at 3000 lose-disk n2 for 500", "at 3000 lose-disk n3 for 500")
+    result = simulate("at 1000 take-snapshot n1", *faults)
+    assert not result.recovered
+    assert "`holdfast failover --force`" in format_trace(result)
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,7 @@ from holdfast.model.node_report import HealthState, NodeReport
 from holdfast.model.server_view import ServerStatus
 
 _ATTACHED = "attached"
-_ABSENT = "absent"
-_FOREIGN_WAL = "foreign-wal"
+_NO_USABLE_WAL = ("absent", "foreign-wal")
 """Values of `ObservedState`."""
 PARTIAL_RECORD_BYTES = 1024 * 1024
 """Allowance for a flush LSN inside a record that a crash has left incomplete."""
@@ -217,18 +216,22 @@ def _has_most_wal(o: Observation, state: ClusterState) -> bool:
     """Return whether no node has more WAL than this stopped primary.
 
     Every node must answer, not only a quorum. The primary would continue its timeline, so the divergence of a node
-    with more WAL could not be detected later.
+    with more WAL could not be detected later. A node without usable WAL proves nothing: its volume may only be
+    unmounted. At least one standby must therefore have been compared, unless commits rely on none.
     """
     end = o.stopped_end_of_wal
     if end is None or o.policy.paused:
         return False
     reports = _list_reports(o, state, o.stopped_ms or 0)
+    is_compared = any(r.observed_state not in _NO_USABLE_WAL for r in reports.values())
+    if state.committed.quorum.num_sync > 0 and not is_compared:
+        return False
     return all(_has_no_wal_beyond(reports.get(name), end) for name in state.data_nodes if name != o.node)
 
 
 def _has_no_wal_beyond(report: NodeReport | None, end: WalPosition) -> bool:
     if report is None or report.streaming:
         return False
-    if report.observed_state in (_ABSENT, _FOREIGN_WAL):
+    if report.observed_state in _NO_USABLE_WAL:
         return True
     return report.position is not None and report.position <= end
