@@ -165,7 +165,8 @@ class EtcdWatch:
 
     def _build_request(self) -> JsonObject:
         assert self._checkpoint is not None
-        start = str(self._checkpoint.revision + 1)
+        # Current releases of etcd answer no progress request until they have reached the start revision.
+        start = str(self._checkpoint.revision)
         return {"create_request": {**build_key_range(self._prefix), "start_revision": start, "progress_notify": True}}
 
     async def _receive(self, stream: GatewayStream) -> list[WatchEvent] | None:
@@ -186,7 +187,9 @@ class EtcdWatch:
         if message.get("created"):
             stream.send({"progress_request": {}})
             return []
-        changes = [self._apply_event(event) for event in message.get("events", ())]
+        assert self._checkpoint is not None
+        events = [e for e in message.get("events", ()) if int(e["kv"]["mod_revision"]) > self._checkpoint.revision]
+        changes = [self._apply_event(event) for event in events]
         revision = int(message.get("header", {}).get("revision", 0))
         if self._state is not _WatchState.LIVE and self._has_caught_up(revision, bool(changes)):
             self._state = _WatchState.LIVE
