@@ -12,6 +12,9 @@ MIN_VERSION: EtcdVersion = (3, 4, 0)
 _DURABLE_FROM: dict[tuple[int, int], EtcdVersion] = {(3, 4): (3, 4, 22), (3, 5): (3, 5, 6)}
 """Earlier releases of these series can lose data or become inconsistent when they are killed."""
 
+SECURE_RELEASES = "3.4.44, 3.5.30, 3.6.11"
+"""The first releases that enforce roles in all requests (CVE-2026-33343, CVE-2026-33413 and CVE-2026-44283)."""
+
 _NUMBER = re.compile(r"(\d+)\.(\d+)\.(\d+)")
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.config.thresholds import Thresholds
-from holdfast.dcs.etcd_version import parse_version, survives_kill
+from holdfast.dcs.etcd_version import SECURE_RELEASES, parse_version, survives_kill
 from holdfast.doctor.types import (
     CertificateFacts,
     CheckArea,
@@ -342,7 +342,8 @@ def _check_etcd_endpoint(etcd: EtcdFacts) -> Results:
     yield from (_check_etcd_alarms(subject, etcd), _check_etcd_size(subject, etcd))
     if etcd.skips_permission_checks:
         message = "checks no permission in nested transactions, so proxies and read-only users can write every key"
-        yield _Check(CheckArea.ETCD, "etcd_permissions", subject).warning(message, "Upgrade etcd to a current release.")
+        hint = f"Upgrade etcd to {SECURE_RELEASES} or a later release of its series."
+        yield _Check(CheckArea.ETCD, "etcd_permissions", subject).warning(message, hint)
     check = _Check(CheckArea.ETCD, "etcd_authentication", subject)
     hint = "Set dcs.user and dcs.password_file, and either set dcs.enable_auth or run `etcdctl auth enable`."
     if etcd.allows_anonymous is None:

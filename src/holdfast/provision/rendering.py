@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import jinja2
 
+from holdfast.dcs.etcd_version import SECURE_RELEASES
 from holdfast.provision.types import OPERATOR, READER, Host, Inventory
 from holdfast.security.pki import IssuedCertificate
 
@@ -44,7 +45,7 @@ def render_host(
     config = {name: f"{secrets[name]}\n" for name in SECRETS if host.kind == "node" or name not in _NODE_SECRETS}
     config |= {name: f"{secrets[name]}\n" for name in inventory.backup_files if host.kind == "node"}
     config |= {**tls, "holdfast.toml": _render("holdfast.toml", inventory, host)}
-    files = {"install.sh": _render("install.sh", inventory, host, services=services)}
+    files = {"install.sh": _render("install.sh", inventory, host, services=services, secure_releases=SECURE_RELEASES)}
     for service in services:
         name = "etcd.env" if service == "etcd" else f"{service}.toml"
         config[name] = _render(name, inventory, host)
