@@ -12,8 +12,11 @@ import structlog
 
 from holdfast.ha.subscription_feedback import ApplyState, ApplyTracker
 from holdfast.model.errors import HoldfastError
+from holdfast.model.retry_timeout import RetryTimeout
+from holdfast.postgres.config import BARRIER
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import sample_quorum_progress
+from holdfast.postgres.subscription_trigger import TriggerInstaller
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, Subscription, SubscriptionControl, is_synchronous
 from holdfast.system.clock import monotonic_ms
 
@@ -31,12 +34,36 @@ class SubscriptionService:
         self._on_changed = on_changed
         self._control = SubscriptionControl(instance)
         self._tracker = ApplyTracker(instance.timeouts.subscription_stall_timeout_ms)
+        self._installer = TriggerInstaller(instance)
         self._postmaster_pid: int | None = None
         self._is_idle = False
         """True on a primary without an enabled subscription. Feedback is suspended, so a new one can wait."""
 
     async def run(self) -> None:
         """Check until cancelled. `DurabilityCheck` reports a subscription that could not be changed."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._install_trigger())
+            await self._check_periodically()
+
+    async def _install_trigger(self) -> None:
+        """Run beside the checks, which a pass over many databases must not delay."""
+        instance = self._instance
+        interval_s = instance.timeouts.role_check_interval_ms / 1000
+        retry = RetryTimeout(interval_s, max_factor=60)
+        while True:
+            await asyncio.sleep(interval_s)
+            if not instance.running or instance.primary_history is None:
+                continue
+            if self._installer.is_complete or instance.runtime.synchronous_names == BARRIER:
+                continue
+            try:
+                await self._installer.install()
+            except HoldfastError as error:
+                log.debug("subscriptions.trigger_failed", error=str(error))
+            await asyncio.sleep(retry.current_s)
+            retry.record_timeout(retry.current_s)
+
+    async def _check_periodically(self) -> None:
         timeouts = self._instance.timeouts
         while True:
             try:
@@ -52,6 +79,7 @@ class SubscriptionService:
         if instance.postmaster_pid != self._postmaster_pid:
             self._postmaster_pid = instance.postmaster_pid
             self._tracker.reset()
+            self._installer = TriggerInstaller(instance)
             self._is_idle = False
             instance.configuration.allows_apply_feedback = False
         if not instance.running or instance.primary_history is None:

@@ -30,7 +30,8 @@ pytestmark = [
 TRACES_QUERY = """
 SELECT rolname FROM pg_roles UNION ALL SELECT tgname FROM pg_trigger
 UNION ALL SELECT slot_name FROM pg_replication_slots WHERE slot_name NOT LIKE 'holdfast\\_n_'
-UNION ALL SELECT pubname FROM pg_publication UNION ALL SELECT evtname FROM pg_event_trigger
+UNION ALL SELECT pubname FROM pg_publication
+UNION ALL SELECT evtname FROM pg_event_trigger WHERE evtname <> 'holdfast_subscriptions'
 UNION ALL SELECT nspname FROM pg_namespace WHERE nspname NOT LIKE 'pg\\_%' ORDER BY 1
 """
 

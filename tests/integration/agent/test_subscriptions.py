@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import subprocess
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
@@ -16,6 +17,7 @@ from holdfast.model.findings import Severity
 from holdfast.model.quoting import quote_literal
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.server import Server
+from holdfast.postgres.subscription_trigger import TriggerInstaller
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
@@ -178,3 +180,57 @@ async def test_default_level_is_replaced_and_other_levels_are_reported(lab: Lab,
     assert await inspect() == []
     await lab.execute("a", "SELECT pg_replication_origin_create('pgl_feed')")
     assert await inspect() == [(Severity.WARNING, "pglogical.synchronous_commit is off")]
+
+
+@pytest.mark.extended
+async def test_subscription_created_while_feedback_is_on_needs_no_agent(lab: Lab, subscriber: Subscriber) -> None:
+    async with subscriber.run_service():
+        await lab.until_rows("a", "SELECT 1 FROM pg_description WHERE classoid = 'pg_event_trigger'::regclass")
+        await subscriber.subscribe()
+        await lab.until_rows("a", SENDS_FEEDBACK)
+    await lab.execute("a", "DROP SUBSCRIPTION inbound")
+    await subscriber.subscribe()
+    await subscriber.standby.stop_streaming()
+    await lab.execute("p", INSERT)
+    await lab.until_rows("a", WAITING_WORKER)
+    await subscriber.assert_failover_keeps_rows()
+
+
+@pytest.mark.extended
+async def test_trigger_reaches_every_database_and_no_dump(lab: Lab) -> None:
+    instance = (await lab.primary("a")).instance
+
+    def dump() -> list[str]:
+        program = lab.installation.get_program_path("pg_dump")
+        command = [str(program), f"--dbname={instance.build_superuser_conninfo()}", "--schema-only"]
+        outputs = [subprocess.check_output([*command, *extra], text=True) for extra in ([], ["--binary-upgrade"])]
+        return [line for line in "".join(outputs).splitlines() if "restrict " not in line]  # a random key
+
+    await lab.execute("a", "CREATE ROLE app; ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO app")
+    await lab.execute("a", "CREATE DATABASE closed ALLOW_CONNECTIONS false")
+    before = dump()
+    installer = TriggerInstaller(instance)
+    await installer.install()
+    await lab.execute("a", "ALTER DATABASE closed ALLOW_CONNECTIONS true")
+    await installer.install()
+    assert installer.is_complete
+    assert dump() == before
+    assert await lab.execute("a", "SELECT datname FROM pg_database WHERE NOT datallowconn") == [("template0",)]
+    await lab.execute("a", "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM app; DROP ROLE app")
+
+    await lab.execute("a", "CREATE DATABASE restored TEMPLATE template0")
+    await lab.execute("a", "CREATE DATABASE fresh")
+    for name in ("postgres", "closed", "restored", "fresh"):
+        session = await lab.connect("a", dbname=name)
+        if name == "restored":
+            await session.execute("SET session_replication_role = replica")
+        if name == "fresh" and lab.installation.major >= 16:
+            await session.execute("GRANT CREATE ON DATABASE fresh TO PUBLIC; SET ROLE pg_create_subscription")
+        for statement, level in (
+            (f"CREATE SUBSCRIPTION {name} CONNECTION 'password=x' PUBLICATION p WITH (connect = false)", "on"),
+            (f"ALTER SUBSCRIPTION {name} SET (synchronous_commit = local)", "local"),
+            (f"ALTER SUBSCRIPTION {name} SET (synchronous_commit = off)", "on"),
+        ):
+            await session.execute(statement.encode())
+            query = f"SELECT subsynccommit FROM pg_subscription WHERE subname = '{name}'"
+            assert await lab.execute("a", query) == [(level,)]

@@ -91,6 +91,7 @@ WITH builtin AS (
     FROM pg_cast k LEFT JOIN pg_type t ON t.oid IN (castsource, casttarget) AND t.oid >= 16384
   UNION ALL SELECT e.tableoid, e.oid, word, NULL
     FROM pg_event_trigger e, unnest('{create,alter,drop,grant,revoke,refresh}'::text[]) AS word
+    WHERE evtname <> 'holdfast_subscriptions'
 ) AS o WHERE oid >= 16384
 ), uses AS (
   SELECT a.key, b.key AS used, classid, refclassid FROM pg_depend
