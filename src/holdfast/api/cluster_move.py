@@ -99,7 +99,7 @@ async def _list_proxies(cluster: ClusterClient) -> list[ProxyRecord]:
 
 
 async def _copy_record(move: ClusterMove, target: ClusterClient) -> None:
-    if not move.is_final:
+    if not (move.is_final or move.is_switching):
         await target.dcs().put(DcsKeys(target.name).cluster_move, move.to_json())
 
 

@@ -77,7 +77,6 @@ class DcsKeys:
             self.quarantined_queries,
             self.error_budget,
             self.move_reports,
-            self.cluster_move,
         ]
 
     def node(self, name: str) -> str:

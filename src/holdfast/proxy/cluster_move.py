@@ -23,7 +23,7 @@ from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchEvent, WatchRes
 from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.model.cluster_move import ClusterMove, MoveReport
 from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, StoredStateError
+from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.pgwire import messages as m
 from holdfast.proxy.admin.session import ConsoleSession
 from holdfast.proxy.client import ProxyClient, ProxyContext
@@ -89,7 +89,6 @@ class ClusterMover:
         self._read_settings = read_settings
         self._report = LeasedRecord(home.dcs, home.settings.timeouts)
         self._move: ClusterMove | None = None
-        self._copied: ClusterMove | None = None
         self._target_settings: ProxySettings | None = None
         self._problem = ""
         self._changed = asyncio.Event()
@@ -232,26 +231,12 @@ class ClusterMover:
             if self.active is self._home and not self._has_moved.is_set() and self._is_guest_outdated():
                 await self._stop_guest()
             self._update()
-            with suppress(DcsUnavailableError, StoredStateError):
-                await self._copy_record()
 
     def _is_guest_outdated(self) -> bool:
         try:
             return not self._needs_guest or self._read_target_settings() != self._target_settings
         except ConfigurationError:
             return False  # the file may be in the middle of an edit
-
-    async def _copy_record(self) -> None:
-        """Update the target's copy of the record, in case the command has ended before it could."""
-        move, guest = self._move, self.guest
-        if move is None or guest is None or move == self._copied or move.is_switching or not guest.dcs_synced.is_set():
-            return
-        key = DcsKeys(move.target).cluster_move
-        entry = await guest.dcs.get(key)
-        copy = None if entry is None else ClusterMove.from_json(entry.value)
-        is_older = copy is not None and copy.source == move.source and copy.generation < move.generation
-        if entry is None or not is_older or await guest.dcs.compare_and_swap(key, move.to_json(), entry.revision):
-            self._copied = move
 
     def _publish_report(self) -> None:
         guest, problem = self.guest, self._problem

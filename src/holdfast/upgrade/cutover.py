@@ -17,7 +17,9 @@ from holdfast.model.cluster_move import ClusterMove
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.model.formatting import format_bytes
 from holdfast.model.json_record import JsonRecord
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.procedure.hold import HoldError, hold_clients
+from holdfast.system.cpu_wait import limit_attempt
 from holdfast.upgrade import fence, replication
 from holdfast.upgrade.context import Upgrade
 from holdfast.upgrade.queries import gather_all
@@ -141,6 +143,7 @@ class _Switch:
         self._dcs = upgrade.source.dcs()
         self._deadline_s = time.monotonic() + options.timeout_s
         self._wait_ms = max(1, options.max_stall_ms // _WAIT_SHARE)
+        self._settle_timeout = RetryTimeout(_TIMEOUTS.settle_timeout_ms / 1000)
         self._held_ms: int | None = None
 
     async def run(self) -> CutoverResult:
@@ -167,7 +170,7 @@ class _Switch:
     async def _attempt(self, link: Link) -> None:
         sides = link.publisher.settle, link.subscriber.settle
         source, target = sides if self._old is self._upgrade.source else reversed(sides)
-        async with asyncio.timeout(_TIMEOUTS.settle_timeout_ms / 1000):
+        async with limit_attempt(self._settle_timeout):
             move = await fence.settle(self._dcs, await _read_move(self._upgrade), source, target)
         if move.active == self._new.name:
             return
@@ -192,7 +195,7 @@ class _Switch:
         if move.active != self._new.name:
             raise _NotReadyError(f"the switch took more than {limit_ms} ms; raise --max-stall")
         self._held_ms = round((time.monotonic() - hold.started_at_s) * 1000)
-        async with asyncio.timeout(_TIMEOUTS.settle_timeout_ms / 1000):
+        async with limit_attempt(self._settle_timeout):
             await link.publisher.settle(move.generation, is_active=False)
 
     async def check(self) -> None:

@@ -1,4 +1,4 @@
-"""Changes of the DCS record that decides which cluster is writable, for the commands and the source's agent.
+"""Changes of the DCS record that decides which cluster is writable, for the commands and the agents.
 
 See docs/internals/decisions/2026-12-26-upgrade-fence.md. All functions raise `DcsUnavailableError`.
 """
@@ -51,9 +51,17 @@ async def settle(dcs: Dcs, move: ClusterMove, source: SettleCluster, target: Set
     return move
 
 
-async def _replace_record(dcs: Dcs, old: ClusterMove, new: ClusterMove) -> ClusterMove:
-    """Store ``new`` if the record is still ``old``, and return what is stored."""
-    key = DcsKeys(old.source).cluster_move
+async def update_copy(dcs: Dcs, copy: ClusterMove, generation: int, is_active: bool) -> ClusterMove:
+    """Bring the record in the target's ``dcs`` up to the decision that its fence has received, and return it."""
+    if generation % 2 or generation <= copy.generation:
+        return copy
+    decided = replace(copy, generation=generation, active=copy.target if is_active else copy.source)
+    return await _replace_record(dcs, copy, decided, copy.target)
+
+
+async def _replace_record(dcs: Dcs, old: ClusterMove, new: ClusterMove, cluster: str | None = None) -> ClusterMove:
+    """Store ``new`` if the record of ``cluster`` (default: the source) is still ``old``, and return what is stored."""
+    key = DcsKeys(cluster or old.source).cluster_move
     while (entry := await dcs.get(key)) is not None:
         if (stored := ClusterMove.from_json(entry.value)) != old:
             return stored

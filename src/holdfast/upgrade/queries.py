@@ -266,6 +266,12 @@ class ReplicatedDatabases:
         """Open the fence and stop the subscriptions, or do the opposite, unless a later generation has been applied."""
         await self._for_each(lambda session: session.fetch(f"SELECT {NAME}.settle({generation:d}, {is_active})"))
 
+    async def read_settlement(self) -> tuple[int, bool]:
+        """Return the newest generation that a fence has reached, and whether this cluster is active in it."""
+        values = await self._for_each(lambda session: session.fetch_value(f"SELECT coalesce({FENCE_VALUE}, 0)"))
+        newest = max(values.values(), default=0)
+        return newest // 2, newest % 2 == 0
+
     async def settle_publishers(self, generation: int, is_active: bool) -> None:
         """Do the same in the other cluster, whose proxies admit replication connections even while it is fenced."""
         await self._run_on_publishers(f"SELECT {NAME}.settle({generation:d}, {is_active})")

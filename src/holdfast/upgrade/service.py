@@ -13,8 +13,10 @@ from holdfast.config.timeouts import CutoverTimeouts
 from holdfast.model.cluster_move import ClusterMove
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
+from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.postgres.instance import Instance
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.cpu_wait import limit_attempt
 from holdfast.upgrade import fence
 from holdfast.upgrade.objects import NAME
 from holdfast.upgrade.queries import ReplicatedDatabases
@@ -35,6 +37,7 @@ class FenceService:
         self._name = agent.settings.cluster.name
         self._move: ClusterMove | None = None
         self._due_ms = 0
+        self._timeout = RetryTimeout(_TIMEOUTS.settle_timeout_ms / 1000)
         self._settled: ClusterMove | None = None
         """The record that this agent has applied to both clusters."""
 
@@ -44,8 +47,7 @@ class FenceService:
             await asyncio.sleep((_TIMEOUTS.poll_interval_ms if self._move else _TIMEOUTS.settle_interval_ms) / 1000)
             try:
                 if self._agent.serves_writes() and is_logical(self._instance):
-                    async with asyncio.timeout(_TIMEOUTS.settle_timeout_ms / 1000):
-                        await self._poll()
+                    await self._poll()
             except (HoldfastError, TimeoutError) as error:
                 if self._move is not None and repr(error) != last_error:
                     log.warning("upgrade.fence_not_updated", error=str(error) or "timed out")
@@ -61,13 +63,16 @@ class FenceService:
             self._move, self._due_ms = move, monotonic_ms() + move.switch_timeout_ms
         if monotonic_ms() >= self._due_ms:
             self._due_ms = monotonic_ms() + (0 if move.is_switching else _TIMEOUTS.settle_interval_ms)
-            await self._apply(move)
+            async with limit_attempt(self._timeout):
+                await self._apply(move)
 
     async def _apply(self, move: ClusterMove) -> None:
         names = [name for (name,) in await self._instance.get_session("upgrade").fetch(_DATABASES)]
         if not names:
             return
         async with ReplicatedDatabases.open(self._instance.build_superuser_conninfo(), *names) as databases:
+            if move.source != self._name:  # the command may have ended before it could update this copy
+                move = await fence.update_copy(self._agent.dcs, move, *await databases.read_settlement())
             if move.source != self._name or (move == self._settled and not move.is_switching):
                 await databases.settle(move.generation, move.active == self._name)
             else:

@@ -104,6 +104,14 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
         await client.execute(INSERT.encode())  # waits until the agent has opened the target's fence
         await assert_only_writable(cluster, target, cluster)
 
+        async def is_copied() -> bool:
+            return await read_move(target) == await read_move(cluster)
+
+        await wait_for(is_copied, "the target's agent to update its copy of the record")
+        for side in (cluster, target):
+            dsn = await side.direct_dsn(await wait_for_primary(side))
+            assert await fetch(dsn, "SELECT 1 FROM pg_event_trigger WHERE evtname = 'holdfast_subscriptions'")
+
         await fetch(await target.direct_dsn(await wait_for_primary(target)), "CREATE ROLE newcomer")
         assert "role newcomer" in await run(cluster, "rollback", "--dry-run", status=1)
         assert "the target serves the clients" in await run(cluster, "status")

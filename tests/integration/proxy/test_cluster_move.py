@@ -291,7 +291,7 @@ async def test_proxy_of_the_target_serves_clients_only_while_the_target_is_activ
     assert not own.mover.is_healthy()
     with pytest.raises(psycopg.OperationalError, match="cluster next does not serve clients"):
         await move.cluster.connect(port=port)
-    await move.write(active="next")  # the source's proxy updates the copy
+    await move.switch_to("next")
     await until(own.mover.is_healthy)
     async with await move.cluster.connect(port=port) as connection:
         await move.switch_to("main")

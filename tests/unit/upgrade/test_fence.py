@@ -48,3 +48,14 @@ def test_trigger_functions_need_no_check_of_session_state(name: str) -> None:
     builder = HazardsBuilder()
     builder.add([b"trigger(", b"", body.encode()])
     assert builder.build().risks == {}
+
+
+async def test_copy_in_the_target_follows_only_newer_decisions() -> None:
+    dcs = MemoryDcs("new")
+    copy = ClusterMove("old", "new", "old", generation=2)
+    await dcs.put(DcsKeys("new").cluster_move, copy.to_json())
+    for generation in (0, 2, 3):
+        assert await fence.update_copy(dcs, copy, generation, True) == copy
+    moved = await fence.update_copy(dcs, copy, 4, True)
+    assert moved == ClusterMove("old", "new", "new", generation=4)
+    assert await fence.update_copy(dcs, moved, 6, False) == ClusterMove("old", "new", "old", generation=6)
