@@ -31,6 +31,7 @@ class PeerAccessService:
     """Keeps the replication role's rules in pg_hba.conf in step with the addresses that members publish in the DCS.
 
     Host names are resolved here: in pg_hba.conf they would need a reverse lookup at every login of every client.
+    The addresses that proxies publish are not used, because a proxy could publish any.
     """
 
     def __init__(
@@ -72,9 +73,6 @@ class PeerAccessService:
         if o.region is not None:
             hosts |= {host for url in o.region.peer_urls if (host := urlsplit(url).hostname)}
             hosts |= _list_hosts(() if o.remote is None else o.remote.region.nodes)
-            # The other region's relay connects through these proxies.
-            proxies = self._dcs_cache.proxy_addresses.values()
-            hosts |= {proxy.write_address.rpartition(":")[0].strip("[]") for proxy in proxies}
         return hosts, set(members) <= records.keys() and (o.region is None or o.remote is not None)
 
     async def _admit(self, hosts: set[str], is_complete: bool) -> None:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, Self
 
 from holdfast.model.cluster_state import ClusterState, NodeRecord
+from holdfast.model.errors import StoredStateError
 from holdfast.model.json_record import JsonRecord
 
 CONSOLE_PATH: Final = "/console"
 """Path of the web console on the API port of every agent and witness."""
+_TCP_ADDRESS: Final = re.compile(r"([\w.-]+|\[[\w:.%-]+\]):([0-9]{1,5})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,19 @@ class ProxyRecord(JsonRecord):
     """The name of the proxy's host, if the proxy listens on a loopback address and so is reachable only from there."""
     home_cluster: str | None = None
     """The cluster in the proxy's configuration file, if it is another one: the source of a major upgrade."""
+
+    @classmethod
+    def from_json(cls, raw: bytes) -> Self:
+        """Parse a record, which any proxy may have forged. Raises `StoredStateError`.
+
+        libpq would also accept a list of hosts, or a Unix socket, on which it verifies no certificate.
+        """
+        record = super(ProxyRecord, cls).from_json(raw)
+        for address in (record.write_address, record.read_address):
+            match = _TCP_ADDRESS.fullmatch(address)
+            if match is None or int(match[2]) > 65535:
+                raise StoredStateError(f"the proxy record cannot be read: {address!r} is not a host and a port")
+        return record
 
     @classmethod
     def build(

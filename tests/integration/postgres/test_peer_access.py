@@ -12,8 +12,9 @@ from holdfast.agent.peer_access import PeerAccessService
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import Member, NodeRecord, NodeState
+from holdfast.model.cluster_state import Member, NodeRecord, NodeState, Region
 from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.topology import ProxyRecord
 from holdfast.postgres.config import HbaState
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.ha.builders import make_state, observation
@@ -44,7 +45,10 @@ async def test_published_addresses_are_admitted_and_survive_a_restart(lab: Lab) 
         cache.nodes = {"b": late, "w": witness}  # the agent of a removed node may keep running
         observed = observation(cluster_state=replace(make_state(), voters=("w",)))
         await wait_for_rules(["10.3.0.1"])
-        observed = observation(cluster_state=replace(make_state(), voters=("w", "b")))
+        cache.proxy_addresses["forged"] = ProxyRecord.build("", "10.9.9.9", 6432, 6433, None)
+        observed = observation(
+            cluster_state=replace(make_state(), voters=("w", "b"), region=Region(1, 1, "dr", "id", ()))
+        )
         await wait_for_rules(["10.2.0.1", "10.3.0.1"])
     finally:
         await cancel_and_wait(service)

@@ -23,7 +23,7 @@ from holdfast.model.cluster_state import (
     NodeState,
 )
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.errors import ConfigurationError, HoldfastError, StoredStateError
 from holdfast.model.findings import Severity
 from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast.ops.dcs_rebuild import propose_rebuild
@@ -106,3 +106,15 @@ async def test_unresponsive_proxy_is_an_alarm_and_one_out_of_reach_a_warning(clu
 def test_proxy_publishes_an_address_that_other_hosts_can_use(host: str, advertised: str) -> None:
     record = ProxyRecord.build("db1", host, 6432, 6433, 8009)
     assert (record.name, record.api_url) == (f"{advertised}:6432", f"http://{advertised}:8009")
+
+
+@pytest.mark.parametrize("address", ["/tmp:5432", "@name:5432", "a,b:1", "a sslmode=disable:1", ":1", "a:x", "a:99999"])
+def test_proxy_record_with_anything_but_a_host_and_a_port_is_unreadable(address: str) -> None:
+    with pytest.raises(StoredStateError, match="not a host and a port"):
+        ProxyRecord.from_json(ProxyRecord("p", address, "a:1", None).to_json())
+
+
+@pytest.mark.parametrize("host", ["db-1.example.com", "10.0.0.1", "fe80::1%eth0", "::"])
+def test_record_that_a_proxy_builds_is_readable(host: str) -> None:
+    record = ProxyRecord.build("host", host, 6432, 6433, None)
+    assert ProxyRecord.from_json(record.to_json()) == record
