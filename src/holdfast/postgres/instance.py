@@ -623,7 +623,7 @@ class Instance:
     async def _prepare_tablespaces(self) -> None:
         """Check the existing tablespaces, and create the directory of a new one that the previous start lacked."""
         try:
-            await asyncio.to_thread(require_tablespaces, self.layout, self.node, self.installation.major)
+            await require_tablespaces(self.layout, self.node, self.installation.major)
             if self.log_cursor is None:
                 return
             location = await asyncio.to_thread(self.log_cursor.find_missing_location)

@@ -5,13 +5,18 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import structlog
+
 from holdfast.model.errors import HostEnvironmentError
+from holdfast.postgres.catalog_files import may_hold_data, read_version_directory_name
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.mounts import require_mounted
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.volumes import build_creation_error, read_tablespace_links
 from holdfast.system.files import sync_directory
 from holdfast.system.threads import run_in_thread
+
+log = structlog.get_logger(__name__)
 
 
 def list_missing_tablespaces(layout: InstanceLayout, major: int) -> list[Path]:
@@ -28,15 +33,28 @@ def format_missing_hint(node: str, major: int) -> str:
     )
 
 
-def require_tablespaces(layout: InstanceLayout, node: str, major: int) -> None:
-    """Raise `HostEnvironmentError` if the files of a tablespace are missing.
+async def require_tablespaces(layout: InstanceLayout, node: str, major: int) -> None:
+    """Raise `HostEnvironmentError` if the files of a stopped server's tablespace are missing. Raises OSError.
 
-    PostgreSQL would start, confirm commits and accept a promotion without them.
+    PostgreSQL would start, confirm commits and accept a promotion without them. The directory of a tablespace that had
+    only temporary files is created again; recovery restores any relation that was added since the last checkpoint.
     """
-    if missing := list_missing_tablespaces(layout, major):
-        raise HostEnvironmentError(
-            f'tablespace directory "{missing[0]}" is missing or empty. {format_missing_hint(node, major)}'
-        )
+    for directory in await run_in_thread(_list_disposable_directories, layout, node, major):
+        try:
+            await create_location(layout, directory)
+        except HostEnvironmentError as error:  # PostgreSQL then puts temporary files into the default tablespace
+            log.warning("tablespace.not_recreated", reason=str(error))
+
+
+def _list_disposable_directories(layout: InstanceLayout, node: str, major: int) -> list[Path]:
+    missing = list_missing_tablespaces(layout, major)
+    for oid, location in read_tablespace_links(layout.data_dir).items():
+        if location in missing and may_hold_data(layout.data_dir, major, int(oid)):
+            raise HostEnvironmentError(
+                f'tablespace directory "{location}" is missing or empty. {format_missing_hint(node, major)}'
+            )
+    require_mounted(layout, missing)  # a later mount would hide what the server writes there
+    return [location / read_version_directory_name(layout.data_dir, major) for location in missing]
 
 
 async def create_location(layout: InstanceLayout, location: Path) -> bool:

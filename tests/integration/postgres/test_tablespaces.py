@@ -11,6 +11,7 @@ import pytest
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres import mounts
+from holdfast.postgres.catalog_files import may_hold_data
 from holdfast.system.files import make_directory
 from tests.support.postgres.lab import DEADLINE_S, Lab
 
@@ -27,6 +28,8 @@ async def test_directory_is_created_for_new_tablespace_but_not_for_existing_one(
     location = volume / "nested" / 'a "space"'
     make_directory(location, primary.instance.user)
     await lab.execute("a", f"CREATE TABLESPACE space LOCATION '{location}'")
+    await lab.execute("a", "CREATE TABLE kept (i int) TABLESPACE space")
+    await lab.execute("a", "CHECKPOINT")
     shutil.rmtree(location.parent)  # the standby has the same file system
     (finding,) = await primary.repairs.check_tablespaces()
     assert str(location) in finding.message
@@ -50,3 +53,28 @@ async def test_directory_is_created_for_new_tablespace_but_not_for_existing_one(
     await standby.start(standby=True)
     await lab.until(standby, lambda view: view.status is ServerStatus.STANDBY)
     assert list(location.glob("PG_*"))
+
+
+@pytest.mark.extended
+async def test_emptied_tablespace_prevents_no_start_if_it_held_only_temporary_files(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    for name in ("scratch", "of_database", "of_table"):
+        make_directory(lab.root / name, primary.instance.user)
+        await lab.execute("a", f"CREATE TABLESPACE {name} LOCATION '{lab.root / name}'")
+    await lab.execute("a", "CREATE DATABASE other TABLESPACE of_database")
+    other = await lab.connect("a", dbname="other")
+    await other.execute("CREATE TABLE kept (i int) TABLESPACE of_table")
+    await other.execute("SET temp_tablespaces = scratch; CREATE TEMP TABLE work (t text PRIMARY KEY)")
+    await other.execute("VACUUM FULL pg_class")
+    await other.execute("CHECKPOINT")
+    for oid, name in await lab.execute("a", "SELECT oid, spcname FROM pg_tablespace WHERE oid >= 16384"):
+        assert may_hold_data(lab.data_dir("a"), lab.installation.major, oid) == (name != "scratch")
+
+    await lab.execute("a", "CREATE TABLE recent TABLESPACE scratch AS SELECT 1")
+    await primary.kill()
+    (directory,) = (lab.root / "scratch").iterdir()
+    shutil.rmtree(directory)
+    await primary.start(standby=False)
+    await lab.until(primary, lambda view: view.status is ServerStatus.PRIMARY)
+    assert list(directory.parent.iterdir()) == [directory]
+    assert await lab.execute("a", "TABLE recent") == [(1,)]
