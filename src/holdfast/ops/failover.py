@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from pydantic import JsonValue
 
+from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import get_requester, require_operator_right
 from holdfast.config.timeouts import Timeouts
@@ -158,13 +159,14 @@ async def _propose_without_dcs(cluster: ClusterClient, target: str | None) -> Fa
         if cluster.settings.dcs.managed:
             hint = "run this command as root on one surviving host that has an etcd member"
         raise DcsUnavailableError(f"cannot fail over: etcd has no quorum: {hint}")
-    if target is not None and target != local.name and reports.get(target) is None:
+    running = await _list_running_nodes(cluster, reports)
+    if target not in (None, local.name, *running):
         raise HoldfastError(f"cannot fail over to {target}: its agent does not respond: start it, or omit --to")
     survivors = {name: report for name in cluster.nodes if (report := reports[name]) is not None}
     is_witness = ENVIRONMENT_FILE.with_name("witness.toml").exists()
-    if is_witness and not survivors:
-        raise HoldfastError("cannot fail over: this host is a witness, and no node responds: run the command on a node")
-    expected = tuple(survivors) if is_witness else (local.name, *survivors)
+    if is_witness and not running:
+        raise HoldfastError("cannot fail over: this host is a witness, and no node responds: start a node's agent")
+    expected = running if is_witness else (local.name, *running)
     regions = {r.membership.region.peer for r in survivors.values() if r.membership and r.membership.region}
     subject = target or "the new primary"
     absent = ", ".join(name for name in cluster.nodes if name not in expected)
@@ -174,7 +176,7 @@ async def _propose_without_dcs(cluster: ClusterClient, target: str | None) -> Fa
     )
     risks = (
         *rules.describe_absence(subject, absent or "the other hosts"),
-        *([f"commits that other survivors have and {target} lacks are lost"] if target and len(survivors) > 1 else []),
+        *([f"commits that other survivors have and {target} lacks are lost"] if target and len(running) > 1 else []),
         rules.describe_reduced_durability(subject),
         *map(rules.describe_region_risk, regions if survivors else ["if there is one"]),
         f"etcd depends on {local.name} alone until `holdfast node add`, and lacks changes that had not reached it",
@@ -182,6 +184,21 @@ async def _propose_without_dcs(cluster: ClusterClient, target: str | None) -> Fa
     return FailoverProposal(
         FailoverPlan(target, steps, risks), is_forced=True, surviving_member=local, expected_nodes=expected
     )
+
+
+async def _list_running_nodes(cluster: ClusterClient, reports: rules.Reports) -> tuple[str, ...]:
+    """Return the nodes whose agents respond. One that has started without etcd has no report yet."""
+
+    async def is_running(node: str) -> bool:
+        if reports[node] is not None:
+            return True
+        try:
+            return (await cluster.agent_client(node).fetch_topology()).cluster == cluster.name
+        except AgentUnavailableError:
+            return False
+
+    answers = await asyncio.gather(*map(is_running, cluster.nodes))
+    return tuple(node for node, answer in zip(cluster.nodes, answers, strict=True) if answer)
 
 
 def _describe_positions(reports: dict[str, NodeReport]) -> str:
