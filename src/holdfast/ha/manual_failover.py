@@ -103,8 +103,11 @@ def plan_forced_failover(
     if not seen:
         raise HoldfastError("cannot fail over: neither etcd nor an agent knows the cluster: see `holdfast status`")
     newest = max(seen, key=lambda membership: (membership.forced_epoch, membership.version))
+    if state is not None and _are_independent(state.forced_epoch, newest.forced_epoch):
+        newest = state.membership  # the other side's members are not those of this etcd
     _check_request(newest, policy, target)
     is_current = state is not None and state.membership == newest
+    is_current &= not any(_are_independent(newest.forced_epoch, other.forced_epoch) for other in seen)
     if state is not None and is_current and (plan := _find_progress(state, reports, target)) is not None:
         return plan
     survivors = [r for r in responding if r.node in newest.data_nodes and r.member is not None]
@@ -149,9 +152,9 @@ def _select_forced_epoch(known_epoch: int, node: str, nodes: tuple[str, ...]) ->
     return lowest + (remainder - lowest) % (len(nodes) * _EPOCHS_PER_NODE)
 
 
-def _are_independent(lower_epoch: int, higher_epoch: int) -> bool:
-    """Return whether two different forced epochs are too close for one failover to have known of the other."""
-    return higher_epoch - lower_epoch <= RESERVED_EPOCHS
+def _are_independent(first_epoch: int, second_epoch: int) -> bool:
+    """Return whether two forced epochs differ, but are too close for one failover to have known of the other."""
+    return 0 < abs(first_epoch - second_epoch) <= RESERVED_EPOCHS
 
 
 def _check_request(membership: Membership, policy: Policy, target: str | None) -> None:
@@ -277,15 +280,27 @@ def check_forced_epoch(
     accepted = 0 if seen is None else seen.forced_epoch
     if problem is None and state.forced_epoch < accepted:
         problem = ClusterStateProblem.OLDER_THAN_SEEN
+    if _are_independent(accepted, state.forced_epoch):
+        problem = ClusterStateProblem.FORCED_TWICE
     if problem is None:
         accepted = state.forced_epoch
+    has_rival = False
     for report in (peer.report for peer in peers):
         if report is None or report.membership is None or report.cluster_id != state.cluster_id:
             continue
         forced_epoch = report.membership.forced_epoch
-        has_lost_dcs = report.cluster_epoch < forced_epoch and report.status is ServerStatus.STOPPED
-        if has_lost_dcs and _are_independent(accepted, forced_epoch):
-            continue  # a host that was forced earlier has returned without its etcd, and cannot serve
-        if forced_epoch > accepted:
+        if _are_independent(accepted, forced_epoch):
+            # The epochs do not tell which failover was the later one, so neither side may prevail by itself.
+            has_rival |= _may_serve(report, forced_epoch, accepted)
+        elif forced_epoch > accepted:
             return ClusterStateProblem.SUPERSEDED
-    return problem
+    return ClusterStateProblem.FORCED_TWICE if has_rival else problem
+
+
+def _may_serve(rival: NodeReport, rival_epoch: int, own_epoch: int) -> bool:
+    """Return whether a peer with an independent forced epoch runs a primary, or has its own etcd to start one."""
+    if rival.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE):
+        return True
+    if rival_epoch < own_epoch:
+        return rival_epoch <= rival.cluster_epoch < own_epoch
+    return rival_epoch <= rival.cluster_epoch

@@ -33,6 +33,7 @@ class ClusterStateProblem(StrEnum):
     OLDER_THAN_PROMISED_EPOCH = "the cluster state is older than this node's promised epoch"
     OLDER_THAN_SEEN = "the cluster state is older than one that this node has seen before"
     SUPERSEDED = "a forced failover has superseded the cluster state that this node knows"
+    FORCED_TWICE = "two nodes were forced independently, and each may have commits that the other lacks"
     UNREADABLE = "the cluster state cannot be read"
     UNKNOWN_DATA_DIRECTORY = "there is a data directory, but neither agent state nor cluster state"
 
@@ -53,7 +54,8 @@ _HINTS = {
     ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH: _STALE_DCS_HINT,
     ClusterStateProblem.OLDER_THAN_SEEN: _STALE_DCS_HINT,
     ClusterStateProblem.SUPERSEDED: "if this persists, stop the etcd members that the failover has left out, and "
-    "correct dcs.endpoints; if two nodes were forced, keep one with `holdfast failover --force --to`",
+    "correct dcs.endpoints",
+    ClusterStateProblem.FORCED_TWICE: "run `holdfast failover --force --to NODE` on the host of the node to keep",
     ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if the value is damaged or has an "
     "earlier format, run `holdfast dcs rebuild`",
     ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or "

@@ -324,7 +324,7 @@ def _no_action(o: Observation) -> tuple[Action, ...]:
 def _raise_alarm(o: Observation) -> tuple[Action, ...]:
     alarm = RaiseAlarm(o.state_problem.description if o.state_problem else "the cluster state is not valid")
     may_be_primary = o.server.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE)
-    if o.state_problem is ClusterStateProblem.SUPERSEDED and may_be_primary:
+    if o.state_problem in (ClusterStateProblem.SUPERSEDED, ClusterStateProblem.FORCED_TWICE) and may_be_primary:
         return (StopPostgres(immediate=True), alarm)
     is_wal_end_unknown = o.server.status is ServerStatus.STOPPED and o.stopped_end_of_wal is None
     return (alarm, ReadEndOfWal()) if is_wal_end_unknown else (alarm,)  # `holdfast dcs rebuild` needs the end of WAL

@@ -10,7 +10,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from holdfast.drill.hosts.cluster import DCS_DIR, WRITE_PORT, HostCluster
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.drill.hosts.cluster import DCS_DIR, WRITE_PORT, HostCluster, host_cluster
+from holdfast.drill.hosts.namespaces import SUBNETS
 from holdfast.drill.hosts.probes import fetch, wait_until
 from holdfast.drill.majority_loss import list_dcs_members
 
@@ -123,3 +125,59 @@ async def test_blocked_election_is_forced_and_etcd_members_are_replaced(cluster:
     assert json.loads(await run(cluster, "failover --json"))["primary"] != primary
     await write(cluster, "n4", 3)
     assert await cluster.sql("SELECT DISTINCT i FROM t ORDER BY i") == [(1,), (2,), (3,)]
+
+
+async def test_witness_forces_rebooted_node_and_operator_chooses_between_two_forces() -> None:
+    address = f"10.77.{SUBNETS[0] + 1}.3"
+    async with host_cluster(progress=print, nodes=2, init_options=[f"--witness=w={address}"], install=False) as cluster:
+        witness = cluster.bed.add_host("w", address)
+        cluster.copy_files(witness)
+        witness.run("w/install.sh")
+        await cluster.install()
+        try:
+            await force_through_witness(cluster)
+            await force_other_node_and_choose(cluster)
+        finally:
+            print(cluster.bed.format_logs(80))
+
+
+async def force_through_witness(cluster: HostCluster) -> None:
+    await write(cluster, "n1", 1)
+    cluster.hosts["n2"].run("systemctl disable holdfast-etcd; sync")
+    await power_off(cluster, "n1", "n2", "w")
+    for name in ("n2", "w"):
+        cluster.hosts[name].power_on()
+    cluster.hosts["n2"].run("systemctl start holdfast-agent")  # returns once the agent is ready
+    print(cluster.hosts["w"].run("holdfast failover --force --yes"))
+    await write(cluster, "n2", 2)
+
+
+async def force_other_node_and_choose(cluster: HostCluster) -> None:
+    rival = cluster.hosts["n1"]
+    for name in ("n2", "w"):
+        cluster.hosts[name].run(f"ip route add blackhole {rival.address}")
+    rival.power_on()
+    print(rival.run("holdfast failover --force --yes"))
+    await write(cluster, "n1", 3)
+    for name in ("n2", "w"):
+        cluster.hosts[name].run(f"ip route del blackhole {rival.address}")
+
+    async def have_stopped() -> bool:
+        reports = (await cluster.fetch_required_reports("n1", "n2")).values()
+        return all(r and r.status == "stopped" and "forced independently" in (r.alarm or "") for r in reports)
+
+    assert await wait_until(have_stopped, TIMEOUT_S, interval_s=0.5)
+    print(cluster.hosts["w"].run("holdfast failover --force --yes --to n2"))
+    await write(cluster, "n2", 4)
+    rival.run("systemctl restart holdfast-etcd holdfast-agent holdfast-proxy")
+
+    async def is_listed() -> bool:
+        try:
+            reports = await cluster.agent_client("n1").fetch_lost_reports()
+        except AgentUnavailableError:
+            return False
+        return any(report.salvage is not None and report.salvage.rows > 0 for report in reports)
+
+    assert await wait_until(is_listed, TIMEOUT_S, interval_s=3)
+    await write(cluster, "n1", 5)
+    assert await cluster.sql("SELECT DISTINCT i FROM t ORDER BY i", "n2") == [(1,), (2,), (4,), (5,)]

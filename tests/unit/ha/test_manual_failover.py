@@ -137,14 +137,25 @@ def test_higher_epoch_of_absent_nodes_does_not_undo_forced_failover() -> None:
     assert problem is ClusterStateProblem.SUPERSEDED
 
 
-def test_independent_forced_failover_supersedes_another_only_while_it_has_its_own_dcs() -> None:
-    higher = forced_state(SERVING, BEHIND)
-    lower = forced_state(SERVING, AHEAD)
-    running = peer(N2, membership=higher.membership, cluster_epoch=higher.epoch)
-    assert check_forced_epoch(lower, None, lower.membership, [running]) is ClusterStateProblem.SUPERSEDED
-    returned = peer(N2, membership=higher.membership, cluster_epoch=lower.epoch, status=ServerStatus.STOPPED)
-    assert check_forced_epoch(lower, None, lower.membership, [returned]) is None
-    assert check_forced_epoch(lower, None, higher.membership, []) is ClusterStateProblem.OLDER_THAN_SEEN
+@pytest.mark.parametrize(("own_node", "other_node"), [(AHEAD, BEHIND), (BEHIND, AHEAD)])
+def test_neither_of_two_independent_forces_prevails_until_one_is_repeated(
+    own_node: NodeReport, other_node: NodeReport
+) -> None:
+    own = forced_state(SERVING, own_node)
+    other = forced_state(SERVING, other_node)
+    rival = peer(N2, membership=other.membership, cluster_epoch=other.epoch, status=ServerStatus.STOPPED)
+    assert check_forced_epoch(own, None, own.membership, [rival]) is ClusterStateProblem.FORCED_TWICE
+    without_dcs = peer(N2, membership=other.membership, cluster_epoch=own.epoch, status=ServerStatus.STOPPED)
+    assert check_forced_epoch(own, None, own.membership, [without_dcs]) is None
+    assert check_forced_epoch(own, None, other.membership, []) is ClusterStateProblem.FORCED_TWICE
+
+    reports = (replace(own_node, membership=own.membership), replace(other_node, membership=other.membership))
+    chosen = force(own, *reports, to=own_node.node).cluster_state
+    assert chosen is not None
+    assert check_forced_epoch(chosen, None, own.membership, [rival]) is None
+    assert check_forced_epoch(chosen, None, other.membership, []) is None
+    winner = peer(N2, membership=chosen.membership, cluster_epoch=chosen.epoch)
+    assert check_forced_epoch(other, None, other.membership, [winner]) is ClusterStateProblem.SUPERSEDED
 
 
 def test_operator_must_choose_between_independently_forced_nodes() -> None:

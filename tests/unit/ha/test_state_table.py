@@ -280,7 +280,7 @@ def test_resumed_old_primary_is_fenced() -> None:
 
 
 def test_invalid_cluster_state_only_raises_alarm() -> None:
-    for problem in set(ClusterStateProblem) - {ClusterStateProblem.SUPERSEDED}:
+    for problem in set(ClusterStateProblem) - {ClusterStateProblem.SUPERSEDED, ClusterStateProblem.FORCED_TWICE}:
         for server in (ABSENT_SERVER, STOPPED, standby(1, 100), primary(1, 100), primary(1, 100, BARRIER)):
             read = (a.ReadEndOfWal(),) if server is STOPPED else ()  # `holdfast dcs rebuild` needs the end of WAL
             assert actions_for(observation(state_problem=problem, server=server)) == (
