@@ -155,6 +155,7 @@ class Agent:
                 if not self._ever_started:  # a running server is not kept waiting for its agent
                     await self.region.poll_once()
                 self._watchdog.on_dcs_connected()
+                self._watchdog.follow_cpu_waits()
                 while not self._stopping:
                     await self._run_iteration()
                     self._watchdog.on_iteration_done()

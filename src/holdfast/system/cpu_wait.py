@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Final, Self
@@ -23,6 +24,14 @@ _TIMER_RESOLUTION_S: Final = 0.005
 
 PidSource = Callable[[], Iterable[int]]
 """Function that returns the IDs of the processes or threads on which an operation depends at the moment."""
+
+cpu_wait_listener: Final[ContextVar[Callable[[float], None] | None]] = ContextVar("cpu_wait_listener", default=None)
+"""Function that receives the seconds by which a timeout of this task, or of one that it starts, has been extended."""
+
+
+def _report_extension(extension_s: float) -> None:
+    if (listener := cpu_wait_listener.get()) is not None:
+        listener(extension_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,8 +141,9 @@ class CpuAwareTimeout:
     def _count(self, since_s: float, step_s: float) -> None:
         now_s = asyncio.get_running_loop().time()
         elapsed_s = now_s - since_s
-        counted_s = elapsed_s - self._meter.measure_wait_s(elapsed_s)
-        self._remaining_s -= min(counted_s, step_s)
+        counted_s = min(elapsed_s - self._meter.measure_wait_s(elapsed_s), step_s)
+        self._remaining_s -= counted_s
+        _report_extension(elapsed_s - counted_s)
         if self._remaining_s > _TIMER_RESOLUTION_S and now_s < self._limit_s:
             self._schedule()
             return
@@ -158,7 +168,9 @@ class CpuAwareDeadline:
         elapsed_s = now_s - self._counted_at_s
         if elapsed_s >= min(self._interval_s, self._remaining_s):
             self._counted_at_s = now_s
-            self._remaining_s -= min(elapsed_s - self._meter.measure_wait_s(elapsed_s), self._interval_s)
+            counted_s = min(elapsed_s - self._meter.measure_wait_s(elapsed_s), self._interval_s)
+            self._remaining_s -= counted_s
+            _report_extension(elapsed_s - counted_s)
         return self._remaining_s <= 0 or now_s >= self._limit_s
 
 

@@ -12,6 +12,7 @@ import pytest
 from holdfast.agent.fencing.watchdog import Watchdog, WatchdogDevice
 from holdfast.config.settings import FencingSettings
 from holdfast.model.errors import ConfigurationError
+from holdfast.system.cpu_wait import CpuAwareDeadline, CpuWaitMeter
 
 
 class FakeDevice:
@@ -108,3 +109,25 @@ async def _until(condition: object, watchdog: Watchdog) -> None:
         while not condition():
             watchdog.on_iteration_done()
             await asyncio.sleep(0.05)  # the device is written on a timer, so poll
+
+
+@pytest.mark.parametrize(("waiting_share", "fed_s"), [(0.0, 7), (0.75, 29), (1.0, 239)])
+async def test_time_that_ha_loop_waits_for_a_cpu_is_no_stall(
+    fifo: FakeDevice, monkeypatch: pytest.MonkeyPatch, waiting_share: float, fed_s: int
+) -> None:
+    now_s = 0
+    watchdog = Watchdog(FencingSettings(watchdog_device=fifo.path), fifo.path.parent, lambda: True)
+    assert watchdog._device is not None
+    with monkeypatch.context() as patch:
+        patch.setattr("holdfast.agent.fencing.watchdog.monotonic_ms", lambda: 1000 * now_s)
+        patch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
+        patch.setattr(CpuWaitMeter, "measure_wait_s", lambda _, elapsed_s: waiting_share * elapsed_s)
+        watchdog.follow_cpu_waits()
+        watchdog.on_iteration_done()
+        deadline = CpuAwareDeadline(600)
+        while now_s < 300:
+            now_s += 1
+            assert not deadline.has_passed()
+            watchdog._update_device(watchdog._device)
+    assert fifo.read() == bytes(fed_s)
+    watchdog.close()

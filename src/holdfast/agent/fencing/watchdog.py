@@ -17,8 +17,10 @@ from pathlib import Path
 import structlog
 
 from holdfast.config.settings import FencingSettings
+from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS
 from holdfast.model.errors import ConfigurationError
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.cpu_wait import CpuWaitMeter, cpu_wait_listener
 from holdfast.system.disk import BOOT_ID
 
 log = structlog.get_logger(__name__)
@@ -86,6 +88,8 @@ class Watchdog:
         self._timeout_ms = settings.watchdog_timeout_s * 1000
         self._runs_primary = runs_primary
         self._last_iteration_ms: int | None = None
+        self._cpu_wait_ms = 0.0
+        """The part of the time since the last iteration that the HA loop has spent waiting for a CPU."""
         self._state_path = state_dir / "watchdog-armed"
         self._saved_state = self._boot_id = b""
         self._is_inherited = self._in_startup_grace = False
@@ -119,16 +123,37 @@ class Watchdog:
 
     def on_iteration_done(self) -> None:
         self._last_iteration_ms = monotonic_ms()
+        self._cpu_wait_ms = 0.0
+
+    def follow_cpu_waits(self) -> None:
+        """Do not count the time by which the calling task's timeouts are extended on a saturated host."""
+        cpu_wait_listener.set(self._add_cpu_wait)
+
+    def _add_cpu_wait(self, wait_s: float) -> None:
+        if self._last_iteration_ms is not None:
+            # Concurrent timeouts report the same wait.
+            self._cpu_wait_ms = min(self._cpu_wait_ms + 1000 * wait_s, monotonic_ms() - self._last_iteration_ms)
+
+    def _is_loop_running(self) -> bool:
+        if self._last_iteration_ms is None:
+            return False
+        elapsed_ms = monotonic_ms() - self._last_iteration_ms
+        if elapsed_ms >= MAX_TIMEOUT_PERIODS * self._timeout_ms:
+            return False
+        return elapsed_ms - self._cpu_wait_ms < self._timeout_ms // 2
 
     async def run(self) -> None:
         """Update the device until cancelled. The timer then keeps running until `close`."""
+        meter = CpuWaitMeter()
+        interval_s = self._timeout_ms / _KEEP_ALIVES_PER_TIMEOUT / 1000
         while self._device is not None:
+            self._add_cpu_wait(meter.measure_wait_s(interval_s))
             self._update_device(self._device)
             is_armed = self._device.armed or self._is_inherited
             state = self._boot_id + (_INHERITED_MARKER if self._last_iteration_ms is None else b"") if is_armed else b""
             if state != self._saved_state and (self._save_task is None or self._save_task.done()):
                 self._save_task = asyncio.create_task(asyncio.to_thread(self._save_state, state))  # the disk may hang
-            await asyncio.sleep(self._timeout_ms / _KEEP_ALIVES_PER_TIMEOUT / 1000)
+            await asyncio.sleep(interval_s)
 
     def close(self) -> None:
         """Stop the timer. Call this only after the server has stopped."""
@@ -150,11 +175,10 @@ class Watchdog:
         device.disarm()
 
     def _update_device(self, device: WatchdogDevice) -> None:
-        alive = self._last_iteration_ms is not None and monotonic_ms() - self._last_iteration_ms < self._timeout_ms // 2
         try:
             if not self._runs_primary():
                 self._disarm(device)
-            elif alive or self._in_startup_grace:
+            elif self._is_loop_running() or self._in_startup_grace:
                 device.keep_alive()
             else:
                 log.error("watchdog.keepalive_withheld", reason="the HA loop is stalled")
