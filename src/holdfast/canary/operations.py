@@ -12,6 +12,7 @@ from functools import partial
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.api.node_progress import timeout_when_stalled
 from holdfast.api.requests import require_operator_right
 from holdfast.canary import rules
 from holdfast.canary.preflight import CanaryPlan, list_readable_standbys
@@ -123,19 +124,25 @@ async def _send(cluster: ClusterClient, node: str, request: TrialRequest) -> Tri
 
 async def _end_trial(cluster: ClusterClient, procedure: Procedure) -> None:
     """Have the agent roll the change back, and wait until it has."""
-    node, reason = procedure.data["node"], procedure.data.get("reason", "the command was interrupted")
-    deadline = time.monotonic() + cluster.timeouts.local_start_timeout_ms / 1000
+    node = procedure.data["node"]
+    try:
+        async with timeout_when_stalled(cluster, node):
+            await _request_rollback(cluster, procedure, node)
+    except TimeoutError:
+        raise HoldfastError(
+            f"{node} has not confirmed the rollback. Its agent completes it before the node can be promoted: "
+            f"check `holdfast status`, and run `{_ABORT_COMMAND}`"
+        ) from None
+
+
+async def _request_rollback(cluster: ClusterClient, procedure: Procedure, node: str) -> None:
+    reason = procedure.data.get("reason", "the command was interrupted")
     while node in cluster.nodes:
         with contextlib.suppress(AgentUnavailableError):
             status = await _send(cluster, node, TrialRequest(procedure.data["canary_id"], "roll_back", reason))
             if status.state == "ended":
                 await procedure.save(is_excluded=status.is_excluded)
                 return
-        if time.monotonic() > deadline:
-            raise HoldfastError(
-                f"{node} has not confirmed the rollback. Its agent completes it before the node can be promoted: "
-                f"check `holdfast status`, and run `{_ABORT_COMMAND}`"
-            )
         await asyncio.sleep(CanaryTimeouts.poll_interval_ms / 1000)
 
 

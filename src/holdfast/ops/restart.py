@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
@@ -12,6 +13,7 @@ from typing import Final
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.api.node_progress import timeout_when_stalled
 from holdfast.api.requests import record_audit_event, require_operator_right
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.health_checks import is_receiving
@@ -178,9 +180,9 @@ async def _wait_for_new_agent(cluster: ClusterClient, node: str) -> None:
     async def is_ready() -> bool:
         return (await cluster.agent_client(node).submit(_AGENT_PATH, {"dry_run": True}, timeout_ms)).ok
 
-    if not await _poll(cluster, is_ready, timeout_ms):
+    if not await _poll_while_progressing(cluster, node, is_ready):
         raise HoldfastError(
-            f"the agent of {node} is not ready after {timeout_ms // 1000} s, so no further agent is restarted: "
+            f"the agent of {node} has not become ready, so no further agent is restarted: "
             "check its log and `holdfast status`"
         )
 
@@ -314,18 +316,25 @@ async def _wait_until_serving(
             and has_regained_quorum_place(await cluster.read_policy(), state, node, own.member)
         )
 
-    timeout_ms, first_ms = cluster.timeouts.local_start_timeout_ms, 2000
+    first_ms = 2000
     if not await _poll(cluster, is_serving, first_ms):
         progress(f"waiting for {node} to serve")
-        if not await _poll(cluster, is_serving, timeout_ms):
+        if not await _poll_while_progressing(cluster, node, is_serving):
             raise HoldfastError(
-                f"{node} is not serving after {timeout_ms // 1000} s, so no further node is restarted: "
+                f"{node} has not begun to serve, so no further node is restarted: "
                 "check `holdfast status`, and run the command again to continue"
             )
     return await cluster.agent_client(node).fetch_config_status()
 
 
-async def _poll(cluster: ClusterClient, condition: Callable[[], Awaitable[bool]], timeout_ms: int) -> bool:
+async def _poll_while_progressing(cluster: ClusterClient, node: str, condition: Callable[[], Awaitable[bool]]) -> bool:
+    with contextlib.suppress(TimeoutError):
+        async with timeout_when_stalled(cluster, node):
+            return await _poll(cluster, condition, math.inf)
+    return False
+
+
+async def _poll(cluster: ClusterClient, condition: Callable[[], Awaitable[bool]], timeout_ms: float) -> bool:
     deadline = time.monotonic() + timeout_ms / 1000
     while time.monotonic() < deadline:
         with contextlib.suppress(AgentUnavailableError, DcsUnavailableError):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import time
 from datetime import datetime, timedelta, tzinfo
 from typing import Any
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.api.node_progress import timeout_when_stalled
 from holdfast.api.requests import build_requester_headers, send_request
 from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
@@ -28,7 +28,11 @@ async def switch_over(cluster: ClusterClient, target: str | None, *, force: bool
     _check_target(cluster, target)
     cluster_state = await _require_serving(cluster)
     await _request_switchover(cluster, cluster_state, {"target": target} | ({"force": True} if force else {}))
-    return await _wait_for_switchover(cluster, cluster_state, target)
+    try:
+        async with timeout_when_stalled(cluster, *cluster.nodes):
+            return await _wait_for_switchover(cluster, cluster_state, target)
+    except TimeoutError:
+        raise HoldfastError(f"timed out waiting for the switchover to complete; {cluster.format_log_hint()}") from None
 
 
 async def dry_run_switchover(cluster: ClusterClient, target: str | None, *, force: bool = False) -> list[str]:
@@ -110,9 +114,8 @@ async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterStat
 
 
 async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, target: str | None) -> str:
-    deadline = time.monotonic() + cluster.timeouts.local_start_timeout_ms / 1000
     started = False
-    while time.monotonic() < deadline:
+    while True:
         with contextlib.suppress(DcsUnavailableError):
             cluster_state = await cluster.read_cluster_state()
             if cluster_state is not None:
@@ -125,4 +128,3 @@ async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, tar
                 if started and leader is not None and cluster_state.switchover_target is None:
                     raise HoldfastError(f"the switchover was aborted, and {leader.node} remains primary")
         await asyncio.sleep(cluster.timeouts.local_poll_interval_ms / 1000)
-    raise HoldfastError(f"timed out waiting for the switchover to complete; {cluster.format_log_hint()}")

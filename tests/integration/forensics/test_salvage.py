@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import stat
@@ -15,6 +16,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.forensics.lost.operations import drop_duplicate_reports
 from holdfast.forensics.lost.salvage import isolated_server, run
+from holdfast.forensics.lost.salvage.isolated_server import IsolatedCopy
 from holdfast.model.cluster_state import Member
 from holdfast.model.errors import PostgresError
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
@@ -399,7 +401,24 @@ async def test_rows_are_salvaged_with_table_definition_at_commit(lab: Lab) -> No
     assert script.count("-- this transaction also changed pg_catalog.pg_") == 2
 
 
-async def test_salvage_timeout_does_not_prevent_rewind(lab: Lab) -> None:
+@pytest.mark.extended
+async def test_salvage_that_progresses_outlasts_its_timeout(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    start = IsolatedCopy.start
+
+    async def copy_slowly(copy: IsolatedCopy) -> None:
+        for _ in range(70):
+            (copy._work_dir / "large table").touch()
+            await asyncio.sleep(0.1)
+        await start(copy)
+
+    monkeypatch.setattr(IsolatedCopy, "start", copy_slowly)
+    lost = await lose_transactions(lab, timeouts=Timeouts(salvage_timeout_ms=3000))
+    assert lost.salvage is not None
+    assert lost.salvage.notes == ()
+
+
+async def test_salvage_timeout_does_not_prevent_rewind(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(IsolatedCopy, "start", lambda _: asyncio.Event().wait())
     lost = await lose_transactions(lab, timeouts=Timeouts().model_copy(update={"salvage_timeout_ms": 1}))
     assert "salvage exceeded timeouts.salvage_timeout_ms = 1" in get_notes(lost)
     assert len(lost.client_transactions) == 3

@@ -7,6 +7,7 @@ LSN into its ``pg_wal``.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
 import shutil
@@ -128,6 +129,15 @@ class IsolatedCopy:
         await self._server.kill()
         for directory in (self._work_dir, self._socket_dir):
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+    def read_last_change_ns(self) -> int:
+        """Return the time at which a file of the copy last changed, or 0 if it has none."""
+        newest_ns = 0
+        for directory, _, names in os.walk(self._work_dir):
+            for name in names:
+                with contextlib.suppress(OSError):
+                    newest_ns = max(newest_ns, Path(directory, name).lstat().st_ctime_ns)
+        return newest_ns
 
     def _prepare(self) -> None:
         user, wal_dir, source = self._instance.user, self._data_dir / "pg_wal", self._instance.layout.wal_dir

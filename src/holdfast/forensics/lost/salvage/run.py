@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import shutil
@@ -19,6 +20,7 @@ from urllib.parse import quote
 import psycopg
 import structlog
 
+from holdfast.config.timeouts import PROGRAM_IDLE_TIMEOUT_S
 from holdfast.forensics.lost.salvage import script, steps
 from holdfast.forensics.lost.salvage.isolated_server import IsolatedCopy
 from holdfast.forensics.lost.salvage.preamble import build_preamble
@@ -42,6 +44,8 @@ from holdfast.postgres.session import DATABASE
 from holdfast.postgres.wal.control_file import ControlFile
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, TupleLocation
 from holdfast.postgres.wal.waldump import MAX_TRACKED_WRITES, DivergentWalParser
+from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.progress import timeout_unless
 
 _log = structlog.get_logger(__name__)
 _ROWS_DIR = "rows"
@@ -60,7 +64,7 @@ async def salvage(
     control: ControlFile,
     progress: ProgressCallback,
 ) -> LostTransactionReport:
-    """Write the rows of the lost transactions to the evidence directory within ``salvage_timeout_ms``.
+    """Write the rows of the lost transactions to the evidence directory. Progress extends ``salvage_timeout_ms``.
 
     Returns the report with relation names and the salvage result. Failures are recorded in the result, not raised.
     """
@@ -68,7 +72,7 @@ async def salvage(
     job = _SalvageJob(instance, report, wal, control, progress)
     failure = ""
     try:
-        async with asyncio.timeout(limit_ms / 1000):
+        async with timeout_unless(job.has_advanced, limit_ms / 1000):
             await job.run()
     except TimeoutError:
         failure = f"salvage exceeded timeouts.salvage_timeout_ms = {limit_ms}; the remaining rows were not read"
@@ -111,11 +115,20 @@ class _SalvageJob:
     _database: str | None = None
     _directory: Path = field(init=False)
     _remaining_bytes: int = 0
+    _last_progress: tuple[int, int] = (0, 0)
 
     def __post_init__(self) -> None:
         self.copy = IsolatedCopy(self.instance, self.report.timeline, self.control.segment_bytes)
         self.reader = TupleReader(self.copy)
         self._directory = Path(self.report.evidence_dir)
+
+    async def has_advanced(self) -> bool:
+        """Return whether rows were read, or the copy was written or replayed, since the previous call."""
+        previous = self._last_progress
+        with contextlib.suppress(TimeoutError):
+            async with CpuAwareTimeout(PROGRAM_IDLE_TIMEOUT_S):  # the disk may hang
+                self._last_progress = (self.rows, await asyncio.to_thread(self.copy.read_last_change_ns))
+        return self._last_progress != previous
 
     async def run(self) -> None:
         client_transactions = self.report.client_transactions
