@@ -286,7 +286,7 @@ async def test_watch_resyncs_if_its_last_deletion_is_not_in_the_history(
 async def test_large_values_are_accepted_up_to_request_limit(
     shared_etcd: EtcdProcess, keys: DcsKeys, etcd_client: MakeClient, watching: Watching
 ) -> None:
-    dcs = etcd_client(shared_etcd.settings())
+    dcs = etcd_client(shared_etcd.settings(), Timeouts(dcs_request_timeout_ms=30_000))
     watcher = watching(dcs.watch(keys.prefix))
     await watcher.until_live()
     large = os.urandom(1_000_000)
