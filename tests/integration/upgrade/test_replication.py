@@ -5,15 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import psycopg
 import pytest
 
+from holdfast.api.service import AgentContext
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.cluster_move import ClusterMove
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import PostgresError
+from holdfast.postgres.subscription_trigger import TriggerInstaller
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.upgrade.queries import ReplicatedDatabases
 from holdfast.upgrade.replication import Link, compare_definitions, find_differing_tables
+from holdfast.upgrade.service import FenceService
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
 
 pytestmark = pytest.mark.live
@@ -56,9 +63,11 @@ SELECT (SELECT array_agg(ROW(relname, relreplident)::text ORDER BY oid) FROM pg_
 """
 
 
-async def start(lab: Lab, node: str, stack: AsyncExitStack) -> ReplicatedDatabases:
+async def start(lab: Lab, node: str, stack: AsyncExitStack, *, has_trigger: bool = False) -> ReplicatedDatabases:
     parameters = {**PARAMETERS, "wal_level": "logical"}
     server = await lab.primary(node, parameters=parameters, hba=("host all all 127.0.0.1/32 scram-sha-256",))
+    if has_trigger:
+        await TriggerInstaller(server.instance).install()
     await lab.execute(node, SCHEMA)
     dsn = server.instance.build_superuser_conninfo()
     return await stack.enter_async_context(ReplicatedDatabases.open(dsn, "postgres"))
@@ -244,3 +253,21 @@ async def test_removal_covers_a_database_that_was_renamed(lab: Lab) -> None:
     assert await lab.execute("a", "SELECT slot_name FROM pg_replication_slots WHERE plugin IS NOT NULL") == []
     async with await psycopg.AsyncConnection.connect(dsn, dbname="store") as session:
         await session.execute("CREATE TABLE allowed ()")
+
+
+@pytest.mark.extended
+async def test_agent_of_the_target_copies_each_decision_from_its_fence(lab: Lab, stack: AsyncExitStack) -> None:
+    link = Link(*await asyncio.gather(*(start(lab, node, stack, has_trigger=True) for node in "ab")))
+    await connect_both(lab, link)
+    dcs = MemoryDcs("new")
+    key = DcsKeys("new").cluster_move
+    await dcs.put(key, ClusterMove("old", "new", "old").to_json())
+    agent = SimpleNamespace(dcs=dcs, settings=SimpleNamespace(cluster=SimpleNamespace(name="new")))
+    for generation, active, node in ((1, "new", "b"), (3, "old", "a")):
+        link = await switch(link, generation)
+        await FenceService(cast(AgentContext, agent), lab.server("b").instance)._poll()
+        entry = await dcs.get(key)
+        assert entry is not None
+        assert ClusterMove.from_json(entry.value) == ClusterMove("old", "new", active, generation=generation + 1)
+        await lab.execute(node, WRITES)
+        assert await compare(link) == {}
