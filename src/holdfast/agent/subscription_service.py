@@ -35,6 +35,7 @@ class SubscriptionService:
         self._control = SubscriptionControl(instance)
         self._tracker = ApplyTracker(instance.timeouts.subscription_stall_timeout_ms)
         self._installer = TriggerInstaller(instance)
+        self._needs_trigger = asyncio.Event()
         self._postmaster_pid: int | None = None
         self._is_idle = False
         """True on a primary without an enabled subscription. Feedback is suspended, so a new one can wait."""
@@ -47,21 +48,19 @@ class SubscriptionService:
 
     async def _install_trigger(self) -> None:
         """Run beside the checks, which a pass over many databases must not delay."""
-        instance = self._instance
-        interval_s = instance.timeouts.role_check_interval_ms / 1000
+        interval_s = self._instance.timeouts.role_check_interval_ms / 1000
         retry = RetryTimeout(interval_s, max_factor=60)
         while True:
-            await asyncio.sleep(interval_s)
-            if not instance.running or instance.primary_history is None:
-                continue
-            if self._installer.is_complete or instance.runtime.synchronous_names == BARRIER:
-                continue
+            self._needs_trigger.clear()
+            await self._needs_trigger.wait()
+            delay_s = interval_s
             try:
-                await self._installer.install()
+                if not await self._installer.install():
+                    delay_s = retry.current_s  # each failure appears in the server log
+                    retry.record_timeout(delay_s)
             except HoldfastError as error:
                 log.debug("subscriptions.trigger_failed", error=str(error))
-            await asyncio.sleep(retry.current_s)
-            retry.record_timeout(retry.current_s)
+            await asyncio.sleep(delay_s)
 
     async def _check_periodically(self) -> None:
         timeouts = self._instance.timeouts
@@ -87,6 +86,8 @@ class SubscriptionService:
         subscriptions = await self._control.read()
         enabled = [subscription for subscription in subscriptions if subscription.is_enabled]
         self._is_idle = not enabled
+        if enabled and instance.runtime.synchronous_names != BARRIER:
+            self._needs_trigger.set()
         if any(subscription.commit_level == DEFAULT_COMMIT_LEVEL for subscription in subscriptions):
             await self._replace_default()
         elif enabled:
@@ -111,7 +112,7 @@ class SubscriptionService:
             quorum_lsn = (await sample_quorum_progress(self._instance)).quorum_lsn
         state = self._tracker.observe(commit_lsn, quorum_lsn, monotonic_ms())
         if state is ApplyState.REPLICATED:
-            await self._control.set_feedback(is_allowed=True)
+            await self._control.set_feedback(is_allowed=self._installer.has_tried_all)
         elif state is ApplyState.STALLED:
             await self._control.set_feedback(is_allowed=False)
             # A worker still answers when the publisher asks, which it does after half of its wal_sender_timeout.

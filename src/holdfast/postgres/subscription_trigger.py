@@ -1,6 +1,6 @@
 """The event trigger that makes a subscription synchronous in the transaction that creates or alters it.
 
-Every database gets it once, including the templates, so it needs no running agent afterwards.
+Only a cluster that has an enabled subscription needs it; in any other, apply workers send no feedback.
 See docs/internals/decisions/2026-12-28-subscriptions.md.
 """
 
@@ -14,7 +14,6 @@ import structlog
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
-from holdfast.postgres.session import SuperuserSession
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL
 
 log = structlog.get_logger(__name__)
@@ -43,12 +42,10 @@ ALTER EXTENSION plpgsql ADD FUNCTION {_FUNCTION};
 ALTER EXTENSION plpgsql ADD EVENT TRIGGER {_NAME};
 END $install$
 """
-_MARK_COMPLETE: Final = f"COMMENT ON EVENT TRIGGER {_NAME} IS 'Installed in all databases by Holdfast'"
-_IS_COMPLETE_QUERY: Final = f"""
-SELECT 1 FROM pg_event_trigger WHERE evtname = '{_NAME}' AND obj_description(oid, 'pg_event_trigger') IS NOT NULL
-"""
 # A connection limit of -2 marks a database whose removal was interrupted.
-_DATABASES_QUERY: Final = "SELECT oid, datname FROM pg_database WHERE datconnlimit <> -2 ORDER BY oid"
+_DATABASES_QUERY: Final = """
+SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> 'template0' ORDER BY oid
+"""
 
 
 class TriggerInstaller:
@@ -58,42 +55,26 @@ class TriggerInstaller:
         self._instance = instance
         self._installed: set[int] = set()
         self._reported: set[int] = set()
-        self.is_complete = False
+        self.has_tried_all = False
 
-    async def install(self) -> None:
-        """Try each database that may lack the trigger. Repeat this until `is_complete`. Raises `PostgresError`."""
+    async def install(self) -> bool:
+        """Try each database that may lack the trigger, and return whether all have it. Raises `PostgresError`."""
         session = self._instance.get_session("subscriptions", settings=NO_LOCK_WAIT)
-        if not await session.fetch(_IS_COMPLETE_QUERY):
-            # A database may be created meanwhile from a template that still lacks the trigger.
-            while pending := [row for row in await session.fetch(_DATABASES_QUERY) if row[0] not in self._installed]:
-                results = [await self._try_database(session, oid, name) for oid, name in pending]
-                if not all(results):
-                    return
-            await session.fetch(_MARK_COMPLETE)
-        self.is_complete = True
+        databases = dict(await session.fetch(_DATABASES_QUERY))
+        self._installed.intersection_update(databases)
+        for oid, name in databases.items():
+            if oid not in self._installed:
+                await self._try_database(oid, name)
+        self.has_tried_all = True
+        return len(self._installed) == len(databases)
 
-    async def _try_database(self, session: SuperuserSession, oid: int, name: str) -> bool:
+    async def _try_database(self, oid: int, name: str) -> None:
         try:
-            if name == "template0":
-                await self._install_in_template0(session)
-            else:
-                await self._install_in(name)
+            async with aclosing(self._instance.new_session(database=name, settings=NO_LOCK_WAIT)) as session:
+                await session.fetch(_INSTALL)
         except PostgresError as error:
             if oid not in self._reported:
                 self._reported.add(oid)
                 log.warning("subscriptions.trigger_delayed", database=name, reason=str(error))
-            return False
+            return
         self._installed.add(oid)
-        return True
-
-    async def _install_in_template0(self, session: SuperuserSession) -> None:
-        """After an interruption, the installation is incomplete, so the next one closes the database."""
-        await session.fetch("ALTER DATABASE template0 ALLOW_CONNECTIONS true")
-        try:
-            await self._install_in("template0")
-        finally:
-            await session.fetch("ALTER DATABASE template0 ALLOW_CONNECTIONS false")
-
-    async def _install_in(self, database: str) -> None:
-        async with aclosing(self._instance.new_session(database=database, settings=NO_LOCK_WAIT)) as session:
-            await session.fetch(_INSTALL)

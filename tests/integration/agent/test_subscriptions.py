@@ -169,7 +169,10 @@ async def test_default_level_is_replaced_and_other_levels_are_reported(lab: Lab,
         await lab.execute("a", f"ALTER SUBSCRIPTION inbound SET (synchronous_commit = {level})")
         await service.check()
         assert await inspect() == [(Severity.WARNING, message + level)]
-    assert await lab.execute("a", SENDS_FEEDBACK)
+    assert not await lab.execute("a", SENDS_FEEDBACK)  # the trigger is still missing
+    async with subscriber.run_service():
+        await lab.until_rows("a", SENDS_FEEDBACK)
+    await lab.execute("a", "ALTER EVENT TRIGGER holdfast_subscriptions DISABLE")
     await lab.execute("a", "ALTER SUBSCRIPTION inbound SET (synchronous_commit = off)")
     assert await inspect() == []
     assert await inspect() == [(Severity.ALARM, message + "off")]
@@ -185,7 +188,6 @@ async def test_default_level_is_replaced_and_other_levels_are_reported(lab: Lab,
 @pytest.mark.extended
 async def test_subscription_created_while_feedback_is_on_needs_no_agent(lab: Lab, subscriber: Subscriber) -> None:
     async with subscriber.run_service():
-        await lab.until_rows("a", "SELECT 1 FROM pg_description WHERE classoid = 'pg_event_trigger'::regclass")
         await subscriber.subscribe()
         await lab.until_rows("a", SENDS_FEEDBACK)
     await lab.execute("a", "DROP SUBSCRIPTION inbound")
@@ -212,13 +214,15 @@ async def test_trigger_reaches_every_database_and_no_dump(lab: Lab) -> None:
     installer = TriggerInstaller(instance)
     await installer.install()
     await lab.execute("a", "ALTER DATABASE closed ALLOW_CONNECTIONS true")
-    await installer.install()
-    assert installer.is_complete
+    assert await installer.install()
     assert dump() == before
     assert await lab.execute("a", "SELECT datname FROM pg_database WHERE NOT datallowconn") == [("template0",)]
     await lab.execute("a", "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM app; DROP ROLE app")
 
     await lab.execute("a", "CREATE DATABASE restored TEMPLATE template0")
+    pristine = await lab.connect("a", dbname="restored")
+    assert not await (await pristine.execute("SELECT 1 FROM pg_event_trigger")).fetchall()
+    assert await installer.install()
     await lab.execute("a", "CREATE DATABASE fresh")
     for name in ("postgres", "closed", "restored", "fresh"):
         session = await lab.connect("a", dbname=name)
