@@ -5,11 +5,14 @@ from __future__ import annotations
 import socket
 from collections import Counter
 from contextlib import closing
+from pathlib import Path
 
 import pytest
+import trustme
 
 from holdfast.drill.load.client_group import CONNECTION_LOST, UNFINISHED
 from holdfast.drill.overload.logins import LoginStorm
+from tests.integration.proxy.test_encryption import write_certificate
 from tests.support.proxy.cluster import Cluster, until
 from tests.support.proxy.servers import Server
 
@@ -40,6 +43,20 @@ async def test_storm_clients_log_in_query_and_stay_connected(cluster: Cluster, s
 async def test_storm_clients_can_connect_directly_to_server(cluster: Cluster, shared_primary: Server) -> None:
     assert await count_outcomes(cluster.dsn(port=str(shared_primary.port)), 3) == {"": 3}
     assert await count_outcomes(cluster.dsn(port=str(shared_primary.port), password="wrong"), 3) == {"28P01": 3}
+
+
+async def test_storm_clients_use_tls_and_verify_the_certificate(
+    cluster: Cluster, shared_primary: Server, tmp_path: Path
+) -> None:
+    authority = trustme.CA()
+    certificate, key = write_certificate(authority, tmp_path, "proxy")
+    await cluster.serve(shared_primary, 1)
+    await cluster.start(tls_cert_file=certificate, tls_key_file=key)
+    dsn = cluster.dsn(sslmode="verify-full", sslrootcert=str(tmp_path / "ca.crt"))
+    authority.cert_pem.write_to_path(tmp_path / "ca.crt")
+    assert await count_outcomes(dsn, 3) == {"": 3}
+    trustme.CA().cert_pem.write_to_path(tmp_path / "ca.crt")
+    assert await count_outcomes(dsn, 3) == {CONNECTION_LOST: 3}
 
 
 async def test_failed_and_unfinished_logins_are_counted(cluster: Cluster) -> None:

@@ -10,6 +10,7 @@ import asyncio
 import secrets
 import select
 import socket
+import ssl
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,8 +22,10 @@ from holdfast.drill.load.client_group import CONNECTION_LOST, UNFINISHED
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
 from holdfast.pgwire.scram import MECHANISM, ScramClient, derive_keys
+from holdfast.pgwire.startup import TLS_REQUEST
 
-_READ_BYTES = 4096
+_READ_BYTES = 16_384
+"""The size of a TLS record, because epoll does not report the rest of one that was read in part."""
 _QUERY = m.query("SELECT 1")
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 """SO_LINGER value that stops the kernel from retrying closed connections during the next trial."""
@@ -31,9 +34,11 @@ _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 @dataclass(slots=True)
 class _PendingLogin:
     sock: socket.socket
+    descriptor: int
     due_s: float
     scram: ScramClient
     decoder: FrameDecoder = field(default_factory=FrameDecoder)
+    is_encrypted: bool = False
     query_sent: bool = False
 
 
@@ -41,13 +46,19 @@ class LoginStorm:
     """Connections that stay open until `close`. Requires a running event loop."""
 
     def __init__(self, dsn: str, name: str, on_finished: Callable[[float, str], None]) -> None:
-        """Prepare the storm. `on_finished` is called once per login with its due time and error code."""
+        """Prepare the storm. `on_finished` is called once per login with its due time and error code.
+
+        The clients use TLS if `dsn` has ``sslmode=verify-full``, which requires ``sslrootcert``.
+        """
         params = {key: str(value) for key, value in conninfo_to_dict(dsn).items()}
         self._address = params["host"].split(",")[0], int(params["port"].split(",")[0])
         self._startup_message = m.startup_message(
             {"user": params["user"], "database": params["dbname"], "application_name": name}
         )
         self._keys = cache(partial(derive_keys, params["password"]))
+        self._tls: ssl.SSLContext | None = None
+        if params.get("sslmode") == "verify-full":
+            self._tls = ssl.create_default_context(cafile=params["sslrootcert"])
         self._on_finished = on_finished
         self._sockets: list[socket.socket] = []
         self._pending: dict[int, _PendingLogin] = {}
@@ -57,10 +68,10 @@ class LoginStorm:
     def start_login(self, due_s: float) -> None:
         """Start a login. Raises `OSError` if the file descriptor limit is reached."""
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        self._sockets.append(sock)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.connect_ex(self._address)  # a failure is reported by the first send
-        self._pending[sock.fileno()] = _PendingLogin(sock, due_s, ScramClient(secrets.token_hex(12)))
+        self._pending[sock.fileno()] = _PendingLogin(sock, sock.fileno(), due_s, ScramClient(secrets.token_hex(12)))
         self._epoll.register(sock, select.EPOLLOUT)
 
     def close(self) -> None:
@@ -76,12 +87,28 @@ class LoginStorm:
             login = self._pending[descriptor]
             try:
                 if mask & select.EPOLLOUT:
-                    login.sock.sendall(self._startup_message)
+                    login.sock.sendall(self._startup_message if self._tls is None else TLS_REQUEST)
                     self._epoll.modify(descriptor, select.EPOLLIN)
+                elif self._tls is not None and not login.is_encrypted:
+                    self._negotiate_tls(login, self._tls)
                 elif (error := self._receive(login)) is not None:
                     self._finish(login, error)
+            except ssl.SSLWantReadError:
+                continue
             except OSError:
                 self._finish(login, CONNECTION_LOST)
+
+    def _negotiate_tls(self, login: _PendingLogin, context: ssl.SSLContext) -> None:
+        """Continue the handshake, then send the startup message. Raises `ssl.SSLWantReadError` or `OSError`."""
+        if not isinstance(login.sock, ssl.SSLSocket):
+            if login.sock.recv(1) != b"S":
+                raise ConnectionError("the server refused TLS")
+            login.sock = context.wrap_socket(
+                login.sock, server_hostname=self._address[0], do_handshake_on_connect=False
+            )
+        login.sock.do_handshake()
+        login.is_encrypted = True
+        login.sock.sendall(self._startup_message)
 
     def _receive(self, login: _PendingLogin) -> str | None:
         """Process input. Return None while in progress, else the error code (empty on success). Raises `OSError`."""
@@ -109,6 +136,8 @@ class LoginStorm:
             )
 
     def _finish(self, login: _PendingLogin, error: str) -> None:
-        self._epoll.unregister(login.sock)
-        del self._pending[login.sock.fileno()]
+        if login.sock.fileno() >= 0:  # `wrap_socket` closes a connection that was reset
+            self._epoll.unregister(login.sock)
+        del self._pending[login.descriptor]
+        self._sockets.append(login.sock)
         self._on_finished(login.due_s, error)
