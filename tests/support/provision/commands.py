@@ -8,7 +8,7 @@ from __future__ import annotations
 
 ROUTINE = (
     ("status", "health +ok"),
-    ("doctor", "etcd: \\d+ passed"),
+    ("doctor", "etcd: (3 warnings, )?\\d+ passed"),  # `Workstation.run_doctor` checks which warning is acceptable
     ("diagnose || test $? = 1", "no problem was found\\n|runbook: "),
     ("check failover", "pg-prod-0"),
     ("slots", "has no logical slots"),
