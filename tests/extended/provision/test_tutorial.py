@@ -15,7 +15,7 @@ import pyrage
 import pytest
 import trustme
 
-from holdfast.backup.engines.programs import find_pgbackrest_problem, find_program
+from holdfast.backup.engines.programs import FETCHED_DIR, find_pgbackrest_problem, find_program
 from holdfast.drill.hosts.bed import Bed
 from holdfast.security.pki import CertificateAuthority
 from tests.support.installations import oldest_and_newest
@@ -255,7 +255,11 @@ def test_shared_repository_recovers_a_dropped_table_and_a_lost_cluster(workstati
     if problem := find_pgbackrest_problem(oldest_and_newest()[-1].major):
         pytest.skip(problem)
     bed = workstation.bed
-    shutil.copy(str(find_program("pgbackrest", "pgbackrest")), bed.shared / "bin")
+    program = Path(str(find_program("pgbackrest", "pgbackrest")))
+    if program.is_relative_to(FETCHED_DIR):  # a download needs the files beside it
+        bed.install_script("pgbackrest", f'exec "{program}" "$@"')
+    else:
+        shutil.copy(program, bed.shared / "bin")
     workstation.run(f"{INSTALL_PYRAGE}; install -d -o postgres -g postgres -m 700 /usr/local/backups")
     configure = """
         cd /etc/holdfast
