@@ -353,7 +353,7 @@ class IdleSession:
         if self._connection is None:
             return
         try:
-            async with asyncio.timeout(self._context.timeouts.stop_timeout_s):
+            async with asyncio.timeout(self._context.timeouts.statement_timeout_s):
                 await self._connection.execute("SELECT 1")
         except (psycopg.Error, TimeoutError):
             self._context.connection_counters.dropped_idle += 1
