@@ -21,6 +21,7 @@ from holdfast.drill.faults.machines import (
     PowerOn,
     ProcessKind,
     ResumeProcesses,
+    WaitForAllWriters,
     WaitForQuorumSize,
     WaitUntilHealthy,
 )
@@ -246,6 +247,7 @@ PLANNED_DRILLS = (
         prepare_after_warm_up=True,
         steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
         repair=(
+            DrillStep(WaitForAllWriters()),
             DrillStep(ChangeNode(NodeOperation.ADD, "n5")),
             DrillStep(WaitUntilHealthy()),
             DrillStep(ChangeNode(NodeOperation.REMOVE, "n1")),

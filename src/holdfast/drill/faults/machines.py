@@ -15,7 +15,7 @@ from holdfast.drill.hosts.cluster import POSTGRES_PORT
 from holdfast.drill.hosts.namespaces import FrozenProcesses
 from holdfast.drill.hosts.probes import expect_connection_result, expect_stopped, wait_until
 from holdfast.drill.load.history import WriteOutcome
-from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
+from holdfast.drill.scenario import FIRST_ASYNC_WRITER, DrillAction, DrillContext, FaultTarget
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.postgres.process import read_child_titles
@@ -357,6 +357,31 @@ async def wait_for_writes(context: DrillContext) -> int:
     if not await wait_until(has_written, timeout_s, interval_s=0.1):
         raise FaultInjectionError(f"only {count()} writes were acknowledged within {timeout_s:g} s between two steps")
     return count()
+
+
+@dataclass(frozen=True, slots=True)
+class WaitForAllWriters(DrillAction):
+    """Wait after a failover, so that its errors are not attributed to the next step.
+
+    A writer whose commit was in flight receives its error only once the new primary has looked up the outcome.
+    """
+
+    description = "wait until every writer has committed again"
+
+    async def perform(self, context: DrillContext) -> None:
+        since_ms = context.now_ms()
+        timeout_s = DrillTimeouts().recovery_timeout_s
+        history = context.workload.history
+        waiting = {attempt.writer for attempt in history if attempt.writer < FIRST_ASYNC_WRITER}
+
+        async def have_committed() -> bool:
+            for attempt in history.iter_since(since_ms):
+                if attempt.outcome is WriteOutcome.ACKNOWLEDGED:
+                    waiting.discard(attempt.writer)
+            return not waiting
+
+        if not await wait_until(have_committed, timeout_s, interval_s=0.1):
+            context.record_problem(f"{len(waiting)} writers did not commit again within {timeout_s:g} s")
 
 
 @dataclass(frozen=True, slots=True)
