@@ -193,6 +193,16 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
         yield f"{name} is excluded from reads (undo with `holdfast policy set {name}.readable=true`)", "yellow"
     if snapshot.wait_reason:
         yield f"BLOCKED: {snapshot.wait_reason}", "bold red"
+    if _may_need_manual_failover(snapshot):
+        yield "If the missing hosts cannot return, see `holdfast failover --dry-run`", "bold"
+
+
+def _may_need_manual_failover(snapshot: ClusterStatus) -> bool:
+    if not snapshot.running or all(node.agent_alive for node in snapshot.nodes):
+        return False
+    if not snapshot.dcs_reachable:
+        return True
+    return snapshot.epoch is not None and snapshot.wait_reason is not None
 
 
 def _format_policy(snapshot: ClusterStatus) -> list[str]:

@@ -64,7 +64,10 @@ _TEXTS = {
         "the agent's HA loop is stalled",
         "Check the agent's log and the node's storage, and restart the agent if the condition persists.",
     ),
-    _C.AGENT_UNREACHABLE: ("the agent does not answer", "Check its process and its log; restart it if it hangs."),
+    _C.AGENT_UNREACHABLE: (
+        "the agent does not answer",
+        "Check its process and its log; restart it if it hangs. After a start, it waits for etcd.",
+    ),
     _C.PEER_UNREACHABLE: ("the agent cannot reach all voters", "Check their agents and the network path to api.port."),
     _C.PROXY_UNAVAILABLE: ("the proxy is not fully available", "Check its process, its log and its access to etcd."),
     _C.WAL_RECEIVE_STALLED: (

@@ -76,6 +76,19 @@ def test_failover_in_progress_is_shown() -> None:
     )
 
 
+def test_manual_failover_is_named_only_if_missing_hosts_may_block_the_cluster() -> None:
+    def has_hint(status: ClusterStatus) -> bool:
+        return any("failover --dry-run" in line for line in render(status))
+
+    incomplete = replace(STATUS, nodes=(replace(PRIMARY, agent_alive=False), CLONING))
+    assert has_hint(replace(incomplete, dcs_reachable=False, epoch=None))
+    assert has_hint(replace(incomplete, wait_reason="no vote from n1"))
+    assert not has_hint(incomplete)
+    assert not has_hint(replace(incomplete, wait_reason="etcd has no cluster state", epoch=None))
+    assert not has_hint(replace(incomplete, dcs_reachable=False, running=False))
+    assert not has_hint(replace(STATUS, dcs_reachable=False))
+
+
 @click.command()
 @cluster_options
 def hinting() -> None:
