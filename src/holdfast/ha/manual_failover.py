@@ -30,6 +30,10 @@ RESERVED_EPOCHS = 100
 _EPOCHS_PER_NODE = 10
 """Distance between the forced epochs of different nodes."""
 FORCE_HINT = "If the missing hosts cannot return, see `holdfast failover --force --dry-run`"
+LOGICAL_REPLICATION_RISK = (
+    "if commits are lost, subscriptions continue without those rows and report no error, and logical replication "
+    "consumers may have rows that the cluster lacks: compare the replicated tables afterwards"
+)
 
 Reports = Mapping[str, NodeReport | None]
 """The report of each voter, or None if its agent does not respond."""
@@ -240,6 +244,8 @@ def _assess_risks(
             risks.append(f"{other.node} has newer WAL{end}; the commits in it are lost")
         elif other.position is not None and not is_on_history(other.position, chosen.position.timeline, chosen.history):
             risks.append(f"{other.node} is on another timeline; its commits that {chosen.node} lacks are lost")
+    if risks:
+        risks.append(LOGICAL_REPLICATION_RISK)
     if policy.durability is not Durability.ASYNCHRONOUS:
         risks.append(describe_reduced_durability(chosen.node))
     if new.region is not None:

@@ -177,6 +177,7 @@ async def _propose_without_dcs(cluster: ClusterClient, target: str | None) -> Fa
     risks = (
         *rules.describe_absence(subject, absent or "the other hosts"),
         *([f"commits that other survivors have and {target} lacks are lost"] if target and len(running) > 1 else []),
+        rules.LOGICAL_REPLICATION_RISK,
         rules.describe_reduced_durability(subject),
         *map(rules.describe_region_risk, regions if survivors else ["if there is one"]),
         f"etcd depends on {local.name} alone until `holdfast node add`, and lacks changes that had not reached it",

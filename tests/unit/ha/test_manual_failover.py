@@ -81,6 +81,13 @@ def test_newest_wal_is_chosen_and_another_target_is_a_stated_risk() -> None:
     assert "has not received from n1 are lost" in risks
 
 
+def test_gap_in_subscriptions_is_a_stated_risk_if_commits_may_be_lost() -> None:
+    everyone = (report(N1, position=at(1, 100), system_identifier="sys"), BEHIND, AHEAD)
+    assert "subscriptions" in "\n".join(force(SERVING, BEHIND).risks)
+    assert "subscriptions" in "\n".join(force(SERVING, *everyone, to="n2").risks)
+    assert "subscriptions" not in "\n".join(force(SERVING, *everyone).risks)
+
+
 def test_repeated_or_needless_request_opens_no_epoch() -> None:
     assert force(forced_state(SERVING, BEHIND), BEHIND).cluster_state is None
     assert force(SERVING, PRIMARY, BEHIND).steps == ()
