@@ -113,6 +113,7 @@ class Agent:
         self._directory_unverified = False
         """True while the operator may have replaced the data directory since its incarnation was compared."""
         self._ever_started = self._runs_primary = False
+        self._has_joined_before = False
         self.retries_first_start = False  # instead of exiting, if the settings or the host prevent it
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
@@ -133,6 +134,7 @@ class Agent:
         persistent_state = self._state_store.current
         if persistent_state is not None:
             self._executor.bootstrapping = self._executor.bootstrapping and persistent_state.epoch == 0
+            self._has_joined_before = persistent_state.epoch > 0
         if self._server.get_system_identifier() is not None and not self._incarnation_matches():
             await self._assign_incarnation()
         if self._is_verification_stored():
@@ -329,7 +331,7 @@ class Agent:
             try:
                 changed = await self._executor.execute(action, rule, o)
             except (errors.ConfigurationError, errors.HostEnvironmentError) as error:
-                if not (self._ever_started or (self.retries_first_start and kind is a.StartPostgres)):
+                if self._is_fatal(kind, error):
                     raise
                 self._record_failure(kind, rule, error)
                 break
@@ -344,6 +346,14 @@ class Agent:
                 self._lease_keeper.on_server_started()
             acted |= changed and not isinstance(action, (a.PollPeers, a.ReportWait, a.RaiseAlarm))
         return acted
+
+    def _is_fatal(self, kind: type[a.Action], error: BaseException) -> bool:
+        """Return whether ``error`` shows a faulty set-up, which the agent reports by exiting."""
+        if self._ever_started or (self.retries_first_start and kind is a.StartPostgres):
+            return False
+        if isinstance(error, errors.HostEnvironmentError):
+            return not self._has_joined_before  # the cluster needs a member's vote, WAL position and alarm
+        return isinstance(error, errors.ConfigurationError)
 
     def _record_failure(self, kind: type[a.Action], rule: str, error: errors.HoldfastError | OSError) -> None:
         is_reported = self._backoff.is_reported(kind, str(error))
@@ -360,10 +370,7 @@ class Agent:
             if failure is None:
                 self._backoff.record_success(kind)
                 continue
-            is_fatal = (
-                isinstance(failure, (errors.ConfigurationError, errors.HostEnvironmentError)) and not self._ever_started
-            )
-            if is_fatal or not isinstance(failure, (errors.HoldfastError, OSError)):
+            if self._is_fatal(kind, failure) or not isinstance(failure, (errors.HoldfastError, OSError)):
                 raise failure
             self._record_failure(kind, self._last_logged_rule or "", failure)
 

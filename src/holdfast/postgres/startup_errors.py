@@ -47,7 +47,7 @@ _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     ),
     (
         re.compile(r"invalid value for parameter \"lc_|database locale is incompatible"),
-        ConfigurationError,
+        HostEnvironmentError,
         "a locale of the cluster is not installed on this host: install it, for example with localedef",
     ),
     (

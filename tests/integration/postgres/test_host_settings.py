@@ -97,7 +97,7 @@ async def test_new_cluster_has_the_locale_of_its_host(empty_lab: Lab, monkeypatc
 
     await standby.stop("fast", 60_000)
     shutil.rmtree(locale)
-    with pytest.raises(ConfigurationError, match=r"de_DE.*locale of the cluster is not installed"):
+    with pytest.raises(HostEnvironmentError, match=r"de_DE.*locale of the cluster is not installed"):
         await standby.start(standby=True)
 
 
