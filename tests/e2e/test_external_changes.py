@@ -126,7 +126,8 @@ async def test_primary_that_is_rolled_back_in_a_pause_is_replaced(
         snapshot.rename(data_dir)
         if is_started_by_hand:
             await pg_ctl(cluster, installation, leader, "--no-wait", "restart")
-            await wait_for_report(cluster, leader, lambda report: report.observed_state == "foreign-wal")
+            await wait_for_findings(cluster, (leader, "promoted_externally"))
+            await wait_for_report(cluster, leader, lambda report: report.status is ServerStatus.STOPPED)
     await wait_for_state(cluster, lambda state: state.leader is not None and state.leader.node != leader)
     await wait_until_healthy(cluster)
     assert await fetch(cluster.write_dsn, f"SELECT count(*) FROM {table}") == 10_000
