@@ -9,8 +9,10 @@ from itertools import pairwise
 from holdfast.config.policy import Durability, Policy
 from holdfast.ha.dcs_rebuild import rank_by_wal, select_region
 from holdfast.ha.failover_forecast import ClusterSnapshot, simulate_prevote
+from holdfast.ha.health_checks import find_finding
 from holdfast.ha.observation import ClusterStateProblem, PeerState
 from holdfast.ha.outage_diagnosis import find_cluster_blocker
+from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.ha.state_table import ObservedState
 from holdfast.model.cluster_state import (
     ClusterState,
@@ -86,6 +88,8 @@ def plan_election(state: ClusterState | None, policy: Policy, reports: Reports, 
     if not passes:
         blocker = find_cluster_blocker(snapshot) or "too few nodes can join an election"
         raise HoldfastError(f"cannot fail over safely: {blocker}. {FORCE_HINT}")
+    if state.candidate is not None:
+        _require_startable(reports.get(state.candidate.node))
     afterwards = () if target is None else (f"if another node is elected, switch over to {target}",)
     if state.phase is not EpochPhase.SERVING:
         return FailoverPlan(target, (f"wait for the failover of epoch {state.epoch}", *afterwards))
@@ -214,7 +218,22 @@ def _choose_survivor(
             "cannot fail over: two nodes were forced independently, and each may have commits that the other lacks: "
             "choose the one to keep with --to"
         )
-    return max(candidates, key=lambda report: (rank_by_wal(report), policy.is_promotable(report.node)))
+    chosen = max(candidates, key=lambda r: (rank_by_wal(r), not _fails_to_start(r), policy.is_promotable(r.node)))
+    if target is None:
+        _require_startable(chosen)
+    return chosen
+
+
+def _fails_to_start(report: NodeReport) -> bool:
+    return report.status is ServerStatus.STOPPED and find_finding(report, {REPAIR_FAILING}) is not None
+
+
+def _require_startable(report: NodeReport | None) -> None:
+    if report is not None and _fails_to_start(report):
+        raise HoldfastError(
+            f"cannot fail over: {report.node} is to be promoted, but it is stopped and its agent cannot repair it: "
+            "follow its alarm in `holdfast status`, or choose a node with `holdfast failover --force --to NODE`"
+        )
 
 
 def _list_deposed(state: ClusterState | None, chosen: str, epoch: int) -> tuple[DeposedLeader, ...]:

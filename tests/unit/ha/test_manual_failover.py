@@ -16,6 +16,7 @@ from holdfast.ha.rules import planned_quorum
 from holdfast.ha.state_table import decide
 from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Quorum, Region
 from holdfast.model.errors import HoldfastError
+from holdfast.model.findings import HealthFinding, Severity
 from holdfast.model.node_report import NodeReport, ReplicaReport
 from holdfast.model.server_view import ServerStatus
 from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, participant, peer, primary, report
@@ -86,6 +87,17 @@ def test_gap_in_subscriptions_is_a_stated_risk_if_commits_may_be_lost() -> None:
     assert "subscriptions" in "\n".join(force(SERVING, BEHIND).risks)
     assert "subscriptions" in "\n".join(force(SERVING, *everyone, to="n2").risks)
     assert "subscriptions" not in "\n".join(force(SERVING, *everyone).risks)
+
+
+def test_node_that_cannot_start_is_neither_awaited_nor_chosen() -> None:
+    alarm = HealthFinding("repair_failing", Severity.ALARM, "cannot repair", "Detail.", "Hint.")
+    damaged = replace(AHEAD, status=ServerStatus.STOPPED, findings=(alarm,))
+    promoting = make_state(2, EpochPhase.PROMOTING, N3)
+    with pytest.raises(HoldfastError, match=r"n3 is to be promoted.*--force --to NODE"):
+        plan_election(promoting, DEFAULT_POLICY, by_name(BEHIND, damaged), None)
+    with pytest.raises(HoldfastError, match="n3 is to be promoted"):
+        force(promoting, BEHIND, damaged)
+    assert force(promoting, BEHIND, damaged, to="n2").target == "n2"
 
 
 def test_repeated_or_needless_request_opens_no_epoch() -> None:
