@@ -272,6 +272,8 @@ class Agent:
         if o.cluster_state is not None and o.cluster_state.region is not None:
             self._health_monitor.start_first_heartbeats()
         self._backoff.observe(o, decision)
+        if decision.goal_state is GoalState.REINIT:
+            await self._report_repairs(o)  # `node reinit` takes an alarm beside this goal for its own failure
         self._record_decision(decision, o)
         self._health_recorder.record(o.health_status)
         self._capture.observe(o)

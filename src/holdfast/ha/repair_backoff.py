@@ -57,8 +57,8 @@ class ActionBackoff:
         if phase != self._phase:
             self._phase = phase
             self._attempts = {kind: entry for kind, entry in self._attempts.items() if kind not in _REPAIRS}
-        if decision.goal_state is GoalState.REINIT and not self._attempts.get(a.Clone, _Attempts()).failed:
-            self._attempts.pop(a.Clone, None)  # a requested clone does not mean that the previous one had no effect
+        if decision.goal_state is GoalState.REINIT:
+            self._forget_repairs_of_old_data()
         if not _is_steady(o, decision):
             self._steady_since_ms = None
         elif self._steady_since_ms is None:
@@ -69,6 +69,15 @@ class ActionBackoff:
             self._attempts = {kind: entry for kind, entry in self._attempts.items() if _is_retried(entry, recent_ms)}
             if self._alarm is not None and self._alarm[0] not in self._attempts:
                 self._alarm = None
+
+    def _forget_repairs_of_old_data(self) -> None:
+        """Keep only the failures of a clone, because the requested one replaces what the other attempts were about."""
+        obsolete = set(_REPAIRS)
+        if self._attempts.get(a.Clone, _Attempts()).failed:
+            obsolete.remove(a.Clone)
+        self._attempts = {kind: entry for kind, entry in self._attempts.items() if kind not in obsolete}
+        if self._alarm is not None and self._alarm[0] in obsolete:
+            self._alarm = None
 
     def admit(self, kind: ActionType, now_ms: int) -> bool:
         """Return whether a required action may be attempted now. A repair that is required again had no effect."""

@@ -13,6 +13,7 @@ from holdfast.api.requests import build_requester_headers
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
 from holdfast.ha.repair_backoff import REPAIR_FAILING
+from holdfast.ha.state_table import GoalState
 from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.node_report import NodeReport
@@ -179,7 +180,7 @@ class _NodeWatcher:
         except DcsUnavailableError:
             return False
 
-    async def follow_node(self) -> NodeReport | None:
+    async def follow_node(self, *, is_reinit_pending: bool = False) -> NodeReport | None:
         """Show what the node is doing. Raises `HoldfastError` if it cannot proceed without the operator."""
         try:
             if self._node not in self._cluster.topology.addresses:
@@ -189,6 +190,9 @@ class _NodeWatcher:
             self.show(f"waiting for the agent of {self._node}")
             return None
         problem = report.alarm or next((str(f) for f in report.findings if f.code == REPAIR_FAILING), None)
+        is_untouched = report.member is not None and report.goal_state != GoalState.REINIT
+        if is_reinit_pending and is_untouched:
+            problem = report.alarm  # the failing repair may be the reason for the request
         if problem is not None and not report.streaming and report.progress is None:
             raise HoldfastError(f"{self._node}: {problem} Run the command again to keep waiting")
         self.show(f"{self._node}: {report.progress or ('streaming' if report.streaming else report.status.value)}")
@@ -211,7 +215,7 @@ async def _wait_for_completion(
         elif quorum.num_sync and any(map(change.retires, quorum.members)):
             watcher.show(f"waiting until the quorum {quorum} can do without {node}")
         elif operation is NodeOperation.REINIT:
-            await watcher.follow_node()
+            await watcher.follow_node(is_reinit_pending=True)
         else:
             watcher.show(f"waiting for the {_name_role(state)} to change the voters")
 

@@ -57,6 +57,17 @@ def test_requested_clone_is_delayed_only_by_a_failure() -> None:
     assert not backoff.admit(a.Clone, NOW_MS)
 
 
+def test_requested_clone_ends_the_alarm_about_the_old_data() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    observe(backoff, STOPPED)
+    for _ in range(ATTEMPTS_BEFORE_ALARM + 1):
+        backoff.record_failure(a.StartPostgres, NOW_MS, "missing tablespace")
+    assert backoff.is_reported(a.StartPostgres, "missing tablespace")
+    backoff.observe(STOPPED, replace(decide(STOPPED), goal_state=GoalState.REINIT))
+    assert backoff.alarm is None
+    assert backoff.admit(a.StartPostgres, NOW_MS)
+
+
 def test_other_actions_are_never_delayed_by_their_success() -> None:
     backoff = ActionBackoff(TIMEOUTS)
     assert (set(repeat(backoff, a.Promote, 20)), backoff.alarm) == ({0}, None)

@@ -1,17 +1,19 @@
-"""The names that `holdfast node remove` and `reinit` accept."""
+"""The names that `holdfast node remove` and `reinit` accept, and the alarms that end their wait."""
 
 from __future__ import annotations
 
 from typing import cast
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
 from holdfast.api.client import ClusterClient
 from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
-from holdfast.model.errors import ConfigurationError
+from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.event import Event
-from holdfast.ops.membership import _check_name, change_node, plan_node_change
-from tests.support.ha.builders import make_state
+from holdfast.model.findings import HealthFinding, Severity
+from holdfast.ops.membership import _check_name, _NodeWatcher, change_node, plan_node_change
+from tests.support.ha.builders import N2, make_state, report
 
 
 class StoredCluster:
@@ -38,3 +40,14 @@ async def test_unknown_name_is_invalid_input(operation: NodeOperation, node: str
 @pytest.mark.parametrize("node", ["n3", "n4", "n5"])
 async def test_current_former_and_pending_members_can_be_removed(node: str) -> None:
     await _check_name(CLUSTER, NodeOperation.REMOVE, node)
+
+
+async def test_reinit_fails_only_for_an_alarm_of_its_own() -> None:
+    findings = (HealthFinding("repair_failing", Severity.ALARM, "cannot repair", "Detail.", "Hint."),)
+    reports = [report(N2, streaming=False, findings=findings, goal_state=goal) for goal in ("follow", "reinit")]
+    cluster = MagicMock(discover=AsyncMock())
+    cluster.agent_client("n2").fetch_report = AsyncMock(side_effect=reports)
+    watcher = _NodeWatcher(cluster, "n2", print)
+    await watcher.follow_node(is_reinit_pending=True)
+    with pytest.raises(HoldfastError, match="cannot repair"):
+        await watcher.follow_node(is_reinit_pending=True)
