@@ -110,8 +110,7 @@ class Agent:
         self._health_recorder = HealthStatusRecorder(event_log)
         self._backoff = ActionBackoff(timeouts)
         self._reported_alarm: object = None
-        self._directory_unverified = False
-        """True while the operator may have replaced the data directory since its incarnation was compared."""
+        self._directory_unverified = False  # the operator may have replaced it since its incarnation was compared
         self._ever_started = self._runs_primary = False
         self._has_joined_before = False
         self.retries_first_start = False  # instead of exiting, if the settings or the host prevent it
