@@ -183,11 +183,13 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
         try:
             for customer in (7, 8):
                 with pytest.raises(psycopg.errors.QueryCanceled):
-                    await reports.execute(f"SELECT pg_sleep(600) FROM sold WHERE customer = {customer} AND id <> 4711")
+                    await reports.execute(
+                        f"SELECT pg_sleep(600) FROM sold WHERE customer = {customer} AND id <> 1847110293"
+                    )
             (event,) = suggested(await wait_for_events(cluster, lambda events: bool(suggested(events))))
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
-    assert "4711" not in str(event)
+    assert "1847110293" not in str(event)
     key = str(event.detail["statement_id"])
     item = find_suggestion(key)
     assert (item["id"], item["cancel_count"], item["status"], item["index"]["columns"]) == (
