@@ -149,6 +149,10 @@ class Policy(validation.DynamicSettings):
     restore_listen: tuple[str, ...] = Field((), max_length=1000)
     """Sessions whose `LISTEN` registrations the proxy restores after the loss of their server: a list of `ROLE`,
     `ROLE@DATABASE`, `@DATABASE` or `*`. Notifications that are sent in between are lost."""
+    survivable_errors: tuple[str, ...] = Field((), max_length=1000)
+    """Sessions that stay connected when the proxy reports lost work or rejects a statement: a list of `ROLE`,
+    `ROLE@DATABASE`, `@DATABASE` or `*`. Their clients must check the result of every statement. A session's
+    `holdfast.survivable_errors` takes precedence."""
     objective_rto_ms: int | None = Field(None, ge=0, le=86_400_000)
     """Recovery time objective, against which incident reports are evaluated."""
     objective_rpo_ms: int | None = Field(None, ge=0, le=86_400_000)
@@ -238,6 +242,10 @@ class Policy(validation.DynamicSettings):
         """Return whether `restore_listen` covers the sessions of a login role in a database."""
         return _covers_login(self.restore_listen, user, database)
 
+    def allows_survivable_errors(self, user: str, database: str) -> bool:
+        """Return whether `survivable_errors` covers the sessions of a login role in a database."""
+        return _covers_login(self.survivable_errors, user, database)
+
     def get_traffic_classes(self) -> dict[str, traffic_classes.TrafficClass]:
         """Return the built-in and the configured classes by name."""
         return {**traffic_classes.BUILT_IN_CLASSES, **self.classes}
@@ -302,7 +310,7 @@ class Policy(validation.DynamicSettings):
                 )
         return max_staleness_s_by_query
 
-    @field_validator("transaction_replay", "restore_listen", mode="before")
+    @field_validator("transaction_replay", "restore_listen", "survivable_errors", mode="before")
     @classmethod
     def _parse_login_entries(cls, value: object, info: ValidationInfo) -> tuple[str, ...]:
         entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value

@@ -12,10 +12,37 @@ from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN, CANNOT_CONNE
 
 _RETRY_HINT = "Retry the transaction. The connection remains usable."
 _RECONNECT_HINT = "Reconnect and retry the transaction."
+_CLOSED_HINT = "Reconnect to continue."
 _NOT_COMMITTED = "The transaction was not committed."
 
 SQLSTATE_COMMITTED_RESULT_LOST = "VC001"
 """Holdfast-specific SQLSTATE. PostgreSQL has none for a committed transaction whose result was lost."""
+
+
+def make_fatal(report: m.ErrorReport, server_error: m.ErrorReport | None = None) -> m.ErrorReport:
+    """Return ``report`` as the error that ends a session, with the same SQLSTATE.
+
+    If the server has ended the session with ``server_error``, the client sees that message, as it would on a direct
+    connection, and the outcome moves to the detail.
+    """
+    if report.is_fatal:
+        return report
+    hint = _RECONNECT_HINT if report.hint == _RETRY_HINT else f"{report.hint or ''} {_CLOSED_HINT}".lstrip()
+    if server_error is None or not server_error.is_fatal:
+        return m.fatal(report.sqlstate, report.text, detail=report.detail, hint=hint)
+    outcome = f"{report.text[:1].upper()}{report.text[1:]}."
+    return m.fatal(report.sqlstate, server_error.text, detail=outcome, hint=hint)
+
+
+def build_loss_error(
+    loss: ConnectionLoss, reason: str, outcome: TransactionOutcome = TransactionOutcome.UNKNOWN
+) -> m.ErrorReport:
+    """Build the error that states what became of the work on a lost connection."""
+    if outcome is TransactionOutcome.ABORTED:
+        return _build_rolled_back_error(reason)
+    if outcome is TransactionOutcome.COMMITTED:
+        return _build_result_lost_error(reason)
+    return build_outcome_unknown_error(reason) if loss.is_outcome_unknown else build_transaction_lost_error(reason)
 
 
 def build_loss_response(
@@ -25,11 +52,7 @@ def build_loss_response(
 
     `outcome` is the result of resolving an in-doubt commit, if that was possible.
     """
-    report = build_outcome_unknown_error(reason) if loss.is_outcome_unknown else build_transaction_lost_error(reason)
-    if outcome is TransactionOutcome.ABORTED:
-        report = _build_rolled_back_error(reason)
-    elif outcome is TransactionOutcome.COMMITTED:
-        report = _build_result_lost_error(reason)
+    report = build_loss_error(loss, reason, outcome)
     out = []
     for response in loss.responses:
         if response.needs_error:

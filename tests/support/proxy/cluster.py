@@ -33,6 +33,8 @@ from tests.support.ports import free_port
 from tests.support.proxy.servers import PASSWORD, USER, Server
 
 KEYS = DcsKeys("main")
+SURVIVABLE = "-c holdfast.survivable_errors=on"
+"""The connection options of a session that continues after an error from the proxy."""
 
 
 def member(name: str) -> Member:

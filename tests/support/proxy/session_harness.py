@@ -123,7 +123,8 @@ class SessionHarness:
         self.sink = Sink(self._sock)
         self.client = ProxyClient(cast(ProxyContext, None), self.endpoint)
         self.client._transport = self.sink
-        login = StartupMessage(0, {"user": "app", "database": "app", "application_name": "test"}, ())
+        parameters = {"user": "app", "database": "app", "application_name": "test", "holdfast.survivable_errors": "on"}
+        login = StartupMessage(0, parameters, ())
         self.session = ObservedSession(self.client, self.endpoint, login, 1, b"key!")
         self.session._state_check = SkippedStateCheck(self.session)
         self.session.is_fast_path_allowed = self._fast

@@ -1,4 +1,4 @@
-"""SQL commands that address the proxy: `SHOW holdfast.lsn`, `SET holdfast.route` and `SET holdfast.wait_for`.
+"""SQL commands that address the proxy: `SHOW holdfast.lsn`, and SET of the `holdfast.*` parameters.
 
 PostgreSQL accepts any parameter name that contains a dot, so a SET is forwarded and tracked like any other, including
 rollback. `SHOW holdfast.lsn` is rewritten to a query, so that the server with the session's writes answers it. An
@@ -19,6 +19,7 @@ from holdfast.sql.lexer import Statement, TokenKind, split_statements
 SETTING_PREFIX: Final = "holdfast."
 ROUTE: Final = "holdfast.route"
 WAIT_FOR: Final = "holdfast.wait_for"
+SURVIVABLE_ERRORS: Final = "holdfast.survivable_errors"
 TRAFFIC_CLASS: Final = "holdfast.class"
 AUTO: Final = "auto"
 ROUTES: Final = ("primary", AUTO)
@@ -34,6 +35,10 @@ _TEXT_BYTES_MAX: Final = 256
 _MESSAGE_BYTES_MAX: Final = 2 * _TEXT_BYTES_MAX
 _SQL_MESSAGES: Final = frozenset((m.QUERY, m.PARSE))
 _LSN: Final = "lsn"
+_BOOLEANS: Final = {
+    **dict.fromkeys(("on", "true", "yes", "1"), True),
+    **dict.fromkeys(("off", "false", "no", "0"), False),
+}
 
 
 def rewrite_sql(sql: bytes) -> bytes | None:
@@ -79,14 +84,17 @@ def _validate_setting(name: str, value: str | None, *, is_local: bool) -> tuple[
     """Return the error message and hint for an invalid SET, or None if it is valid."""
     if name == TRAFFIC_CLASS:
         return f"{name} cannot be set after connection start", f"Connect with options='-c {name}=NAME'."
-    if name not in (ROUTE, WAIT_FOR):
-        return f'unrecognized configuration parameter "{name}"', f"The available parameters are {ROUTE} and {WAIT_FOR}."
+    if name not in (ROUTE, SURVIVABLE_ERRORS, WAIT_FOR):
+        hint = f"The available parameters are {ROUTE}, {SURVIVABLE_ERRORS} and {WAIT_FOR}."
+        return f'unrecognized configuration parameter "{name}"', hint
     if is_local:
         return f"{name} cannot be set with SET LOCAL", f"Use SET {name}."
     if value is None:
         return None
     if name == ROUTE and value not in ROUTES:
         return f'invalid value for parameter "{name}": "{value}"', f"Available values: {', '.join(ROUTES)}."
+    if name == SURVIVABLE_ERRORS and parse_boolean(value) is None:
+        return f'parameter "{name}" requires a Boolean value', "Available values: on, off."
     if name == WAIT_FOR and value and parse_lsn_token(value) is None:
         return f'invalid value for parameter "{name}": "{value}"', "Use the result of SHOW holdfast.lsn, or ''."
     return None
@@ -115,6 +123,11 @@ def get_proxy_setting(proxy_settings: Mapping[str, str], name: str) -> str:
         return ""
     statements = split_statements(sql.encode("latin-1"))
     return (parse_setting_value(statements[0]) or "").strip() if statements else ""
+
+
+def parse_boolean(text: str) -> bool | None:
+    """Parse the value of a Boolean parameter. Return None if it is malformed or abbreviated."""
+    return _BOOLEANS.get(text.lower())
 
 
 def parse_lsn_token(text: str) -> tuple[int, Lsn] | None:

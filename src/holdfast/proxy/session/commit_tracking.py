@@ -5,7 +5,7 @@ See docs/client/outcomes.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -13,7 +13,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.token_source import IssuedToken
-from holdfast.proxy.errors import build_loss_response, build_pinned_session_error
+from holdfast.proxy.errors import build_loss_error, build_loss_response, build_pinned_session_error, make_fatal
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
     FLUSH,
@@ -34,6 +34,7 @@ from holdfast.proxy.protocol.stateful_objects import NOTIFIES, WRITES_REMOTELY
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import InjectedMessages, register_injected
 from holdfast.proxy.session.listen import list_fatal_pins
+from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.script import classify_controls
 
@@ -233,6 +234,7 @@ def send_outcome(
     loss: ConnectionLoss,
     outcome: TransactionOutcome,
     success_response: bytes | None,
+    terminate: Callable[[m.ErrorReport], None],
 ) -> bool:
     """Report the outcome of an in-doubt commit; return whether client input must be discarded up to Sync.
 
@@ -250,6 +252,9 @@ def send_outcome(
         session.endpoint.record_server_loss(
             client, traffic_class, server.target, reported_loss, idle_in_transaction=False
         )
+    if not has_survivable_errors(session):
+        terminate(make_fatal(build_loss_error(loss, reason, outcome), session.replies.fatal))
+        return False
     session.client.write(build_loss_response(loss, reason, outcome))
     return loss.awaits_sync
 

@@ -13,8 +13,10 @@ import structlog
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.errors import (
+    build_loss_error,
     build_loss_response,
     build_pinned_session_error,
+    make_fatal,
 )
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import build_committed_response
@@ -32,6 +34,7 @@ from holdfast.proxy.session.fast_path import FastPath, SessionPhase
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction
 from holdfast.proxy.session.read_retry import ReadRetry, is_retryable
+from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.transaction_replay import ReplayHost, prepare_replay
 
 log = structlog.get_logger(__name__)
@@ -155,6 +158,10 @@ class LossRecovery:
         if pins := list_fatal_pins(session):
             host.terminate(build_pinned_session_error(loss, reason, pins))
             return
+        has_lost_work = bool(loss.responses) or loss.status != m.IDLE
+        if has_lost_work and not has_survivable_errors(session):
+            host.terminate(make_fatal(build_loss_error(loss, reason), session.replies.fatal))
+            return
         if idle_in_transaction or loss.responses:  # otherwise an earlier loss may still be unreported
             self.unreported_loss = reason if idle_in_transaction else None
         host.is_discarding = loss.awaits_sync
@@ -198,7 +205,7 @@ class LossRecovery:
 
         def announce() -> None:
             session.client.write(session.delay_output(b"", False))
-            host.is_discarding = send_outcome(session, server, reason, loss, outcome, success_response)
+            host.is_discarding = send_outcome(session, server, reason, loss, outcome, success_response, host.terminate)
             if (error := build_lost_state_error(session, reason, loss)) is not None:
                 host.terminate(error)
 

@@ -21,6 +21,7 @@ from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.proxy.errors import make_fatal
 from holdfast.proxy.net.limits import HELD_BYTES_MAX
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.registry import make_pool_key
@@ -51,6 +52,7 @@ from holdfast.proxy.reads.standby_selection import EpochLsn, WriteMark
 from holdfast.proxy.reads.standbys import ReadReplica
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
 from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction
+from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.sql.readonly import is_read_only
 
 log = structlog.get_logger(__name__)
@@ -385,6 +387,9 @@ class ReadRouter:
         detail = None if response.is_partly_forwarded else "The statement may have caused the failure."
         hint = "No data was changed. Retry the statement."
         report = m.error(ADMIN_SHUTDOWN, f"lost connection to standby: {reason}", detail=detail, hint=hint)
+        if not has_survivable_errors(self._session):
+            self._client.close(make_fatal(report))
+            return
         self._client.write(report.encode() + m.ready_for_query(m.IDLE))
         self._resume_client_input()
 

@@ -28,6 +28,7 @@ from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
 from holdfast.proxy.errors import (
     build_pinned_session_error,
     build_transaction_lost_error,
+    make_fatal,
 )
 from holdfast.proxy.net.limits import HELD_BYTES_MAX
 from holdfast.proxy.pool.handle import PoolHandle
@@ -66,6 +67,7 @@ from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.sequences import discard_sequences, must_discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
+from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.throttling import SessionThrottling
 from holdfast.proxy.session.transaction_replay import TransactionReplay, apply_replay_policy
 from holdfast.proxy.throttle.admission import AdmissionFuture
@@ -676,11 +678,11 @@ class Session(FastPath):
             self.response_queue.is_between_statements and self.response_queue.status != m.IN_TRANSACTION
         ):
             return self._fail_statement(kind, report, batch)
-        self._fatal_error = m.fatal(report.sqlstate, report.text, detail=report.detail, hint=report.hint)
+        self._fatal_error = make_fatal(report)
         return MessageAction.END
 
     def _fail_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
-        """Answer a statement with ``report``, or with a stale result for ``batch``. The session continues."""
+        """Answer a statement with ``report``, or with a stale result for ``batch``."""
         if self.replay is not None and self.replay.interrupt(is_rejection=True):
             return MessageAction.QUEUE
         self._recovery.unreported_loss = None  # any error tells the client that its transaction has failed
@@ -688,6 +690,10 @@ class Session(FastPath):
         stale_result = self._get_stale_results().find_fallback(report, batch) if may_be_cached else None
         if self._recovery.retry is not None:
             report, self._recovery.retry = self._recovery.retry.adjust_error(report), None
+        is_survivable = report.sqlstate in ("57014", "40P01") or has_survivable_errors(self)
+        if stale_result is None and not is_survivable:
+            self._fatal_error = make_fatal(report)
+            return MessageAction.END
         if self.permit.is_admitted and self.response_queue.is_idle:
             self.endpoint.admission.release_unused(self.permit)
         self._admission_control.release_query_permits()  # the statement will not run

@@ -15,7 +15,7 @@ from typing import Final
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON
-from holdfast.proxy.errors import build_outcome_unknown_error
+from holdfast.proxy.errors import build_outcome_unknown_error, make_fatal
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.inspection import (
@@ -29,6 +29,7 @@ from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk
 from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.sql.readonly import is_read_only
 from holdfast.sql.session_effects import PinReason, mentions_execute
@@ -197,7 +198,13 @@ class StateCheck:
         if self._is_commit_unverified:  # PostgreSQL also reports a failed commit just before ReadyForQuery
             self._is_commit_unverified = False
             before, ready, after = response.rpartition(m.ready_for_query(m.IDLE))
-            response = before + build_outcome_unknown_error(UNCONFIRMED_REASON).encode() + ready + after
+            report = build_outcome_unknown_error(UNCONFIRMED_REASON)
+            if not has_survivable_errors(self._session):
+                self._session.client_parser.take()  # statements that were sent behind the commit must not run
+                self._session.client.write(before)
+                self._session.client.close(make_fatal(report))
+                return
+            response = before + report.encode() + ready + after
         if response:
             self._session.client.write(response)
 

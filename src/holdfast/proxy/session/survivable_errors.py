@@ -1,0 +1,25 @@
+"""A session's choice to continue after an error that the proxy generates (docs/client/errors.md)."""
+
+from __future__ import annotations
+
+from holdfast.proxy.protocol.proxy_commands import (
+    SURVIVABLE_ERRORS,
+    get_proxy_setting,
+    get_startup_setting,
+    parse_boolean,
+)
+from holdfast.proxy.session.fast_path import FastPath
+
+
+def has_survivable_errors(session: FastPath) -> bool:
+    """Return whether the session has opted in: with SET, else in its startup message, else through the policy.
+
+    A value that is not a Boolean counts as off.
+    """
+    login = session.login
+    value = get_proxy_setting(session.state.proxy_settings, SURVIVABLE_ERRORS)
+    if not value:
+        value = get_startup_setting(login.parameters, SURVIVABLE_ERRORS)
+    if not value:
+        return session.endpoint.routing.policy.allows_survivable_errors(login.user, login.database)
+    return parse_boolean(value) is True
