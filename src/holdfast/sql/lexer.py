@@ -209,6 +209,8 @@ class TransactionControl(StrEnum):
     RELEASE = "release"
     NON_WRITING = "non_writing"
     OTHER = "other"
+    UNKNOWN = "unknown"
+    """Any number of statements of any kind, which may begin, commit or roll back transactions."""
 
 
 _NON_WRITING: Final = frozenset(
