@@ -6,7 +6,8 @@
 Creates a temporary cluster. The first form runs pgbench through the compiled proxy, and switches commit_tracking off
 and on while it runs. It reports the ratios of throughput and of the proxy's CPU time per transaction, as the mean over
 the rounds with its 95 % confidence interval. The second form repeatedly kills the primary under load and compares the
-outcome reported to each client with the final data. It exits with status 1 if any outcome is wrong or unknown.
+outcome reported to each client with the final data. It exits with status 1 if any outcome is wrong, or if that
+of a transaction block is unknown.
 """
 
 from __future__ import annotations

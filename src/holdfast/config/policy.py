@@ -141,7 +141,7 @@ class Policy(validation.DynamicSettings):
     seed_from_backup: bool = False
     """Create a new or reinitialized node from the newest backup and the archived WAL, instead of from the primary."""
     commit_tracking: bool = True
-    """Add a token to each writing transaction, so that the proxy can report the outcome of an interrupted commit. It
+    """Add a token to the COMMIT of each block, so that the proxy can report the outcome of an interrupted commit. It
     needs `proxy.agent_token_file`."""
     transaction_replay: tuple[str, ...] = Field((), max_length=1000)
     """Sessions whose interrupted transactions the proxy replays on a new primary: a list of `ROLE`, `ROLE@DATABASE`,

@@ -1,4 +1,4 @@
-"""Commit tracking on a real cluster: every commit interrupted by a failover is resolved."""
+"""Commit tracking on a real cluster: every COMMIT interrupted by a failover is resolved."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
 
 async def test_reported_commit_outcomes_match_rows_after_crashes(policy_cluster: LocalCluster) -> None:
     await send_request(policy_cluster, "/policy", {"capture_timeout_s": 0})
-    checker = CommitOutcomeChecker(policy_cluster.write_dsn, 8)
+    checker = CommitOutcomeChecker(policy_cluster.write_dsn, 16)
     await checker.start()
     for _ in range(CRASHES):
         before, rows = await read_cluster_state(policy_cluster), len(checker.outcomes)
@@ -48,5 +48,5 @@ async def test_reported_commit_outcomes_match_rows_after_crashes(policy_cluster:
     assert not result.mismatches
     assert result.unknown == 0, result.by_mode
     assert result.outcomes[ReportedOutcome.COMMITTED] > 100
-    assert status["commits"] + status["resolved_committed"] >= result.outcomes[ReportedOutcome.COMMITTED]
+    assert status["commits"] + status["resolved_committed"] >= result.tracked[ReportedOutcome.COMMITTED]
     assert status["resolved_committed"] + status["resolved_aborted"] >= 1

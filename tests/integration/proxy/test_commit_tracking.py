@@ -47,10 +47,6 @@ async def write(connection: Connection, method: str, number: int) -> None:
     """Insert one row in one transaction."""
     plain = b"insert into tracked values (%d)" % number
     match method:
-        case "query":
-            await connection.execute(plain)
-        case "execute":
-            await connection.execute("insert into tracked values (%s)", (number,))
         case "block":
             await connection.execute("begin")
             await connection.execute(plain)
@@ -64,7 +60,7 @@ async def write(connection: Connection, method: str, number: int) -> None:
 
 @with_oldest_and_newest
 @pytest.mark.parametrize("forget", ["select forgets()", "do $$ begin execute 'deallocate all'; end $$"])
-@pytest.mark.parametrize("method", ["query", "execute", "block", "block that forgets"])
+@pytest.mark.parametrize("method", ["block", "block that forgets"])
 async def test_deallocate_all_in_function_does_not_fail_commit(
     tracking_cluster: Cluster, forget: str, method: str
 ) -> None:
@@ -80,7 +76,7 @@ async def test_deallocate_all_in_function_does_not_fail_commit(
     assert tracker.commits == 4
 
 
-@pytest.mark.parametrize("method", ["query", "execute", "block"])
+@pytest.mark.parametrize("method", ["block", "block that forgets"])
 async def test_deallocate_all_in_trigger_does_not_fail_commit(
     tracking_cluster: Cluster, shared_primary: Server, method: str
 ) -> None:
@@ -113,10 +109,10 @@ async def test_only_transactions_that_write_get_a_token(tracking_cluster: Cluste
                 (("begin", "select adds()", "commit"), 1),
                 (("begin", "notify jobs", "commit"), 1),
                 (("begin read only", "select pg_notify('jobs', '')", "commit"), 1),
-                (("with d as (delete from tracked where false) select pg_notify('jobs', '')",), 1),
+                (("insert into tracked values (1)",), 0),
                 (("begin", "savepoint s", "insert into tracked values (1)", "commit"), 1),
                 (("begin", "insert into tracked values (1)", "set transaction read only", "commit"), 1),
-                (("with i as (insert into tracked values (1) returning n) table i",), 1),
+                (("begin", "with i as (insert into tracked values (1) returning n) table i", "commit"), 1),
             ):
                 before = count_tokens(tracking_cluster)
                 for statement in statements:
@@ -124,6 +120,40 @@ async def test_only_transactions_that_write_get_a_token(tracking_cluster: Cluste
                 assert count_tokens(tracking_cluster) - before == tokens, statements
         assert not await fetch(connection, "select count(*) from pg_prepared_statements where name ~ 'plain|token'")
     shared_primary.query("drop function adds", "app")
+
+
+async def test_server_sees_the_same_statement_as_without_tracking(
+    tracking_cluster: Cluster, shared_primary: Server
+) -> None:
+    shared_primary.query(
+        "create or replace function forgets_too() returns trigger language plpgsql as $$ begin "
+        "raise notice '%', (current_query(), (select query from pg_stat_activity where pid = pg_backend_pid()), "
+        "current_query() ~ '^insert' and statement_timestamp() = now(), "
+        "array(select name from pg_cursors), array(select name from pg_prepared_statements)); return null; end $$;"
+        "create constraint trigger observes after insert on tracked initially deferred "
+        "for each row execute function forgets_too()",
+        "app",
+    )
+    insert = "insert into tracked values (1)"
+    hidden_insert = f"with i as ({insert}) select"
+    logging = "set local client_min_messages = log", "set local debug_print_parse = on"
+
+    async def collect_notices() -> list[str | None]:
+        notices: list[str | None] = []
+        async with await tracking_cluster.connect() as connection:
+            connection.prepare_threshold = None
+            connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+            for binary in (False, True):
+                for statement in (insert, "begin", insert, "commit", "begin", hidden_insert, "commit"):
+                    await connection.execute(statement.encode(), binary=binary)
+                for statement in ("begin", *logging, "delete from tracked where false", "commit"):
+                    await connection.execute(statement.encode(), binary=binary)
+        return notices
+
+    tracked = await collect_notices()
+    assert count_tokens(tracking_cluster) == 4
+    await tracking_cluster.disable_commit_tracking()
+    assert tracked == await collect_notices()
 
 
 async def test_errors_are_the_same_as_without_tracking(tracking_cluster: Cluster, shared_primary: Server) -> None:
@@ -156,7 +186,7 @@ async def test_errors_are_the_same_as_without_tracking(tracking_cluster: Cluster
     assert tracked == await collect_errors()
 
 
-@pytest.mark.parametrize("method", ["query", "block", "block that forgets"])
+@pytest.mark.parametrize("method", ["block", "block that forgets"])
 async def test_revoked_privilege_turns_tracking_off(
     tracking_cluster: Cluster, shared_primary: Server, method: str
 ) -> None:

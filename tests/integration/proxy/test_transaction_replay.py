@@ -85,12 +85,13 @@ async def pending_commit(connection: Connection, pause: Pause) -> None:
 
 
 async def autocommit_extended(connection: Connection, pause: Pause) -> None:
-    port = await fetch(connection, INSERT + " returning inet_server_port()", 8)
-    assert port == await fetch(connection, "select inet_server_port()")
+    with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+        await connection.execute(INSERT, (8,))
 
 
 async def autocommit_simple(connection: Connection, pause: Pause) -> None:
-    assert await fetch(connection, "insert into orders values (9) returning id") == 9
+    with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+        await connection.execute("insert into orders values (9)")
 
 
 async def different_row(connection: Connection, pause: Pause) -> None:
@@ -102,18 +103,12 @@ async def different_row(connection: Connection, pause: Pause) -> None:
     assert await fetch(connection, "select 1") == 1
 
 
-async def autocommit_different_row(connection: Connection, pause: Pause) -> None:
-    """Return a row that is too large to be delayed until the commit."""
-    with pytest.raises(psycopg.errors.SerializationFailure):
-        await connection.execute("insert into orders values (101) returning inet_server_port(), repeat('x', 9000)")
-    assert await fetch(connection, "select 1") == 1
-
-
 REPLAYED = (
     *(idle_in_transaction, prepared_statements, pipeline, failed_savepoint, running_statement),
-    *(contended_row, contended_row, pending_commit, autocommit_extended, autocommit_simple),
+    *(contended_row, contended_row, pending_commit),
 )
-MISMATCHED = (different_row, autocommit_different_row)
+MISMATCHED = (different_row,)
+IN_DOUBT = (autocommit_extended, autocommit_simple)
 WAITING_SESSIONS = "select count(*) from pg_stat_activity where wait_event_type = 'Lock' or wait_event = 'SyncRep'"
 
 
@@ -151,7 +146,7 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
         async with connection:
             await scenario(connection, pause)
 
-    scenarios = (*REPLAYED, *MISMATCHED)
+    scenarios = (*REPLAYED, *MISMATCHED, *IN_DOUBT)
     connections = [await pair.cluster.connect() for _ in scenarios]
     with pair.n1.session("app") as locking:
         locking.execute("begin; lock table blocked")
@@ -163,9 +158,13 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
             locking.close()
             is_lost.set()
             await pair.cluster.serve(pair.n2, 2)
-    assert get_results(pair) == {"replayed": len(REPLAYED), "mismatched": len(MISMATCHED)}
-    assert pair.proxy.latency_status()["ports"]["write"]["normal"]["failed_service"] == len(MISMATCHED)
-    assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 10)],)]
+    assert get_results(pair) == {
+        "replayed": len(REPLAYED),
+        "mismatched": len(MISMATCHED),
+        "outcome_unknown": len(IN_DOUBT),
+    }
+    assert pair.proxy.latency_status()["ports"]["write"]["normal"]["failed_service"] == len(MISMATCHED + IN_DOUBT)
+    assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 8)],)]
     assert pair.n2.query("table counter", "app") == [(2,)]
 
 

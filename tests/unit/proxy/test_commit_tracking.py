@@ -75,14 +75,19 @@ def random_batch(rng: random.Random) -> bytes:
 def random_session(rng: random.Random) -> list[Sent]:
     """Return random requests, each with the percentage of pending responses that arrives before the next."""
     found = []
-    for _ in range(rng.randrange(1, 12)):
+    for _ in range(rng.randrange(1, 9)):
         data = m.query(rng.choice(TEXTS)) if rng.random() < 0.6 else random_batch(rng)
+        if rng.random() < 0.3:
+            found.append((m.query("begin"), 100))
+            found.append((m.query(rng.choice(TEXTS[2:7])), 100))
+            data = rng.choice((data, m.query("commit"), EXTENDED_COMMIT))
         if rng.random() < 0.1:
             data += random_batch(rng)
         found.append((data, rng.choice((100, 100, 100, 40, 0))))
     return found
 
 
+EXTENDED_COMMIT = parsed(b"", b"commit") + executed(b"") + m.SYNC_MESSAGE
 EXTENDED_INSERT = parsed(b"", b"insert into t values (1)") + executed(b"") + m.SYNC_MESSAGE
 
 
@@ -207,7 +212,6 @@ async def lose(events: list[bytes], percent: int, outcome: TransactionOutcome) -
 COMMITTED = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
 READY = m.ready_for_query(m.IDLE)
 BLOCK = [m.query("begin"), m.query("insert into t values (1)"), m.query("commit")]
-INSERTED = m.message(m.COMMAND_COMPLETE, b"INSERT 0 1\0")
 
 
 async def test_lost_commit_is_answered_with_its_resolved_outcome() -> None:
@@ -222,15 +226,10 @@ async def test_lost_commit_is_answered_with_its_resolved_outcome() -> None:
 
 
 @pytest.mark.parametrize("statement", [m.query("insert into t values (1)"), EXTENDED_INSERT], ids=["Query", "Execute"])
-async def test_lost_autocommit_statement_reports_its_tag_if_the_server_sent_it(statement: bytes) -> None:
-    run_session, _ = await lose([statement], 90, TransactionOutcome.COMMITTED)
-    assert run_session == INSERTED + READY
-    run_session, _ = await lose([statement], 0, TransactionOutcome.COMMITTED)
-    assert b"CVC001\0" in run_session
-    assert run_session.endswith(READY)
-    run_session, _ = await lose([statement], 90, TransactionOutcome.ABORTED)
-    assert b"C40001\0" in run_session
-    assert INSERTED not in run_session
+async def test_write_outside_a_block_is_sent_unchanged_and_stays_in_doubt(statement: bytes) -> None:
+    output, harness = await lose([statement], 0, TransactionOutcome.ABORTED)
+    assert harness.backends[0].sink.written == statement
+    assert b"C08007\0" in output
 
 
 async def test_settings_of_a_lost_transaction_are_kept_only_if_it_committed() -> None:
@@ -286,16 +285,15 @@ async def test_commit_with_a_named_parse_can_leave_the_fast_path() -> None:
 async def test_batch_whose_sync_was_discarded_does_not_affect_the_next() -> None:
     harness = SessionHarness("session", fast=True, tracking=True)
     try:
-        harness.send(EXTENDED_INSERT, 0)
+        harness.send(m.query("begin; insert into t values (1)"), 0)
         harness.observe()
         harness.answer(100)
-        harness.session._get_commit_tracking()._batch.has_other = True
-        before = len(harness.sink.written)
-        harness.send(EXTENDED_INSERT, 0)
+        harness.session._get_commit_tracking()._batch.has_transaction_end = True
+        harness.send(EXTENDED_COMMIT, 0)
         harness.fall_back()
         assert any(response.token is not None for response in harness.session.response_queue.pending())
         harness.observe()
         harness.answer(100)
-        assert harness.sink.written[before:] == harness.sink.written[:before]
+        assert harness.sink.written.endswith(COMMITTED + READY)
     finally:
         harness.close()

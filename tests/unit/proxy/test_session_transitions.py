@@ -285,7 +285,10 @@ async def test_statement_pipelined_before_a_rejected_one_still_runs() -> None:
 async def test_outcome_resolution_is_reported_as_waiting(pooling: str) -> None:
     async with open_harness(pooling, tracking=True) as harness:
         harness.observe()
-        harness.send(m.query("insert into t values (1)"), 0)
+        harness.send(m.query("begin; insert into t values (1)"), 0)
+        harness.observe()
+        harness.answer(100)
+        harness.send(m.query("commit"), 0)
         assert harness.session.waiting_since_s is None
         harness.lose()
         assert harness.session.waiting_since_s is not None

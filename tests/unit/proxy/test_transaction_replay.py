@@ -161,7 +161,7 @@ async def test_client_that_disconnects_while_held_leaves_no_replay() -> None:
 # 1. The first attempt can never commit.
 
 
-@pytest.mark.parametrize("requests", [["begin", INSERT, "commit"], [INSERT], [extended(INSERT)]])
+@pytest.mark.parametrize("requests", [["begin", INSERT, "commit"], ["begin", INSERT, extended("commit")]])
 @pytest.mark.parametrize(
     ("outcome", "results"),
     [
@@ -183,8 +183,8 @@ async def test_pending_commit_is_replayed_only_if_it_is_proved_undone(
         assert outcome is not TransactionOutcome.ABORTED or not sqlstates(output)
 
 
-@pytest.mark.parametrize("sql", [f"begin; {INSERT}; commit", "select writes()"])
-async def test_untracked_commit_is_not_replayed(sql: str) -> None:
+@pytest.mark.parametrize("sql", [f"begin; {INSERT}; commit", "select writes()", INSERT, extended(INSERT)])
+async def test_untracked_commit_is_not_replayed(sql: str | bytes) -> None:
     async with ReplayHarness() as harness:
         harness.start(sql)
         await assert_not_replayed(harness, "outcome_unknown", "08007")
@@ -256,7 +256,8 @@ async def test_canceled_statement_is_not_replayed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("requests", "sqlstate", "result"), [(["begin", INSERT], "57P01", "abandoned"), ([INSERT], "40001", "canceled")]
+    ("requests", "sqlstate", "result"),
+    [(["begin", INSERT], "57P01", "abandoned"), (["begin", INSERT, "commit"], "40001", "canceled")],
 )
 async def test_cancel_request_while_held_ends_the_replay(requests: list[str], sqlstate: str, result: str) -> None:
     async with ReplayHarness() as harness:
@@ -308,30 +309,6 @@ async def test_different_error_code_is_a_mismatch() -> None:
         assert harness.results == {"mismatched": 1}
 
 
-@pytest.mark.parametrize("fast", [True, False])
-@pytest.mark.parametrize("is_simple", [True, False])
-@pytest.mark.parametrize(
-    ("outcome", "row", "errors"),
-    [
-        (TransactionOutcome.ABORTED, b"y", []),
-        (TransactionOutcome.COMMITTED, b"x", []),
-        (TransactionOutcome.UNKNOWN, b"x", ["08007"]),
-    ],
-)
-async def test_write_outside_a_block_returns_the_rows_of_the_attempt_that_commits(
-    fast: bool, is_simple: bool, outcome: TransactionOutcome, row: bytes, errors: list[str]
-) -> None:
-    async with ReplayHarness(fast=fast) as harness:
-        await harness.run("select 1")
-        start, sql = len(harness.sink.written), INSERT + " returning id"
-        harness.start(sql if is_simple else extended(sql), 99)
-        harness.outcome, harness.alter_output = outcome, change_row
-        await harness.fail_over()
-        output = bytes(harness.sink.written[start:])
-        assert [output[end - 1 : end] for kind, _, end in iter_messages(output) if kind == m.DATA_ROW] == [row]
-        assert sqlstates(output) == errors
-
-
 async def test_commit_sent_while_held_waits_for_the_comparison() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT, "select 1")
@@ -351,7 +328,7 @@ async def test_nothing_follows_a_begin_that_fails() -> None:
         assert harness.sent_after_crash == m.query("begin")
 
 
-@pytest.mark.parametrize("requests", [["begin", INSERT, "commit"], [INSERT], [extended(INSERT)]])
+@pytest.mark.parametrize("requests", [["begin", INSERT, "commit"], ["begin", INSERT, extended("commit")]])
 @pytest.mark.parametrize("percent", [0, 30])
 async def test_replayed_commit_has_a_new_token(requests: list[str | bytes], percent: int) -> None:
     async with ReplayHarness() as harness:
@@ -490,7 +467,7 @@ async def test_replayed_commit_that_is_lost_again_is_resolved_again() -> None:
 
 
 @both_pool_modes
-@pytest.mark.parametrize("requests", [["begin", INSERT], [INSERT]])
+@pytest.mark.parametrize("requests", [["begin", INSERT], ["begin", INSERT, "commit"]])
 @pytest.mark.parametrize("is_admitted", [True, False])
 async def test_replay_waits_for_admission(pooling: str, requests: list[str], is_admitted: bool) -> None:
     async with ReplayHarness(pooling) as harness:
@@ -502,7 +479,7 @@ async def test_replay_waits_for_admission(pooling: str, requests: list[str], is_
         harness.open_admission() if is_admitted else harness.time_out_wait()
         await harness.settle()
         assert harness.results == {"replayed" if is_admitted else "abandoned": 1}
-        usual_error = "57P01" if len(requests) > 1 else "40001"
+        usual_error = "40001" if "commit" in requests else "57P01"
         assert sqlstates(bytes(harness.sink.written)) == ([] if is_admitted else [usual_error])
 
 

@@ -58,8 +58,14 @@ class CommitCheckResult:
     by_mode: dict[WriteMode, Counter[ReportedOutcome]]
 
     @property
+    def tracked(self) -> Counter[ReportedOutcome]:
+        """The outcomes of transaction blocks. Commit tracking does not cover the other writes."""
+        return self.by_mode[WriteMode.SIMPLE_BLOCK] + self.by_mode[WriteMode.EXTENDED_BLOCK]
+
+    @property
     def unknown(self) -> int:
-        return self.outcomes[ReportedOutcome.UNKNOWN] + self.outcomes[ReportedOutcome.CONNECTION_LOST]
+        """The number of tracked commits whose client did not learn the outcome."""
+        return self.tracked[ReportedOutcome.UNKNOWN] + self.tracked[ReportedOutcome.CONNECTION_LOST]
 
 
 @dataclass(slots=True)

@@ -45,6 +45,3 @@ KEYS_PER_CACHED_USER_MAX: Final = 4
 
 PROCESS_ID_BASE: Final = 1 << 30
 """Start of the process IDs given to clients: above Linux's PID_MAX_LIMIT (1 << 22), and half of the int32 range."""
-
-DELAYED_BYTES_MAX: Final = 8 * 1024
-"""Largest result that is delayed until its commit for the sake of replay: the size of a backend's send buffer."""

@@ -1,6 +1,6 @@
 """Messages that write a commit token to the WAL, so that an in-doubt commit can be resolved later.
 
-The token is a transactional logical message, which is sent together with the commit. A transaction that is known to
+The token is a transactional logical message, which precedes the COMMIT of a block. A block that is known to
 have written gets it from a FunctionCall, which needs no parsing or planning. Otherwise a hidden statement emits it on
 the condition that the transaction has an XID, so that a read-only commit does not wait for the standbys.
 """
@@ -59,7 +59,6 @@ _COMMITS: Final = frozenset(
     for noise_word in ("", "work", "transaction")
     for chain in ("", "and no chain")
 )
-FLUSH: Final = (m.message(m.FLUSH), None)
 _COMMIT_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
 
 
@@ -230,13 +229,13 @@ def build_token_messages(content: bytes, *, is_forced: bool = False) -> Outgoing
             _hidden(ResponseState.EXECUTE, is_token_statement=True),
         ),
         (m.close_statement(_TOKEN_STATEMENT), _hidden(ResponseState.CLOSE)),  # keep it out of pg_prepared_statements
+        (m.message(m.CLOSE, b"P" + _TOKEN_STATEMENT + b"\0"), _hidden(ResponseState.CLOSE)),  # and out of pg_cursors
     ]
 
 
 def build_extended_query(text: bytes) -> OutgoingMessages:
-    """Convert a simple query to extended-protocol messages, without the Sync, so that a token can follow it."""
+    """Convert a simple query to extended-protocol messages, without the Sync, so that it can join a batch."""
     execute = PendingResponse(ResponseState.EXECUTE, text)
-    execute.is_withheld = True
     return [
         (m.close_statement(b""), _hidden(ResponseState.CLOSE)),  # a simple query drops the unnamed statement
         *_build_prepare(_CONVERTED_STATEMENT, text, b"\0\0"),
@@ -256,6 +255,7 @@ def build_read_only_messages() -> OutgoingMessages:
         *_build_prepare(_READ_ONLY_STATEMENT, b"SET transaction_read_only = on", b"\0\0"),
         (m.message(m.BIND, b"\0" + _READ_ONLY_STATEMENT + b"\0" + bytes(6)), _hidden(ResponseState.BIND)),
         (m.message(m.EXECUTE, b"\0" + bytes(4)), _hidden(ResponseState.EXECUTE)),
+        (m.close_statement(_READ_ONLY_STATEMENT), _hidden(ResponseState.CLOSE)),
     ]
 
 
@@ -266,6 +266,7 @@ def build_hidden_command(sql: bytes) -> OutgoingMessages:
         (m.message(m.BIND, (_CONVERTED_STATEMENT + b"\0") * 2 + bytes(6)), _hidden(ResponseState.BIND)),
         (m.message(m.EXECUTE, _CONVERTED_STATEMENT + b"\0" + bytes(4)), _hidden(ResponseState.EXECUTE)),
         (m.message(m.CLOSE, b"P" + _CONVERTED_STATEMENT + b"\0"), _hidden(ResponseState.CLOSE)),
+        (m.close_statement(_CONVERTED_STATEMENT), _hidden(ResponseState.CLOSE)),
     ]
 
 
@@ -286,13 +287,12 @@ def find_commit_token(pending: Iterable[PendingResponse]) -> CommitToken | None:
     return tokens[0] if len(tokens) == 1 else None
 
 
-def build_committed_response(pending: Sequence[PendingResponse], withheld: bytes) -> bytes | None:
+def build_committed_response(pending: Sequence[PendingResponse]) -> bytes | None:
     """Synthesize the remaining responses of a transaction that is known to have committed.
 
-    `withheld` is server output that the client has not received yet. Return None if the responses would need rows or a
-    row count.
+    Return None if the responses would need rows or a row count.
     """
-    out = [withheld]
+    out = []
     for response in pending:
         if response.is_hidden:
             continue
@@ -302,7 +302,7 @@ def build_committed_response(pending: Sequence[PendingResponse], withheld: bytes
             out.append(m.message(m.PARSE_COMPLETE))
         elif state is ResponseState.BIND:
             out.append(m.message(m.BIND_COMPLETE))
-        elif state is ResponseState.DESCRIBE and not response.is_converted_query and response.body == b"P":
+        elif state is ResponseState.DESCRIBE and response.body == b"P":
             out.append(m.message(m.NO_DATA))
         elif state is ResponseState.EXECUTE and is_commit:
             out.append(_COMMIT_COMPLETE)

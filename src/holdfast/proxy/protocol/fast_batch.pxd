@@ -25,15 +25,10 @@ cdef int _DROP
 cdef int _SUSPENDED
 cdef int _FUNCTION_RESULT
 cdef int _READY_FOR_QUERY
-cdef int _WITHHELD_STATE
 cdef int _EXECUTE_STATE
-cdef bytes _WITHHELD_ONLY
-cdef bytes _SYNC_ONLY
-cdef object _WRITE
 cdef object _COMMIT
 cdef int _SPACE
 cdef bytes _NO_COMMIT_INITIALS
-cdef bytes _NO_WRITE_INITIALS
 cdef bytes _RANKS
 cdef tuple _REQUEST_STATES
 cdef int _SYNC_RANK
@@ -60,9 +55,6 @@ cdef class _Template:
 cdef dict _TOKEN_CALLS
 cdef _Template _TOKEN_BEFORE_QUERY
 cdef _Template _TOKEN_BEFORE_EXECUTE
-cdef _Template _TOKEN_AFTER_WRITE
-cdef _Template _TOKEN_AFTER_NOTIFY
-cdef _Template _CONVERTED_QUERY
 
 
 @cython.final
@@ -84,7 +76,6 @@ cdef class FastBatch:
     cdef public bytes tag
     cdef public tuple token
     cdef public bytes token_row
-    cdef public bytes withheld
     cdef bytes _request_states
     cdef bytes _parsed_name
     cdef bytes _parsed_sql
@@ -103,16 +94,15 @@ cdef class FastBatch:
     @cython.locals(body=Py_ssize_t, name_end=Py_ssize_t, sql_end=Py_ssize_t, portal_end=Py_ssize_t, name=bytes, sql=bytes)
     cdef bint _accept_message(self, int kind, bytes data, Py_ssize_t start, Py_ssize_t end, dict texts) except -1
 
-    @cython.locals(text=bytes, position=Py_ssize_t, excluded=bytes)
-    cpdef bint may_commit(self, bint is_idle) except -1
+    @cython.locals(text=bytes, position=Py_ssize_t)
+    cpdef bint may_commit(self) except -1
 
     cdef bytes get_text(self)
 
-    @cython.locals(text=bytes)
-    cdef bint needs_token(self, bint is_idle, bint has_written) except -1
+    cdef bint needs_token(self, bint has_written) except -1
 
-    @cython.locals(states=bytes, value=bytes, template=_Template, tail=bytes, position=Py_ssize_t)
-    cdef bytes add_token(self, bytes data, bytes content, bint is_idle, int call_argument_count)
+    @cython.locals(states=bytes, value=bytes, template=_Template, position=Py_ssize_t)
+    cdef bytes add_token(self, bytes data, bytes content, int call_argument_count)
 
     cpdef reset(self)
 
@@ -122,7 +112,7 @@ cdef class FastBatch:
     )
     cpdef bytes process_response(self, bytes data)
 
-    cdef bint _take_dropped(self, Py_ssize_t state, int kind, bytes data, Py_ssize_t start, Py_ssize_t end) except -1
+    cdef bint _take_dropped(self, int kind, bytes data, Py_ssize_t start, Py_ssize_t end) except -1
 
     cdef bint _is_plain_completion(self, bytes data, Py_ssize_t body, Py_ssize_t end) except -1
 

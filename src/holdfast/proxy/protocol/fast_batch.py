@@ -16,20 +16,15 @@ from holdfast.pgwire import headers
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
 from holdfast.proxy.protocol.commit_tracking import (
-    FLUSH,
     OutgoingMessages,
     StatementKind,
-    build_extended_query,
     build_hidden_sync,
     build_token_call,
     build_token_messages,
     classify_statement,
     encode_value,
-    has_parameters,
-    writes_at_commit,
 )
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
-from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.sql.session_effects import PLAIN_TAGS, mentions_execute, mentions_temp
 
 BATCH_BYTES_MAX: Final = 16 * 1024
@@ -61,15 +56,13 @@ _COMPLETE = 2
 _COMPLETE_NEXT = 3
 _READY = 4
 _DROP = 8
-"""Flag of a step whose message is not forwarded now."""
+"""Flag of a step whose message is not forwarded."""
 _SUSPENDED = m.PORTAL_SUSPENDED
 _FUNCTION_RESULT = m.FUNCTION_RESULT
 _READY_FOR_QUERY = m.READY_FOR_QUERY
 
 _HIDDEN: Final = 256
 """Added to the type of a request that the proxy has injected."""
-_CONVERTED_DESCRIBE: Final = 512
-_WITHHELD_EXECUTE: Final = 513
 
 _TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
     m.QUERY: {
@@ -95,12 +88,6 @@ _TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
     _HIDDEN + m.EXECUTE: {m.DATA_ROW: _DROP, m.COMMAND_COMPLETE: _DROP | _NEXT},
     _HIDDEN + m.SYNC: {m.READY_FOR_QUERY: _DROP | _NEXT},
     _HIDDEN + m.FUNCTION_CALL: {m.FUNCTION_RESULT: _DROP, m.READY_FOR_QUERY: _DROP | _NEXT},
-    _CONVERTED_DESCRIBE: {m.ROW_DESCRIPTION: _NEXT, m.NO_DATA: _DROP | _NEXT},
-    _WITHHELD_EXECUTE: {
-        m.DATA_ROW: _STAY,
-        m.PORTAL_SUSPENDED: _DROP | _NEXT,
-        m.COMMAND_COMPLETE: _DROP | _COMPLETE_NEXT,
-    },
 }
 """Action by request type and response type: the successful subset of `response_queue.TRANSITIONS`."""
 
@@ -128,16 +115,11 @@ _PORTAL = ord("P")
 _SIMPLE = bytes((_STATES[m.QUERY] >> 8,))
 _SELECT = b"SELECT"
 """The most frequent of `PLAIN_TAGS`."""
-_WITHHELD_STATE = _STATES[_WITHHELD_EXECUTE]
 _EXECUTE_STATE = _STATES[m.EXECUTE]
-_WITHHELD_ONLY = bytes((_WITHHELD_STATE >> 8,))
-_SYNC_ONLY = bytes((_STATES[m.SYNC] >> 8,))
-_WRITE = StatementKind.WRITE
 _COMMIT = StatementKind.COMMIT
 _SPACE = ord(" ")
 _NO_COMMIT_INITIALS = bytes(chr(byte).lower() in "abdfghijklmnopqrstuvwxyz" for byte in range(256))
-_NO_WRITE_INITIALS = bytes(chr(byte).lower() in "abcefghjklnopqrstvxyz" for byte in range(256))
-"""Letters with which no COMMIT or END, and no INSERT, UPDATE, DELETE, MERGE or WITH begins."""
+"""Letters with which no COMMIT or END begins."""
 
 
 def is_plain(text: bytes) -> bool:
@@ -166,17 +148,10 @@ class _Template:
         self._message_start = self._data.index(next(part for part in parts if placeholder in part))
         self._start = self._data.index(placeholder)
         self._end = self._start + len(placeholder)
-        self.states = bytes(_get_state(message[0], response) >> 8 for message, response in messages if response)
+        self.states = bytes(_STATES[_HIDDEN + part[0]] >> 8 for part in parts)
 
     def fill(self, value: bytes) -> bytes:
         return headers.replace_name(self._data, self._message_start, self._start, self._end, value)
-
-
-def _get_state(kind: int, response: PendingResponse) -> int:
-    """Return the `_STATES` value for an injected request."""
-    if response.is_hidden:
-        return _STATES[_HIDDEN + kind]
-    return _STATES[_WITHHELD_EXECUTE if response.is_withheld else _CONVERTED_DESCRIBE]
 
 
 _BLANK: Final = b"<blank>"
@@ -184,9 +159,6 @@ _BLANK_VALUE: Final = encode_value(_BLANK)
 _TOKEN_CALLS = {count: _Template(build_token_call(_BLANK, count), _BLANK_VALUE) for count in (3, 4)}
 _TOKEN_BEFORE_QUERY = _Template([*build_token_messages(_BLANK), build_hidden_sync()], _BLANK_VALUE)
 _TOKEN_BEFORE_EXECUTE = _Template(build_token_messages(_BLANK), _BLANK_VALUE)
-_TOKEN_AFTER_WRITE = _Template([FLUSH, *build_token_messages(_BLANK)], _BLANK_VALUE)
-_TOKEN_AFTER_NOTIFY = _Template([FLUSH, *build_token_messages(_BLANK, is_forced=True)], _BLANK_VALUE)
-_CONVERTED_QUERY = _Template(build_extended_query(_BLANK), _BLANK)
 
 
 class FastBatch:
@@ -218,7 +190,6 @@ class FastBatch:
         "tag",
         "token",
         "token_row",
-        "withheld",
     )
 
     def __init__(self) -> None:
@@ -250,7 +221,7 @@ class FastBatch:
         self._request_states = b""
         self._request_index = 0
         self._forwarded: list[bytes] = []
-        self._partial_message = self.withheld = b""
+        self._partial_message = b""
         self.tag = b""
         """The last command tag; only `SELECT` for one that begins so, or for a suspended portal."""
         self.token: tuple[bytes, int, int] | None = None
@@ -348,52 +319,45 @@ class FastBatch:
     def is_response_unsent(self) -> bool:
         return self._request_index == 0 and not self._forwarded
 
-    def may_commit(self, is_idle: bool) -> bool:
-        """Return False for most statements that need no commit token, judging by their first letter."""
+    def may_commit(self) -> bool:
+        """Return False for most statements other than COMMIT, judging by their first letter."""
         text, position = (self.data, _HEADER_BYTES) if self.is_simple else (self.sql, 0)
         while position < len(text) and text[position] <= _SPACE:
             position += 1
-        excluded = _NO_WRITE_INITIALS if is_idle else _NO_COMMIT_INITIALS
-        return position < len(text) and not excluded[text[position]]
+        return position < len(text) and not _NO_COMMIT_INITIALS[text[position]]
 
-    def needs_token(self, is_idle: bool, has_written: bool) -> bool:
-        """Return whether the general path would add a commit token to the batch."""
-        if not self.may_commit(is_idle):
+    def needs_token(self, has_written: bool) -> bool:
+        """Return whether the general path would add a commit token to the batch, which is in a transaction block."""
+        if not self.may_commit():
             return False
-        text = self.get_text()
-        if classify_statement(text) is not (_WRITE if is_idle else _COMMIT):
+        if classify_statement(self.get_text()) is not _COMMIT:
             return False
-        if self.is_simple:
-            return not (is_idle and has_parameters(text))
-        return has_written or self._request_states[len(self._request_states) - 2] == _EXECUTE_STATE >> 8
+        if self.is_simple or has_written:
+            return True
+        return self._request_states[len(self._request_states) - 2] == _EXECUTE_STATE >> 8
 
-    def add_token(self, data: bytes, content: bytes, is_idle: bool, call_argument_count: int) -> bytes:
+    def add_token(self, data: bytes, content: bytes, call_argument_count: int) -> bytes:
         """Return ``data``, the batch as the server receives it, with the messages that the general path would inject.
 
         ``call_argument_count`` is 0 unless the token is written by a FunctionCall.
         """
         states, value = self._request_states, encode_value(content)
-        if call_argument_count or (self.is_simple and not is_idle):
+        if call_argument_count or self.is_simple:
             template = _TOKEN_CALLS[call_argument_count] if call_argument_count else _TOKEN_BEFORE_QUERY
             self._request_states = template.states + states
             return template.fill(value) + data
         template = _TOKEN_BEFORE_EXECUTE
-        if is_idle:
-            template = _TOKEN_AFTER_NOTIFY if writes_at_commit(self.get_text()) else _TOKEN_AFTER_WRITE
-        if self.is_simple:
-            self._request_states = _CONVERTED_QUERY.states + template.states + _SYNC_ONLY
-            return _CONVERTED_QUERY.fill(self.get_text()) + template.fill(value) + m.SYNC_MESSAGE
-        tail = _WITHHELD_ONLY + template.states + _SYNC_ONLY if is_idle else template.states + states[-2:]
-        self._request_states = states[:-2] + tail
+        self._request_states = states[:-2] + template.states + states[-2:]
         position = 0
-        for _ in range(len(states) - (1 if is_idle else 2)):
+        for _ in range(len(states) - 2):
             position += 1 + headers.read_header(data, position)[1]
         return data[:position] + template.fill(value) + data[position:]
 
     def reset(self) -> None:
         self.data = b""
         if self.token is not None:
-            self.token, self.token_row, self.withheld = None, b"", b""
+            self.token = None
+            self.token_row = b""
         if self._forwarded:
             self._forwarded = []
         self._partial_message = b""
@@ -421,7 +385,7 @@ class FastBatch:
             if step == _UNSUPPORTED or length < 4:
                 return None
             if step & _DROP:
-                if not self._take_dropped(state, kind, data, position, end):
+                if not self._take_dropped(kind, data, position, end):
                     return None
                 out, begin, step = out + data[begin:position], end, step - _DROP
             if kind != _DATA_ROW:
@@ -429,7 +393,7 @@ class FastBatch:
                 if step == _READY:
                     if not self._handle_ready(data, position, size):
                         return None
-                    return data if self.token is None else out + data[begin:position] + self.withheld + data[position:]
+                    return data if self.token is None else out + data[begin:]
                 if step >= _COMPLETE:
                     if headers.has_prefix_at(data, _SELECT, position + _HEADER_BYTES):
                         self.tag = _SELECT
@@ -445,11 +409,9 @@ class FastBatch:
         self._request_index = index
         return out + data[begin:position]
 
-    def _take_dropped(self, state: int, kind: int, data: bytes, start: int, end: int) -> bool:
-        """Keep what is needed of a message that is not forwarded now; return False if it is unexpected."""
-        if state == _WITHHELD_STATE:
-            self.withheld = data[start:end]
-        elif kind in (_DATA_ROW, _FUNCTION_RESULT):
+    def _take_dropped(self, kind: int, data: bytes, start: int, end: int) -> bool:
+        """Keep what is needed of a message that is not forwarded; return False if it is unexpected."""
+        if kind in (_DATA_ROW, _FUNCTION_RESULT):
             self.token_row = data[start + _HEADER_BYTES : end]
         return kind != _READY_FOR_QUERY or data[end - 1] == _IN_TRANSACTION
 

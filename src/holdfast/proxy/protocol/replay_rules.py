@@ -11,7 +11,6 @@ from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
-from holdfast.proxy.protocol.commit_tracking import StatementKind, classify_statement
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, EXTENDED_MESSAGES
@@ -134,8 +133,6 @@ def plan_replay(
     exchanges = [Exchange(b"".join(batch), answer) for batch, answer in zip(batches, complete, strict=False)]
     if partial:
         stop = min(end, position + len(batches[len(complete)]))
-        if stop == position and is_committing:
-            return _plan_simple_write(messages[position], partial)
         if stop == position or (partial[-1][0] == m.DATA_ROW and not is_committing):
             return IneligibleReason.PARTIAL_RESULT
         flush = b"" if messages[stop - 1][0] in _ENDS_BATCH else _FLUSH
@@ -178,14 +175,3 @@ def _find_transaction_end(messages: Sequence[bytes], prepared: Mapping[bytes, by
         if not _ENDS_TRANSACTION.isdisjoint(controls) or (kind in _ENDS_BATCH and not is_block):
             end = min(end, index)
     return end
-
-
-def _plan_simple_write(query: bytes, partial: Sequence[bytes]) -> ReplayPlan | IneligibleReason:
-    """Plan a Query that returned rows before its commit. Only the extended protocol can delay that commit."""
-    sql = query[HEADER_BYTES:-1]
-    if query[0] != m.QUERY or classify_statement(sql) is not StatementKind.WRITE or partial[0][0] != m.ROW_DESCRIPTION:
-        return IneligibleReason.PARTIAL_RESULT
-    request = m.parse(b"", sql + bytes(3)) + m.message(m.BIND, bytes(8)) + m.message(m.DESCRIBE, b"P\0")
-    request += m.message(m.EXECUTE, bytes(5)) + _FLUSH
-    responses = (m.message(m.PARSE_COMPLETE), m.message(m.BIND_COMPLETE), *partial)
-    return ReplayPlan([Exchange(request, responses)], m.SYNC_MESSAGE, b"")

@@ -164,7 +164,7 @@ class PendingResponse:
       or uses. `client_name` is the client's name for `used_name`.
     - `is_token_statement`: the request belongs to the statement that writes the commit token.
     - `token`: set on the response that reports the commit to the client.
-    - `is_withheld`, `is_suppressed`: the completion message is delayed until the next message, or dropped.
+    - `is_suppressed`: the completion message is dropped.
     - `is_converted_query`: the request is part of a simple query that was converted to the extended protocol.
     """
 
@@ -178,7 +178,6 @@ class PendingResponse:
         "is_hidden",
         "is_suppressed",
         "is_token_statement",
-        "is_withheld",
         "name",
         "shape",
         "shape_targets",
@@ -219,7 +218,6 @@ class PendingResponse:
         self.shape = b""
         self.is_token_statement = is_token_statement
         self.is_converted_query = is_converted_query
-        self.is_withheld = False
         self.is_suppressed = False
         self.token: CommitToken | None = None
 

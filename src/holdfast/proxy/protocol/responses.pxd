@@ -26,7 +26,6 @@ cdef class ResponseTracker:
     cdef public object _decoder
     cdef ServerParameters _parameters
     cdef BackendState _backend
-    cdef list _withheld_parts
     cdef public object token_row
     cdef public object process_id
 

@@ -42,7 +42,6 @@ class ResponseTracker:
         "_parameters",
         "_requests",
         "_state",
-        "_withheld_parts",
         "abandon_reason",
         "became_idle",
         "completed_count",
@@ -80,7 +79,6 @@ class ResponseTracker:
         self._decoder = FrameDecoder(STREAMABLE)
         self._parameters = ServerParameters()
         self._backend = BackendState()
-        self._withheld_parts: list[bytes] = []
         self.token_row: bytes | None = None
         """The body of the message in which the server returned the LSN of the last commit token."""
         self.process_id = 0
@@ -104,7 +102,6 @@ class ResponseTracker:
     def attach(self, status: int, parameters: ServerParameters, backend: BackendState) -> dict[str, str]:
         """Switch to another server connection, and return the parameters that must be reported to the client."""
         self.queue = ResponseQueue(status)
-        self._withheld_parts.clear()
         self._parameters, self._backend = parameters, backend
         self.abandon_reason, self.is_commit_unconfirmed = None, False
         if not self.is_between_messages:
@@ -124,8 +121,6 @@ class ResponseTracker:
             return False
         self._parameters, self._backend = parameters, backend
         self.abandon_reason, self.is_commit_unconfirmed = None, False
-        if self._withheld_parts:  # from a lost connection
-            self._withheld_parts.clear()
         return True
 
     def buffer_partial(self, data: bytes) -> None:
@@ -171,6 +166,9 @@ class ResponseTracker:
                 begin = end
                 continue
             head = queue.head
+            if kind == m.NOTICE and head is not None and head.is_token_statement:  # from debug_print_plan, for example
+                out += buffer[begin:start]
+                begin = end
             step = queue.on_received(kind)
             if head is not None and head.shape_targets is not None:
                 self._record_shape(head, kind, buffer[start + 5 : end])
@@ -183,9 +181,6 @@ class ResponseTracker:
                     if head.is_token_statement:
                         self.token_row = buffer[start + 5 : end]
                 continue
-            if self._withheld_parts and head is not None and not (head.is_hidden or step is ResponseStep.ASYNC):
-                out += buffer[begin:start] + self._take_withheld(discard=kind == m.ERROR and head.is_converted_query)
-                begin = start
             if kind == m.ERROR and head is not None:
                 self._on_error(head, buffer[start + 5 : end])
                 out += buffer[begin:start] + self._translate_error(head, buffer[start:end])
@@ -209,7 +204,7 @@ class ResponseTracker:
                 if step is ResponseStep.DONE or step is ResponseStep.STATEMENT_COMPLETE:
                     if names is not None:
                         self._update_prepared_names(names, head, dropped)
-                    if self._filter_completion(kind, head, buffer, start, end):
+                    if head.is_hidden or head.is_suppressed or (kind == m.NO_DATA and head.is_converted_query):
                         out += buffer[begin:start]
                         begin = end
         return out + buffer[begin:end] if out else buffer[begin:end]
@@ -288,19 +283,8 @@ class ResponseTracker:
             return message
         return message[:HEADER_BYTES] + self.process_id.to_bytes(4, "big") + message[_SENDER_PID_END:]
 
-    @property
-    def withheld(self) -> bytes:
-        """Completion messages that are held back until their transaction commits."""
-        return b"".join(self._withheld_parts)
-
-    def _take_withheld(self, *, discard: bool) -> bytes:
-        withheld = b"" if discard else self.withheld
-        self._withheld_parts.clear()
-        return withheld
-
     def _on_token_error(self, error: bytes) -> None:
         """Suppress the completion of the COMMIT, which now rolls back. The client receives the error instead."""
-        self._withheld_parts.clear()
         for response in self.queue.pending():
             if response.state is ResponseState.SYNC and not response.is_hidden:
                 break
@@ -309,14 +293,6 @@ class ResponseTracker:
                 break
         if m.read_error_report(error).sqlstate == _INSUFFICIENT_PRIVILEGE:  # revoked since the role check
             self._backend.token_argument_count = 0
-
-    def _filter_completion(self, kind: int, head: PendingResponse, buffer: bytes, start: int, end: int) -> bool:
-        """Return whether a completion message is dropped or withheld."""
-        if head.is_withheld:
-            self._withheld_parts.append(buffer[start:end])
-        return (
-            head.is_hidden or head.is_withheld or head.is_suppressed or (kind == m.NO_DATA and head.is_converted_query)
-        )
 
     def _update_prepared_names(
         self, names: PreparedStatementMap, head: PendingResponse, dropped: DroppedStatements | None

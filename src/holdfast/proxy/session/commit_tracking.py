@@ -1,6 +1,6 @@
 """Commit tracking in a session: a token written to the WAL resolves an in-doubt commit after a server is lost.
 
-See docs/client/outcomes.md.
+Only the COMMIT of a block is tracked. See docs/client/outcomes.md.
 """
 
 from __future__ import annotations
@@ -16,16 +16,13 @@ from holdfast.proxy.endpoint.token_source import IssuedToken
 from holdfast.proxy.errors import build_loss_error, build_loss_response, build_pinned_session_error, make_fatal
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
-    FLUSH,
     OutgoingMessages,
     StatementKind,
     Writes,
-    build_extended_query,
     build_hidden_sync,
     build_token_call,
     build_token_messages,
     classify_statement,
-    has_parameters,
     writes_at_commit,
 )
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
@@ -44,10 +41,7 @@ class _ExecutedBatch:
     """Statements executed with the extended query protocol since the last Sync."""
 
     last: PendingResponse | None = None
-    has_write: bool = False
     writes_at_commit: bool = False
-    has_other: bool = False
-    """True if a statement was neither a WRITE nor a READ."""
     has_transaction_end: bool = False
     """True if a transaction has ended, so that a later token would not cover the whole batch."""
     token: CommitToken | None = None
@@ -84,11 +78,9 @@ class CommitTracking:
             self._batch = _ExecutedBatch()
         server = session.server
         if server is None or not server.backend_state.token_argument_count or session.state.pins:
-            batch.has_other = batch.has_transaction_end = True
+            batch.has_transaction_end = True
             return None
         self._sent_token = token
-        if kind == m.SYNC:
-            return self._track_sync(server, batch)
         if response is not None and kind == m.EXECUTE:
             return self._track_execute(server, response)
         if response is not None and kind in (m.QUERY, m.PARSE, m.BIND) and session.response_queue.is_between_statements:
@@ -115,30 +107,17 @@ class CommitTracking:
             return None
         if is_commit and queue.writes != Writes.NONE:
             return self._inject([*self._attach_token(server, response), build_hidden_sync()], response)
-        if (
-            statement_kind is StatementKind.WRITE
-            and queue.status == m.IDLE
-            and not queue.has_ignored_syncs
-            and not has_parameters(sql)
-        ):
-            sync = PendingResponse(ResponseState.SYNC, is_converted_query=True)
-            token_messages = self._attach_token(server, sync, writes_at_commit(sql))
-            messages = [*build_extended_query(sql), FLUSH, *token_messages, (m.SYNC_MESSAGE, sync)]
-            self._session.state.remove_prepared(b"")  # a simple Query destroys the unnamed statement
-            return InjectedMessages(register_injected(queue, messages), None, replaces_message=True)
         return None
 
     def _track_execute(self, server: ServerConnection, response: PendingResponse) -> InjectedMessages | None:
         batch, queue = self._batch, self._session.response_queue
         statement_kind = classify_statement(response.sql or b"")
         is_first, batch.last = batch.last is None, response
-        batch.has_write |= statement_kind is StatementKind.WRITE
         batch.writes_at_commit |= writes_at_commit(response.sql or b"")
         if batch.commit is not None:  # two transactions in one batch: one token cannot resolve both
             batch.commit.token = None
         if statement_kind in (StatementKind.WRITE, StatementKind.READ):
             return None
-        batch.has_other = True
         if queue.status != m.IN_TRANSACTION or batch.has_transaction_end:
             return None
         batch.has_transaction_end = not _TRANSACTION_ENDS.isdisjoint(classify_controls(response.sql or b""))
@@ -150,14 +129,6 @@ class CommitTracking:
             return None
         is_forced = batch.writes_at_commit or queue.writes == Writes.CERTAIN
         return self._inject(self._attach_token(server, response, is_forced), response)
-
-    def _track_sync(self, server: ServerConnection, batch: _ExecutedBatch) -> InjectedMessages | None:
-        is_transaction = batch.has_write and not batch.has_other and self._session.response_queue.status == m.IDLE
-        if batch.last is None or not is_transaction or not self._is_first_batch():
-            return None
-        batch.last.is_withheld = True
-        sync = PendingResponse(ResponseState.SYNC)
-        return self._inject([FLUSH, *self._attach_token(server, sync, batch.writes_at_commit)], sync)
 
     def _is_first_batch(self) -> bool:
         """Return whether no earlier batch is pending and nothing in the current batch has failed."""

@@ -68,7 +68,6 @@ cdef class FastPath(QueuedSession):
     cdef public FastBatch fast_batch
     cdef public bytes retryable_batch
     cdef public TransactionRecord record
-    cdef public bytes delayed_output
     cdef public PoolWaiter _waiter
     cdef public PoolWaiter _reusable_waiter
     cdef public object _admission_future
@@ -98,8 +97,6 @@ cdef class FastPath(QueuedSession):
 
     cpdef record_for_replay(self, bytes data)
 
-    cpdef bytes delay_output(self, bytes data, bint is_committing)
-
     cdef bint _needs_general_path(self) except -1
 
     @cython.locals(batch=FastBatch, pool_handle=PoolHandle, permit=Permit, admission=AdmissionBase, data=bytes)
@@ -109,7 +106,7 @@ cdef class FastPath(QueuedSession):
     cdef ServerConnectionBase _acquire_server_fast(self, PoolHandle pool_handle, double now_s)
 
     @cython.locals(batch=FastBatch, argument_count=int, has_written=bint, content=bytes)
-    cdef bytes _add_token(self, ServerConnectionBase server, bytes data, bint is_idle)
+    cdef bytes _add_token(self, ServerConnectionBase server, bytes data)
 
     cpdef bytes build_token_content(self, bytes token)
 

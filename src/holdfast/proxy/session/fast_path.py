@@ -24,7 +24,6 @@ from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import hold_in_pool_queue, release_hold
 from holdfast.proxy.endpoint.token_source import IssuedToken, TokenSource
 from holdfast.proxy.net import syscalls
-from holdfast.proxy.net.limits import DELAYED_BYTES_MAX
 from holdfast.proxy.net.reactor import Socket
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import PoolWaiter, QueuedSession
@@ -105,7 +104,7 @@ class FastPath(QueuedSession):
         *("activity", "catalog", "client", "client_parser", "endpoint", "fast_batch", "is_client_backlogged"),
         *("is_fast_path_allowed", "login", "permit", "permit_version", "phase", "pool_handle", "read_router"),
         *("rejection", "replies", "requests", "retryable_batch", "sent_s", "server", "socket", "state"),
-        *("_token_suffix", "delayed_output", "record", "statement_started_ms", "timer"),
+        *("_token_suffix", "record", "statement_started_ms", "timer"),
     )
 
     def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
@@ -143,8 +142,6 @@ class FastPath(QueuedSession):
         """General path: a batch that was sent on its own, until the client receives any of its response."""
         self.record: TransactionRecord | None = None
         """The open transaction, if the policy enables replay for the session."""
-        self.delayed_output = b""
-        """The result of a write outside a transaction block, until its commit ends (see `delay_output`)."""
         self.is_client_backlogged = False
         self.is_fast_path_allowed = True
         self.statement_started_ms = 0.0  # monotonic start of the last statement inside a transaction
@@ -303,8 +300,6 @@ class FastPath(QueuedSession):
                 elif not self._record_batch(self.server, response, now_s):
                     response = None
             if response is not None:
-                if self.record is not None or self.delayed_output:
-                    response = self.delay_output(response, len(batch.withheld) > 0 and not batch.is_done)
                 if response:
                     if self.socket is not None:
                         self.socket.write(response)
@@ -515,8 +510,8 @@ class FastPath(QueuedSession):
         self.timer.on_sent(server, now_s)
         if self._throttle.is_counting:
             self._throttle.count(permit, batch.data if batch.is_simple else batch.sql, 5 * batch.is_simple, is_idle)
-        if self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES:
-            data = self._add_token(server, data, is_idle)
+        if not is_idle and self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES:
+            data = self._add_token(server, data)
         if self.record is not None:
             self.record_for_replay(batch.data)
         batch.has_uncommitted_effects = not is_idle and self.state.has_uncommitted
@@ -534,25 +529,15 @@ class FastPath(QueuedSession):
         if is_first and self.state.previous_prepared:
             self.state.previous_prepared.clear()
 
-    def delay_output(self, data: bytes, is_committing: bool) -> bytes:
-        """Return the output to send now. ``is_committing`` tells whether a statement's completion is withheld.
-
-        Rows that the client has not received need not match in a replay, so they may hold generated values.
-        """
-        data, self.delayed_output = self.delayed_output + data, b""
-        if is_committing and self.record is not None and self.record.requests and len(data) <= DELAYED_BYTES_MAX:
-            data, self.delayed_output = b"", data
-        return data
-
-    def _add_token(self, server: ServerConnection, data: bytes, is_idle: bool) -> bytes:
+    def _add_token(self, server: ServerConnection, data: bytes) -> bytes:
         """Return ``data`` with a commit token, if the fast batch needs one."""
         batch, argument_count = self.fast_batch, server.backend_state.token_argument_count
-        has_written = not is_idle and self.replies.queue.writes == _CERTAIN_WRITES
-        if not (argument_count and batch.needs_token(is_idle, has_written)):
+        has_written = self.replies.queue.writes == _CERTAIN_WRITES
+        if not (argument_count and batch.needs_token(has_written)):
             return data
         batch.token = self._commit_tracker.issue_token(server.target.epoch, server.process_id, server.checked_s)
         content = self.build_token_content(batch.token[0])
-        return batch.add_token(data, content, is_idle, argument_count if has_written else 0)
+        return batch.add_token(data, content, argument_count if has_written else 0)
 
     def build_token_content(self, token: bytes) -> bytes:
         """Return the `TokenMessage` of a token in this session."""

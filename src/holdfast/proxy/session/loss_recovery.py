@@ -146,7 +146,6 @@ class LossRecovery:
         self, server: ServerConnection, reason: str, loss: ConnectionLoss, idle_in_transaction: bool
     ) -> None:
         session, host = self._session, self._host
-        session.client.write(session.delay_output(b"", False))
         session.state.on_connection_lost()
         session.endpoint.record_server_loss(
             session.client.build_identity(session.login),
@@ -194,7 +193,7 @@ class LossRecovery:
     ) -> None:
         session, host = self._session, self._host
         assert loss.token is not None
-        success_response = build_committed_response(pending, session.replies.withheld)
+        success_response = build_committed_response(pending)
         timeout_ms = session.endpoint.settings.timeouts.hold_timeout_ms
         outcome = await session.endpoint.commit_tracker.resolve_outcome(loss.token, timeout_ms)
         if outcome is TransactionOutcome.ABORTED and not is_abort_final:
@@ -204,7 +203,6 @@ class LossRecovery:
         session.replies.has_written = False
 
         def announce() -> None:
-            session.client.write(session.delay_output(b"", False))
             host.is_discarding = send_outcome(session, server, reason, loss, outcome, success_response, host.terminate)
             if (error := build_lost_state_error(session, reason, loss)) is not None:
                 host.terminate(error)

@@ -1159,7 +1159,6 @@ class Session(FastPath):
                 out = self._recovery.retry.filter_response(out)
                 if self._recovery.retry.is_finished:
                     self._recovery.retry = None
-        out = self.delay_output(out, bool(replies.withheld))
         if self.record is not None and replies.became_idle:
             self.record.clear()
         elif self.record is not None and out and is_pending:

@@ -157,7 +157,7 @@ class TransactionReplay:
         self._task: asyncio.Task[None] | None = None
         self._expected: deque[bytes] = deque()
         self._has_output = asyncio.Event()
-        self._unsent = self._held_input = self._delayed_output = b""
+        self._unsent = self._held_input = b""
         self._may_commit = False  # the session has been given the unanswered requests
         self._failure: ReplayResult | IneligibleReason | None = None
 
@@ -175,7 +175,6 @@ class TransactionReplay:
                 self._count(plan)
             return False
         self._report_loss, self._held_input = report_loss, session.client_parser.take()
-        self._delayed_output, session.delayed_output = session.delayed_output, b""
         self._reset_session(m.IDLE, *session.state.get_previous_prepared())
         self._expected.extend(response for exchange in plan.exchanges for response in exchange.responses)
         self._unsent = plan.unanswered + plan.remainder
@@ -324,7 +323,6 @@ class TransactionReplay:
         self._reset_session(self._loss.status, *self._prepared_at_loss)
         session.client_parser.take()
         session.client_parser.append(self._held_input)
-        session.delayed_output = self._delayed_output
         session.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
         self._report_loss()
         self._host.resume_input()

@@ -66,14 +66,13 @@ COMMIT, READY = m.message(m.COMMAND_COMPLETE, b"COMMIT\0"), m.ready_for_query(m.
 )
 def test_classifies_statement_for_commit_tracking(text: str, kind: StatementKind) -> None:
     assert classify_statement(text.encode()) is kind
-    if kind in (StatementKind.COMMIT, StatementKind.WRITE):
-        assert begin_batch(text.encode()).may_commit(kind is StatementKind.WRITE)
+    if kind is StatementKind.COMMIT:
+        assert begin_batch(text.encode()).may_commit()
 
 
 def test_prefilter_excludes_common_statements() -> None:
     for text in (b"select 1", b"begin", b"rollback", b"\n  SELECT abalance FROM accounts", b"set x = 1", b""):
-        assert not begin_batch(text).may_commit(True)
-        assert not begin_batch(text).may_commit(False)
+        assert not begin_batch(text).may_commit()
 
 
 def begin_batch(text: bytes) -> FastBatch:
@@ -121,12 +120,10 @@ def pending_list(*response: PendingResponse) -> list[PendingResponse]:
 
 
 def test_resolved_commit_gets_normal_response() -> None:
-    assert (
-        build_committed_response(pending_list(PendingResponse(ResponseState.QUERY, b"commit")), b"") == COMMIT + READY
-    )
+    assert build_committed_response(pending_list(PendingResponse(ResponseState.QUERY, b"commit"))) == COMMIT + READY
     done = PendingResponse(ResponseState.QUERY, b"commit")
     done.completed_count = 1
-    assert build_committed_response(pending_list(done), b"") == READY
+    assert build_committed_response(pending_list(done)) == READY
     described = PendingResponse(ResponseState.DESCRIBE, body=b"P")
     batch = pending_list(
         PendingResponse(ResponseState.PARSE, b"commit"),
@@ -135,19 +132,16 @@ def test_resolved_commit_gets_normal_response() -> None:
         PendingResponse(ResponseState.EXECUTE, b"commit"),
     )
     prefix = m.message(m.PARSE_COMPLETE) + m.message(m.BIND_COMPLETE) + m.message(m.NO_DATA) + COMMIT
-    assert build_committed_response([*batch, PendingResponse(ResponseState.SYNC)], b"") == prefix + READY
-    assert build_committed_response(batch, b"") == prefix  # the client has not sent Sync yet
+    assert build_committed_response([*batch, PendingResponse(ResponseState.SYNC)]) == prefix + READY
+    assert build_committed_response(batch) == prefix  # the client has not sent Sync yet
 
 
 def test_no_response_is_built_if_rows_or_counts_are_missing() -> None:
-    tag = m.message(m.COMMAND_COMPLETE, b"INSERT 0 3\0")
-    assert build_committed_response(pending_list(PendingResponse(ResponseState.SYNC)), tag) == tag + READY
     assert (
         build_committed_response(
             pending_list(
                 PendingResponse(ResponseState.EXECUTE, b"insert into t values (1)"), PendingResponse(ResponseState.SYNC)
             ),
-            b"",
         )
         is None
     )
@@ -156,7 +150,6 @@ def test_no_response_is_built_if_rows_or_counts_are_missing() -> None:
             pending_list(
                 PendingResponse(ResponseState.QUERY, b"select 1"), PendingResponse(ResponseState.QUERY, b"commit")
             ),
-            b"",
         )
         is None
     )
@@ -166,7 +159,6 @@ def test_no_response_is_built_if_rows_or_counts_are_missing() -> None:
             pending_list(
                 statement, PendingResponse(ResponseState.EXECUTE, b"commit"), PendingResponse(ResponseState.SYNC)
             ),
-            b"",
         )
         is None
     )
@@ -174,10 +166,10 @@ def test_no_response_is_built_if_rows_or_counts_are_missing() -> None:
 
 def test_token_messages_are_hidden_from_client() -> None:
     messages = build_token_messages(b'["t-1"]')
-    assert [message[:1] for message, _ in messages] == [b"C", b"P", b"B", b"E", b"C"]
+    assert [message[:1] for message, _ in messages] == [b"C", b"P", b"B", b"E", b"C", b"C"]
     assert all(response is not None and response.is_hidden for _, response in messages)
     hidden = [response for _, response in messages if response is not None]
-    assert build_committed_response([*hidden, PendingResponse(ResponseState.QUERY, b"commit")], b"") == COMMIT + READY
+    assert build_committed_response([*hidden, PendingResponse(ResponseState.QUERY, b"commit")]) == COMMIT + READY
 
 
 def test_converted_simple_query_shows_only_rows_and_tag() -> None:
@@ -185,7 +177,6 @@ def test_converted_simple_query_shows_only_rows_and_tag() -> None:
     assert [message[:1] for message, _ in messages] == [b"C", b"C", b"P", b"B", b"D", b"E", b"C"]
     visible = [response for _, response in messages if response is not None and not response.is_hidden]
     assert [response.state for response in visible] == [ResponseState.DESCRIBE, ResponseState.EXECUTE]
-    assert visible[1].is_withheld
 
 
 def token_after_loss(status: int, *pending: tuple[int, PendingResponse]) -> CommitToken | None:
