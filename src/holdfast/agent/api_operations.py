@@ -12,6 +12,7 @@ from holdfast.canary.types import TrialRequest, TrialStatus
 from holdfast.cdc.types import SlotsReport
 from holdfast.config.policy import Policy
 from holdfast.doctor.types import HostFacts
+from holdfast.model.backend_waits import BackendWaits
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.lost_transactions import LostTransactionReport
@@ -57,6 +58,9 @@ OPERATIONS: Final = {
     "GET /topology": Operation("Return the cluster's processes and their addresses.", response=ClusterTopology),
     "GET /events": Operation("Return the agent's recent events, one per line.", media_type="application/x-ndjson"),
     "GET /replication": Operation("Return the primary's replication progress.", response=ReplicationProgress),
+    "GET /backend-waits": Operation(
+        "Return the backends that wait for a lock, WAL or standbys.", response=BackendWaits
+    ),
     "GET /quorum-lsn": Operation("Open a WebSocket that reports the quorum LSN on request. Internal to the proxies."),
     "GET /activity": Operation(
         "Sample the backends that need a CPU or a disk, and return what the proxies throttle.", response=ServerActivity

@@ -14,6 +14,7 @@ import structlog
 from aiohttp import web
 
 from holdfast.agent import config_service
+from holdfast.agent.backend_waits_route import build_backend_waits_route
 from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
 from holdfast.agent.crash_reporter import CrashReporter
@@ -302,6 +303,7 @@ def build_service_routes(
         WorkerService(None if instance is None else get_environment, read_only=True).route,
         (process or ProcessControl(voter, settings)).build_route(),
         build_role_route(instance),
+        build_backend_waits_route(instance),
         build_quorum_lsn_route(instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),

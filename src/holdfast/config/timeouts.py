@@ -486,6 +486,10 @@ class ProxyTimeouts(BaseModel):
     """Pause between requests for the primary's replication progress; bounds the load on its agent."""
     commit_verification_timeout_ms: int = Field(500, ge=100, le=60_000)
     """Timeout of one such request, and so the longest delay that a frozen agent adds to an ordinary commit."""
+    cancel_sample_interval_ms: int = Field(50, ge=1, le=1000)
+    """Pause between samples of a backend whose cancel request could interrupt synchronous replication."""
+    cancel_sample_timeout_ms: int = Field(1000, ge=100, le=60_000)
+    """Time for the agent to supply such a sample, after which the proxy asks the server itself."""
     quorum_lsn_interval_ms: int = Field(3, ge=0, le=1000)
     """Shortest interval between requests for the quorum LSN; bounds the load on the primary's agent."""
     relay_quorum_lsn_interval_ms: int = Field(20, ge=0, le=1000)

@@ -114,7 +114,7 @@ class ProxyContext(Protocol):
 
     def cache_parameters(self, key: Hashable, parameters: dict[str, str]) -> None: ...
 
-    def next_process_id(self) -> int: ...
+    def issue_cancel_key(self, login: StartupMessage, backend: ServerConnection | None = None) -> tuple[int, bytes]: ...
 
 
 class _LoginRejectedError(Exception):
@@ -559,7 +559,7 @@ class ProxyClient(asyncio.Protocol):
     async def _start_session(self, login: StartupMessage) -> None:
         """Complete the login, with parameters from a server or, if none is needed or available, from the cache."""
         context = self._context
-        process_id, secret = context.next_process_id(), secrets.token_bytes(32 if login.minor >= 2 else 4)
+        process_id, secret = context.issue_cancel_key(login)
         if login.database == CONSOLE_DATABASE:
             console = context.admin_console.open_session(self, login, process_id, secret)
             self._send_login_response(SERVER_PARAMETERS, process_id, secret)
@@ -570,7 +570,7 @@ class ProxyClient(asyncio.Protocol):
         if not self._endpoint.databases.accepts_logins(login.database):
             raise _LoginRejectedError(m.fatal("57P03", f'database "{login.database}" is disabled', hint=_ENABLE_HINT))
         if get_replication_mode(login.parameters) is not None:
-            await self._start_replication(login, process_id, secret)
+            await self._start_replication(login)
             return
         self._check_database_access(login)
         session = create_session(self, self._endpoint, login, process_id, secret)
@@ -582,6 +582,9 @@ class ProxyClient(asyncio.Protocol):
         if needs_server:
             with contextlib.suppress(ServerUnavailableError):
                 server = await self._endpoint.acquire(session, once=cached_parameters is not None, is_login=True)
+        if server is not None and session.pool is None:
+            process_id, secret = context.issue_cancel_key(login, server)
+            session.set_cancel_key(process_id, secret)
         if server is not None:
             parameters = dict(server.parameters)
             context.cache_parameters(key, parameters)
@@ -596,10 +599,11 @@ class ProxyClient(asyncio.Protocol):
         self._send_login_response(parameters, process_id, secret, notices)
         self._activate_session(session, server, parameters)
 
-    async def _start_replication(self, login: StartupMessage, process_id: int, secret: bytes) -> None:
+    async def _start_replication(self, login: StartupMessage) -> None:
         """Complete the login with a walsender of its own, so that the server checks the role's privileges."""
         sessions = self._context.replication
         server = await sessions.connect(login)
+        process_id, secret = self._context.issue_cancel_key(login, server)
         session = ReplicationSession(sessions, self, server, login, process_id, secret)
         self._send_login_response(dict(server.parameters), process_id, secret, server.login_notices)
         sessions.start(session)

@@ -17,6 +17,7 @@ import json
 import os
 import socket
 import struct
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -153,8 +154,8 @@ class TakeoverServer:
         self._proxy = proxy
         self.completed = asyncio.Event()
         """Set when the transfer to a successor has finished or timed out."""
-        self._in_transfer: dict[int, tuple[socket.socket, SessionSnapshot]] = {}
-        """Sessions that the successor has not acknowledged yet, by process ID."""
+        self._in_transfer: deque[tuple[socket.socket, SessionSnapshot]] = deque()
+        """Sessions that the successor has not acknowledged yet, oldest first."""
         self._cancel_tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
@@ -235,13 +236,13 @@ class TakeoverServer:
             )  # it may have changed since the greeting
             await self._transfer_sessions(channel, receive_task)
         except Exception:
-            for sock, snapshot in self._in_transfer.values():
+            for sock, snapshot in self._in_transfer:
                 proxy.adopt_client(sock, snapshot)
             self._in_transfer.clear()
             await proxy.ports.start_accepting()
             raise
         finally:
-            for sock, _ in self._in_transfer.values():
+            for sock, _ in self._in_transfer:
                 sock.close()
             await cancel_and_wait(receive_task)
 
@@ -268,7 +269,8 @@ class TakeoverServer:
                 if detached is None:
                     continue
                 client.context.remove_client(client)
-                sock, snapshot = self._in_transfer[detached[1].process_id] = detached
+                self._in_transfer.append(detached)
+                sock, snapshot = detached
                 await channel.send(asdict(snapshot), [sock.fileno()])
                 transferred += 1
                 if transferred % TRANSFER_BATCH_SIZE == 0:
@@ -284,13 +286,13 @@ class TakeoverServer:
         self.completed.set()
 
     async def _receive_messages(self, channel: TakeoverChannel) -> None:
-        """Process acknowledgments, and cancel requests that the new proxy forwards."""
+        """Process acknowledgments, which arrive in order, and cancel requests that the new proxy forwards."""
         while True:
             message, _ = await channel.receive()
             if "accepted" in message:
-                self._in_transfer.pop(message["accepted"])[0].close()
+                self._in_transfer.popleft()[0].close()
             elif "rejected" in message:
-                self._proxy.adopt_client(*self._in_transfer.pop(message["rejected"]))
+                self._proxy.adopt_client(*self._in_transfer.popleft())
             else:
                 cancel_task = asyncio.create_task(self._cancel(channel, message))
                 self._cancel_tasks.add(cancel_task)
@@ -299,7 +301,7 @@ class TakeoverServer:
     async def _cancel(self, channel: TakeoverChannel, message: Mapping[str, Any]) -> None:
         await self._proxy.begin_cancel(message["cancel"], message["secret"].encode("latin-1"))
         with suppress(OSError):
-            await channel.send({"cancelled": message["cancel"]})
+            await channel.send({"cancelled": message["cancel"], "secret": message["secret"]})
 
 
 class TakeoverClient:
@@ -313,7 +315,7 @@ class TakeoverClient:
             name: [next(remaining) for _ in range(count)] for name, count in message["ports"].items()
         }
         self._takeover_task: asyncio.Task[None] | None = None
-        self._pending_cancels: dict[asyncio.Future[None], int] = {}
+        self._pending_cancels: dict[asyncio.Future[None], tuple[int, str]] = {}
 
     def start(self, proxy: RestartableProxy) -> None:
         """Import the old proxy's state and start the takeover."""
@@ -366,7 +368,7 @@ class TakeoverClient:
             if "admin_state" in message:
                 proxy.active.databases.import_admin_state(message["admin_state"])
             elif "cancelled" in message:
-                self._on_cancel_confirmed(message["cancelled"])
+                self._on_cancel_confirmed(message["cancelled"], message.get("secret"))
             elif not descriptors:  # out of file descriptors (recvmsg(2), MSG_CTRUNC)
                 await self._channel.send({"rejected": message["process_id"]})
             else:
@@ -374,9 +376,11 @@ class TakeoverClient:
                 proxy.adopt_client(_wrap_descriptor(descriptors[0]), SessionSnapshot(**message))
                 transferred += 1
 
-    def _on_cancel_confirmed(self, process_id: int) -> None:
-        for future, pending_id in self._pending_cancels.items():
-            if pending_id == process_id and not future.done():
+    def _on_cancel_confirmed(self, process_id: int, secret: str | None) -> None:
+        """End the wait for a request. ``secret`` is None from an older version, whose process IDs are unique."""
+        for future, (pending_id, pending_secret) in self._pending_cancels.items():
+            is_same_key = pending_id == process_id and secret in (None, pending_secret)
+            if is_same_key and not future.done():
                 future.set_result(None)
                 return
 
@@ -385,7 +389,7 @@ class TakeoverClient:
         if len(self._pending_cancels) >= FORWARDED_CANCELS_MAX:
             return
         done = asyncio.get_running_loop().create_future()
-        self._pending_cancels[done] = process_id
+        self._pending_cancels[done] = (process_id, secret.decode("latin-1"))
         try:
             with suppress(OSError):
                 await self._channel.send({"cancel": process_id, "secret": secret.decode("latin-1")})

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import itertools
 import math
+import secrets
 import socket
 import time
 import uuid
@@ -41,9 +41,11 @@ from holdfast.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.monitoring.tracing import create_span_writer
 from holdfast.pgwire import messages as m
+from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
 from holdfast.proxy.admin.settings import is_reloadable, reload
+from holdfast.proxy.cancellation import BackendWaitSampler, Cancellation
 from holdfast.proxy.client import ProxyClient
 from holdfast.proxy.cluster_move import ClusterMover
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
@@ -68,6 +70,7 @@ from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import PoolLimits
+from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts
 from holdfast.proxy.reads.standbys import ReadReplicaSet
@@ -145,7 +148,7 @@ class Proxy:
         self._create_endpoints(settings, health_reporter)
         self._create_monitors(dcs, keys)
         self.dcs = dcs
-        self._sessions: dict[int, Session] = {}
+        self._sessions: dict[tuple[int, bytes], Session] = {}
         self._holds = HoldExecutor(process_name, dcs, keys, self.endpoints[EndpointKind.WRITE], self._sessions.values())
         self._replay_policy: tuple[str, ...] = ()
         self._parameter_cache: dict[Hashable, dict[str, str]] = {}
@@ -229,6 +232,7 @@ class Proxy:
         )
 
     def _create_monitors(self, dcs: Dcs, keys: DcsKeys) -> None:
+        self._backend_waits = BackendWaitSampler(self.routing)
         self._budget = BudgetLedger(dcs, keys, self.latency_status, lambda: self.routing.policy)
         commit_gap = CommitGapMonitor(self.endpoints[EndpointKind.WRITE].commit_tracker, self._record_commit_gap)
         self._impact = ImpactMonitor(self.endpoints.values(), self._record_impact, commit_gap)
@@ -344,6 +348,8 @@ class Proxy:
             await endpoint.commit_tracker.close()
             await endpoint.commit_verifier.close()
             await endpoint.auth_query.close()
+        await cancel_and_wait(*self._cancel_tasks)
+        await self._backend_waits.close()
         await _cancel_task(self._watch_task)
         await _cancel_task(self._close_idle_task)
         await self._holds.close()
@@ -559,7 +565,7 @@ class Proxy:
 
     def register_session(self, session: Session) -> None:
         """Make the session known to cancel requests, rerouting and the admin console."""
-        self._sessions[session.process_id] = session
+        self._sessions[session.process_id, session.cancel_key] = session
         session.endpoint.databases.get(session.login.database).is_used = True
 
     def remove_client(self, client: ProxyClient) -> None:
@@ -569,11 +575,12 @@ class Proxy:
             self.unregister_session(client.session)
 
     def unregister_session(self, session: Session) -> None:
-        self._sessions.pop(session.process_id, None)
+        self._sessions.pop((session.process_id, session.cancel_key), None)
 
-    def _find_session(self, process_id: int) -> Session | None:
+    def _find_session(self, process_id: int, secret: bytes) -> Session | None:
+        key = (process_id, secret)  # compared by its hash, so the time taken does not reveal a partial match
         guest = cast("Proxy | None", self.mover.guest)
-        return self._home._sessions.get(process_id) or (guest._sessions.get(process_id) if guest else None)
+        return self._home._sessions.get(key) or (guest._sessions.get(key) if guest else None)
 
     def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]:
         """Forward a cancel request in a task, which ends on delivery and outlives the requesting connection."""
@@ -583,27 +590,15 @@ class Proxy:
         return task
 
     async def _cancel(self, process_id: int, secret: bytes) -> None:
-        session, predecessor = self._find_session(process_id), self._home.predecessor
+        session = self._find_session(process_id, secret)
+        predecessor = self._home.predecessor
         self.admin_console.cancel(process_id, secret)
         if session is None:
             await self.replication.cancel(process_id, secret)
         if session is None and predecessor is not None:
             await predecessor.cancel(process_id, secret)
-        if session is None or not hmac.compare_digest(session.cancel_key, secret):
-            return
-        if (server := session.cancel()) is not None:
-            session.endpoint.counters.cancels += 1
-            server.pending_cancels += 1
-            server.cancelled_s = math.inf
-            delivered = False
-            try:
-                delivered = await session.endpoint.cancel(server)
-            finally:
-                server.pending_cancels -= 1
-                server.has_unconfirmed_cancel |= not delivered
-                if not (server.pending_cancels or server.has_unconfirmed_cancel):
-                    server.cancelled_s = time.monotonic()
-                session.release_pooled_server()
+        if session is not None and (server := session.cancel()) is not None:
+            await Cancellation(session, server, self._backend_waits).deliver()
 
     def get_cached_parameters(self, key: Hashable) -> dict[str, str] | None:
         """Return the parameters that a server last reported for an equivalent login."""
@@ -616,12 +611,20 @@ class Proxy:
             self._parameter_cache.pop(next(iter(self._parameter_cache)))
         self._parameter_cache[key] = parameters
 
-    def next_process_id(self) -> int:
-        """Return an unused ID outside the range of real PIDs, so that pg_cancel_backend() cannot hit a backend."""
-        while True:
+    def issue_cancel_key(self, login: StartupMessage, backend: ServerConnection | None = None) -> tuple[int, bytes]:
+        """Return a process ID and a secret for BackendKeyData. Only the pair is unique.
+
+        The ID is that of ``backend``, if the client has one to itself. Otherwise it is outside the range of real PIDs,
+        so that pg_cancel_backend() cannot hit another client. The backend's own secret is never disclosed.
+        """
+        if backend is None:
             process_id = PROCESS_ID_BASE + next(self._home.process_ids) % PROCESS_ID_BASE
-            if self._find_session(process_id) is None:
-                return process_id
+        else:
+            process_id = backend.process_id
+        while True:
+            secret = secrets.token_bytes(32 if login.minor >= 2 else 4)
+            if self._find_session(process_id, secret) is None:
+                return process_id, secret
 
     def reload(self) -> None:
         """Reload the configuration and the users file. An error is logged and changes nothing."""

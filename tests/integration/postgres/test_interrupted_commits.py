@@ -13,6 +13,7 @@ import psycopg
 import pytest
 from aiohttp import web
 
+from holdfast.agent.backend_waits_route import build_backend_waits_route
 from holdfast.model.cluster_state import (
     ClusterState,
     EpochPhase,
@@ -23,6 +24,7 @@ from holdfast.model.cluster_state import (
     Quorum,
 )
 from holdfast.postgres.server import Server
+from holdfast.proxy import cancellation
 from holdfast.proxy.endpoint import commit_verifier
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.ports import free_port
@@ -71,8 +73,11 @@ class Setup:
         await self.lab.until_rows("a", f"SELECT pg_cancel_backend(pid) {waited}")
 
     async def cancel_through_proxy(self, connection: Connection) -> None:
+        """Cancel as if the backend had reached its commit just after the proxy's last sample."""
         await self.lab.until_rows("a", f"SELECT 1 {WAITING}")
-        await connection.cancel_safe()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(cancellation, "decide_cancel", lambda samples: True)
+            await connection.cancel_safe()
 
     def limit_hold(self, hold_timeout_ms: int) -> None:
         assert self.cluster.proxy is not None
@@ -99,6 +104,7 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
 
     app, port, cluster = web.Application(), free_port(), Cluster(tmp_path)
     app.router.add_get("/v1/replication", report)
+    app.router.add_get("/v1/backend-waits", build_backend_waits_route(primary.instance).handler)
     app.router.add_post("/v1/outcomes", resolve)
     agent = web.AppRunner(app)
     await agent.setup()
@@ -119,6 +125,7 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
 def tolerate_slow_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     timeouts = commit_verifier._TIMEOUTS.model_copy(update={"commit_verification_timeout_ms": 30_000})
     monkeypatch.setattr(commit_verifier, "_TIMEOUTS", timeouts)
+    monkeypatch.setattr(cancellation, "_TIMEOUTS", timeouts.model_copy(update={"cancel_sample_timeout_ms": 30_000}))
 
 
 @pytest.fixture
@@ -290,3 +297,86 @@ async def test_sessions_that_lower_synchronous_commit_are_reported(setup: Setup)
         f"sessions of role '{r}' in database 'postgres' have lowered synchronous_commit" for r in ("app", "quiet")
     ]
     assert proxy.status()["durability_opt_outs"] == [event.detail["reason"] for event in events] == expected
+
+
+DEFERRED_TRIGGER = """
+SET synchronous_commit = local;
+CREATE TABLE gate ();
+CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    IF new.n = 2 THEN SET LOCAL application_name = 'spinning'; LOOP END LOOP; END IF;
+    LOCK gate IN SHARE MODE;
+    RETURN new;
+END $$;
+CREATE CONSTRAINT TRIGGER delay AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION delay();
+"""
+BLOCKED = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' OR application_name = 'spinning'"
+FORBID_LOGINS = "SET synchronous_commit = local; ALTER ROLE app NOLOGIN"
+
+
+async def commit_as_prepared_statement(connection: Connection) -> None:
+    await statements("BEGIN", INSERT)(connection)
+    await connection.execute("COMMIT", prepare=True)
+
+
+COMMITS: dict[str, Commit] = {
+    "COMMIT": statements("BEGIN", INSERT, "COMMIT"),
+    "prepared statement": commit_as_prepared_statement,
+    "autocommit": statements(INSERT),
+    "several statements": statements(f"BEGIN; {INSERT}; COMMIT; SELECT 1"),
+    **{
+        case: CASES[case][1]
+        for case in ("extended protocol", "COMMIT AND CHAIN", "procedure", "PREPARE TRANSACTION", "COPY", "pipeline")
+    },
+}
+
+
+async def assert_cancel_aborts(setup: Setup, connection: Connection, commit: Commit, case: str) -> None:
+    running = asyncio.ensure_future(commit(connection))
+    await setup.lab.until_rows("a", BLOCKED)
+    await connection.cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await running
+    assert connection.info.transaction_status is psycopg.pq.TransactionStatus.IDLE, case
+    assert await fetch(connection, "SELECT count(*) FROM t") == 0, case
+
+
+@pytest.mark.parametrize("setup", ["session", pytest.param("transaction", marks=pytest.mark.extended)], indirect=True)
+async def test_cancel_aborts_a_commit_that_waits_for_a_lock_or_runs_a_trigger(setup: Setup) -> None:
+    await setup.lab.execute("a", DEFERRED_TRIGGER)
+    standby = setup.lab.server("b")
+    await setup.lab.make("b", standby)
+    await setup.lab.join(standby, "a", setup.standby)
+    async with await setup.connect(user="quiet") as holder, await setup.connect() as connection:
+        await holder.execute("BEGIN; LOCK gate")
+        await setup.lab.execute("a", FORBID_LOGINS)
+        for case, commit in COMMITS.items():
+            await assert_cancel_aborts(setup, connection, commit, case)
+        await assert_cancel_aborts(setup, connection, statements("BEGIN", "INSERT INTO t VALUES (2)", "END"), "busy")
+        await setup.lab.execute("a", FORBID_LOGINS.replace("NOLOGIN", "LOGIN"))
+        await setup.agent.cleanup()
+        await assert_cancel_aborts(setup, connection, COMMITS["COMMIT"], "no agent")
+        await holder.execute("ROLLBACK")
+
+
+async def test_cancel_does_not_interrupt_the_wait_for_standbys(setup: Setup) -> None:
+    connections = [await setup.connect() for _ in COMMITS]
+    running = asyncio.gather(*(commit(client) for commit, client in zip(COMMITS.values(), connections, strict=True)))
+    all_waiting = f"SELECT 1 {WAITING} HAVING count(*) = {len(COMMITS)}"
+
+    async def assert_ignored(clients: list[Connection]) -> None:
+        await asyncio.gather(*(client.cancel_safe() for client in clients))
+        assert setup.cluster.proxy is not None
+        assert setup.cluster.proxy.endpoints[EndpointKind.WRITE].counters.cancels == 0
+        await setup.lab.until_rows("a", all_waiting)
+
+    await setup.lab.until_rows("a", all_waiting)
+    await assert_ignored(connections)
+    await setup.agent.cleanup()
+    await assert_ignored(connections[:3])
+    await setup.lab.execute("a", FORBID_LOGINS)
+    await assert_ignored(connections[:3])
+    await setup.lab.execute("a", "ALTER SYSTEM SET synchronous_standby_names = ''")
+    await setup.lab.execute("a", "SELECT pg_reload_conf()")
+    await running
+    for connection in connections:
+        await connection.close()

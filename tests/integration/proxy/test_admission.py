@@ -241,7 +241,7 @@ async def test_statement_canceled_at_admission_is_not_executed(
 
 def session_of(cluster: Cluster, connection: Connection) -> Session:
     assert cluster.proxy is not None
-    return cluster.proxy._sessions[connection.info.backend_pid]
+    return next(s for s in cluster.proxy._sessions.values() if s.process_id == connection.info.backend_pid)
 
 
 async def test_rejection_does_not_overtake_earlier_response(running_cluster: Cluster) -> None:

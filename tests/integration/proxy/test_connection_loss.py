@@ -207,7 +207,7 @@ async def test_canceled_synchronous_replication_wait_reports_unknown_outcome(pai
         for victim, values in ((connection, None), (extended, [])):
             running = asyncio.create_task(victim.execute("insert into t values (1)", values, prepare=values == []))
             await asyncio.to_thread(pair.n1.wait_for, waiting)
-            await victim.cancel_safe()
+            await asyncio.to_thread(pair.n1.query, waiting.replace("count(*) = 1", "pg_cancel_backend(pid)"))
             with pytest.raises(psycopg.errors.TransactionResolutionUnknown) as caught:
                 await running
             assert "synchronous replication" in (caught.value.diag.message_detail or "")

@@ -316,6 +316,7 @@ async def test_asynchronous_replication_delivers_at_once_after_a_warning(publish
 @pytest.mark.extended
 async def test_cancel_request_reaches_the_walsender(publisher: Publisher) -> None:
     async with await publisher.cluster.connect(dbname="postgres", replication="database") as connection:
+        assert await fetch(connection, "SELECT pg_backend_pid()") == connection.info.backend_pid
         query = asyncio.create_task(fetch(connection, "SELECT pg_sleep(600)"))
         await publisher.lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
         await connection.cancel_safe()

@@ -150,31 +150,6 @@ async def test_client_output_is_identical_with_and_without_commit_tracking(pooli
     assert tokens > SESSIONS // 3
 
 
-async def test_statement_can_be_canceled_but_tracked_commit_cannot() -> None:
-    harness = SessionHarness("session", fast=True, tracking=True)
-    try:
-        for statement in (m.query("insert into t values (1)"), EXTENDED_INSERT):
-            harness.send(statement, 0)
-            assert harness.session.cancel() is harness.session.server
-            harness.finish_cancels()
-            harness.observe()
-            harness.answer(100)
-        harness.send(m.query("begin"), 0)
-        harness.observe()
-        harness.answer(100)
-        for commit in (m.query("commit"), parsed(b"", b"commit") + executed(b"") + m.SYNC_MESSAGE):
-            harness.send(commit, 0)
-            assert harness.session.cancel() is None
-            harness.observe()
-            harness.answer(100)
-            harness.send(m.query("begin"), 0)
-            harness.observe()
-            harness.answer(100)
-    finally:
-        harness.close()
-        await asyncio.sleep(0)
-
-
 class FixedOutcomeTracker(CommitTracker):
     """Commit tracker that resolves every token to the same outcome."""
 

@@ -181,16 +181,6 @@ async def test_cancel_hits_running_statement_before_queued_one() -> None:
         assert harness.session.server is server
 
 
-async def test_a_prepared_commit_is_not_cancelled() -> None:
-    async with open_harness("session") as harness:
-        for data in (parsed(b"end", b"commit") + m.SYNC_MESSAGE, m.query("begin")):
-            harness.send(data, 0)
-            harness.observe()
-            harness.answer(100)
-        harness.send(executed(b"end") + m.SYNC_MESSAGE, 0)
-        assert harness.session.cancel() is None
-
-
 async def test_admitted_session_with_a_server_gets_no_stale_result() -> None:
     """A stale result during the shape verification would leak both the connection and the permit."""
     async with open_harness("transaction") as harness:

@@ -73,7 +73,7 @@ class ProxyView:
     replicas: ReadReplicaSet
     listeners: Collection[SocketListener]
     clients: Collection[ConsoleClient]
-    sessions: Mapping[int, Session]
+    sessions: Mapping[tuple[int, bytes], Session]
     replication: ReplicationSessions
     notify_availability_changed: Callable[[], None]
     """Callback that makes sessions and pools re-evaluate their server connections."""

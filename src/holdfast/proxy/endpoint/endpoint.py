@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from enum import StrEnum
@@ -562,10 +562,10 @@ class Endpoint:
             self.replicas.set_sampler_login(parameters["user"], parameters.get("database") or parameters["user"])
         return await log_in(self.reactor, target, parameters, self.users, timeout_ms)
 
-    async def cancel(self, server: ServerConnection) -> bool:
+    async def cancel(self, server: ServerConnection, approve: Callable[[], Awaitable[bool]] | None = None) -> bool:
         """Send a CancelRequest, and wait for a slow server until it is replaced. Return whether it was received."""
         timeout_ms = self.settings.timeouts.server_connect_timeout_ms
-        return await send_cancel(server, timeout_ms, lambda: self.get_drop_reason(server) is None)
+        return await send_cancel(server, timeout_ms, lambda: self.get_drop_reason(server) is None, approve)
 
     async def probe_servers(self) -> None:
         """Periodically probe servers whose circuit breaker is open, so that it closes even without client traffic."""

@@ -9,7 +9,7 @@ import socket
 import struct
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Final, Protocol, cast
@@ -496,8 +496,17 @@ async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> Asy
         raise
 
 
-async def send_cancel(server: ServerConnection, timeout_ms: int, should_wait: WaitCondition) -> bool:
-    """Send a CancelRequest. Return whether the server is known to have received it. See `timeout_unless`."""
+async def send_cancel(
+    server: ServerConnection,
+    timeout_ms: int,
+    should_wait: WaitCondition,
+    approve: Callable[[], Awaitable[bool]] | None = None,
+) -> bool:
+    """Send a CancelRequest. Return whether the server is known to have received it. See `timeout_unless`.
+
+    ``approve`` can withdraw the request. It is called once the connection is open, so that its answer is still recent
+    when the request arrives.
+    """
     target = server.target
     try:
         async with timeout_unless(should_wait, timeout_ms / 1000):
@@ -509,6 +518,8 @@ async def send_cancel(server: ServerConnection, timeout_ms: int, should_wait: Wa
                         await writer.start_tls(target.tls.context, server_hostname=target.host)
                     elif target.tls.mode != "prefer":
                         return False
+                if approve is not None and not await approve():
+                    return False
                 writer.write(m.cancel_request(server.process_id, server.cancel_key))
                 await reader.read()
             finally:

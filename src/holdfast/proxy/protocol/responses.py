@@ -8,6 +8,7 @@ from holdfast.model.errors import ProtocolViolationError
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import CONTINUED, HEADER_BYTES, FrameDecoder
 from holdfast.pgwire.parameters import ServerParameters, intern_parameters
+from holdfast.proxy.net.limits import PROCESS_ID_BASE
 from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState, ResponseStep
@@ -279,9 +280,12 @@ class ResponseTracker:
         """Replace the backend's PID with the one known to the client, which uses it to recognize its own NOTIFY."""
         if len(message) < _SENDER_PID_END:
             raise ProtocolViolationError("NotificationResponse message is too short")
-        if int.from_bytes(message[HEADER_BYTES:_SENDER_PID_END], "big") != self._backend.process_id:
-            return message
-        return message[:HEADER_BYTES] + self.process_id.to_bytes(4, "big") + message[_SENDER_PID_END:]
+        sender = int.from_bytes(message[HEADER_BYTES:_SENDER_PID_END], "big")
+        if sender == self._backend.process_id:
+            sender = self.process_id
+        elif sender == self.process_id:  # another backend now has the PID of the session's first one
+            sender += PROCESS_ID_BASE
+        return message[:HEADER_BYTES] + sender.to_bytes(4, "big") + message[_SENDER_PID_END:]
 
     def _on_token_error(self, error: bytes) -> None:
         """Suppress the completion of the COMMIT, which now rolls back. The client receives the error instead."""

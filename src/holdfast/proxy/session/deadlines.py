@@ -39,8 +39,8 @@ class SessionTimeoutEnforcer:
         self._routing = routing
         self._timeouts = timeouts
         self._record_event = record_event
-        self._first_seen_ms: dict[tuple[int, object], float] = {}
-        """Monotonic time at which each wait was first seen, by process ID and wait identity."""
+        self._first_seen_ms: dict[tuple[Session, object], float] = {}
+        """Monotonic time at which each wait was first seen, by session and wait identity."""
 
     async def run(self) -> None:
         """Check sessions forever. Like the agents, skip checks during a change of primary and in maintenance mode."""
@@ -60,7 +60,8 @@ class SessionTimeoutEnforcer:
             wait = session.get_server_wait()
             if wait is None:
                 continue
-            key, login = (session.process_id, wait.identity), session.login
+            key = (session, wait.identity)
+            login = session.login
             since_ms = self._first_seen_ms[key] = previous.get(key, now_ms)
             name = classify_session(classes, login.user, login.database, _get_application_name(session))
             violation = check_deadline(wait, now_ms - since_ms, classes[name], self._timeouts())

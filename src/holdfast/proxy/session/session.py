@@ -54,7 +54,6 @@ from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import (
     CommitTracking,
-    is_committing,
 )
 from holdfast.proxy.session.fast_path import FastPath, SessionPhase
 from holdfast.proxy.session.listen import RESTORED_NOTICE
@@ -997,11 +996,14 @@ class Session(FastPath):
             server.pause_reading(self.is_client_backlogged)
             self._process_server_data(withheld)
 
-    def cancel(self) -> ServerConnection | None:
-        """Handle a cancel request: end a wait in the proxy, or return the server to which the request must go.
+    def set_cancel_key(self, process_id: int, secret: bytes) -> None:
+        """Replace the values for BackendKeyData, before the session is registered."""
+        self.process_id = process_id
+        self.replies.process_id = process_id
+        self.cancel_key = secret
 
-        A commit is never canceled: if it is waiting for synchronous standbys, it would report success without them.
-        """
+    def cancel(self) -> ServerConnection | None:
+        """Handle a cancel request: end a wait in the proxy, or return the server whose statement is running."""
         self.timer.is_cancelled = True
         if self.read_router is not None and self.read_router.is_active:
             return self.read_router.cancel()
@@ -1013,7 +1015,7 @@ class Session(FastPath):
             return None
         if self.record is not None and self.response_queue.head is not None:
             self.record.discard(IneligibleReason.CANCELED)
-        if self.phase is SessionPhase.RESOLVING_OUTCOME or is_committing(self):
+        if self.phase is SessionPhase.RESOLVING_OUTCOME:
             return None
         if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
             return self.server

@@ -33,6 +33,7 @@ def notification(process_id: int) -> bytes:
     [
         pytest.param(BACKEND_PID, CLIENT_PID, id="own-backend"),
         pytest.param(OTHER_PID, OTHER_PID, id="other-backend"),
+        pytest.param(CLIENT_PID, CLIENT_PID + (1 << 30), id="other-backend-with-the-pid-of-the-login"),
     ],
 )
 def test_own_backend_pid_is_replaced_by_client_pid(sender: int, expected: int) -> None:
