@@ -121,8 +121,7 @@ def run_standalone(
 async def run_on_temporary_cluster(
     drill_args: DrillArguments, *, nodes: int, keep: bool = False, directory: Path | None = None
 ) -> bool:
-    """Run primary-crash on a new cluster with transaction replay, and return whether it passed."""
-    from holdfast.api.requests import send_request
+    """Run primary-crash on a new cluster, and return whether it passed."""
     from holdfast.sandbox.startup import temporary_cluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
@@ -133,8 +132,6 @@ async def run_on_temporary_cluster(
         nodes=nodes, progress=steps, directory=directory, on_primary_ready=_preload_drill_modules
     )
     async with cluster_context as cluster:
-        await send_request(cluster, "/policy", {"transaction_replay": ["*"]})
-        steps("transaction replay is enabled (policy transaction_replay=*)")
         result = await _run_drill(drill_args, cluster, steps)
         if keep:
             cluster.detach()
