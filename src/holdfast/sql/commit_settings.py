@@ -16,14 +16,6 @@ HIDES_FROM_LOG: Final = 2
 SKIPS_WAIT: Final = 4
 """Commits do not wait until the synchronous standbys have flushed them."""
 
-FLAGS_SQL: Final = (
-    "pg_catalog.concat('client_min_messages=', pg_catalog.current_setting('client_min_messages'), "
-    "';log_min_messages=', pg_catalog.current_setting('log_min_messages'), "
-    "';lc_messages=', pg_catalog.current_setting('lc_messages'), "
-    "';synchronous_commit=', pg_catalog.current_setting('synchronous_commit'))"
-)
-"""An expression that returns the effective settings as input for `scan_settings`."""
-
 _ASSIGNED: Final = rb"""["']?\s*(?:=|to\b|,)\s*["']?"""
 _SETS_COMMIT: Final = (
     rb"""(?:set_config"?\s*\(\s*e?'+synchronous_commit'+(?:::\w+)?\s*,|synchronous_commit"?\s*(?:=|to\b))"""

@@ -10,7 +10,7 @@ from holdfast.dcs.memory import MemoryDcs
 from holdfast.model.cluster_move import ClusterMove
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError
-from holdfast.proxy.protocol.stateful_objects import HazardsBuilder
+from holdfast.proxy.protocol.stateful_objects import Definition, HazardsBuilder
 from holdfast.upgrade import fence, objects
 
 
@@ -46,7 +46,7 @@ async def test_first_decision_wins_and_the_active_cluster_opens_first(
 def test_trigger_functions_need_no_check_of_session_state(name: str) -> None:
     (body,) = re.findall(rf"(?s)CREATE FUNCTION \w+\.{name}\(.*?\$\$(.*?)\$\$", objects.INSTALL)
     builder = HazardsBuilder()
-    builder.add([b"trigger(", b"", body.encode()])
+    builder.add(b"trigger", [Definition(b"trigger", b"trigger(", b"", body.encode())])
     assert builder.build().risks == {}
 
 

@@ -36,20 +36,24 @@ from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.statement_descriptions import PLACEHOLDER, compute_shape
 from holdfast.proxy.routing.router import ServerTarget
-from holdfast.sql.commit_settings import FLAGS_SQL, scan_settings
+from holdfast.sql.commit_settings import scan_settings
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.progress import WaitCondition, timeout_unless
 
+_COMMIT_SETTINGS: Final = ("client_min_messages", "log_min_messages", "lc_messages", "synchronous_commit")
 ROLE_CHECK_SQL: Final = (
+    "begin isolation level read committed; set local statement_timeout = 0; set local jit = off; "
+    f"{''.join(f'show {name}; ' for name in _COMMIT_SETTINGS)}show server_version_num; "
     "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
     "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
     "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, "
-    f"{FLAGS_SQL}, {TOKEN_SUPPORT_SQL}"
+    f"{TOKEN_SUPPORT_SQL}; commit"
 )
-"""Query for the role, WAL file name (which begins with the timeline), LSN, commit settings and token support."""
+"""One row for each setting; then the role, WAL file name (which begins with the timeline), LSN and token support."""
 
 DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
 
+_QUERY_CANCELED: Final = "57014"
 _TOO_MANY_CONNECTIONS: Final = "53300"
 TRANSIENT_SQLSTATES: Final = frozenset(("57P01", "57P02", "57P03", _TOO_MANY_CONNECTIONS))
 """Login errors that are retried: shutting down, crashed, starting up, too many connections."""
@@ -345,10 +349,12 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             await self._check_walsender()
             return
         rows, report = await self._execute(m.query(ROLE_CHECK_SQL))
-        if report is not None or len(rows) != 1 or len(rows[0]) != 5:
+        if report is not None or len(rows) != len(_COMMIT_SETTINGS) + 2:
             raise ServerNotReadyError(report.text if report is not None else "unexpected result of role check")
-        in_recovery, wal_file, position, settings, token_support = rows[0]
-        self.commit_flags = scan_settings(settings or b"")
+        *values, version = (row[0] or b"" for row in rows[:-1])
+        in_recovery, wal_file, position, token_support = rows[-1]
+        settings = zip(map(str.encode, _COMMIT_SETTINGS), values, strict=True)
+        self.commit_flags = scan_settings(b";".join(map(b"=".join, settings)))
         if in_recovery == b"t":
             if self.target.is_primary:
                 raise ServerNotReadyError(f"{self.target.node} is still a standby")
@@ -358,7 +364,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
         elif position is not None:
             self.checked_lsn, self.checked_s = Lsn.parse(position.decode()), time.monotonic()
-            self.backend_state.token_argument_count = count_token_arguments(token_support)
+            self.backend_state.token_argument_count = count_token_arguments(version) if token_support == b"t" else 0
 
     async def _check_walsender(self) -> None:
         """Verify that the server is the primary of the target's epoch. A physical walsender runs no SQL."""
@@ -387,6 +393,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 stale.add(step.name)
             if report is None or step.may_fail:
                 continue
+            if report.sqlstate == _QUERY_CANCELED:  # by a statement_timeout, which may be that of another client
+                raise ServerNotReadyError(report.text)
             if step.name is None:
                 raise ServerRefusedError(
                     m.fatal(

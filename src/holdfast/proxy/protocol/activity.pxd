@@ -15,10 +15,10 @@ cdef class CatalogCheckSchedule:
     cdef public double budget_available_s
     cdef public bint has_hazards
     cdef public object hazards
-    cdef public double cost
+    cdef public bint reads_sequences
     cdef public double last_skipped_s
     cdef public dict samples
-    cdef double _interval_s
+    cdef public double interval_s
     cdef double _halved_s
 
 

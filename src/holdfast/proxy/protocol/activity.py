@@ -1,8 +1,8 @@
 """The statements of a session that are not verified yet, and the schedule for reading a database's catalog.
 
 PostgreSQL does not announce catalog changes, and a query after every transaction would double the cost of short ones.
-The catalog version is therefore read after each transaction with an infrequent statement, within a budget, and
-otherwise at a fixed interval. Times are in seconds on the caller's monotonic clock.
+The objects of an infrequent statement are therefore checked after its transaction, within a budget, and all others
+by a periodic check. Times are in seconds on the caller's monotonic clock.
 """
 
 from __future__ import annotations
@@ -16,8 +16,6 @@ from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, Hazards, Object
 
 CHECKS_PER_S: Final = 20
 CHECKS_BURST: Final = 200
-OBJECTS_PER_CHECK: Final = 5000
-"""A larger catalog is read proportionally less often."""
 _HALF_LIFE_S: Final = 5
 _HALVED: Final = bytes(count // 2 for count in range(256))
 
@@ -33,27 +31,41 @@ class CatalogCheckSchedule:
         self.hazards: Hazards = NO_HAZARDS
         self.has_hazards = False
         self.due_s = -math.inf
-        """Time from which any transaction is followed by a check."""
+        """Time from which any transaction is followed by the periodic check."""
         self.budget_available_s = -math.inf
         """Time from which the budget allows a check after an infrequent statement."""
         self.counts = bytearray(headers.SHAPE_BUCKETS)
         """Recent executions by `headers.hash_shape`."""
         self.samples: dict[int, bytes] = {}
-        """One text of each shape that has been frequent."""
+        """One text of each shape that the periodic check must cover."""
         self.last_skipped_s = -math.inf
         """Time of the last infrequent statement for which the budget allowed no check."""
-        self.cost = 1.0
-        self._interval_s = interval_s
+        self.reads_sequences = False
+        """True once a statement or an object is known to use ``currval()`` or ``lastval()``."""
+        self.interval_s = interval_s
         self._halved_s = -math.inf
 
     def charge(self, now_s: float) -> None:
-        """Deduct the cost of one check from the rate limit, and schedule the next check."""
-        self.due_s = now_s + self._interval_s * self.cost
+        """Deduct one check from the rate limit. If the periodic check is due, schedule the next."""
+        if now_s >= self.due_s:
+            self.due_s = now_s + self.interval_s
         spent_s = max(self.budget_available_s, now_s - CHECKS_BURST / CHECKS_PER_S)
-        self.budget_available_s = min(spent_s, now_s) + self.cost / CHECKS_PER_S
+        self.budget_available_s = min(spent_s, now_s) + 1 / CHECKS_PER_S
         if now_s - self._halved_s >= _HALF_LIFE_S:
             self.counts = self.counts.translate(_HALVED)
             self._halved_s = now_s
+
+    def postpone(self, texts: list[bytes], now_s: float) -> None:
+        """Leave infrequent statements to the periodic check."""
+        self.last_skipped_s = now_s
+        for text in texts:
+            self.samples[headers.hash_shape(text, 0)] = text[:_TEXTS_BYTES_MAX]
+
+    def forget_infrequent(self, checked: dict[int, bytes]) -> None:
+        """Remove the infrequent ones of the `samples` that a periodic check has covered."""
+        for shape, text in checked.items():
+            if self.counts[shape] < _FREQUENT and self.samples.get(shape) is text:
+                del self.samples[shape]
 
 
 class UnverifiedStatements:
@@ -99,7 +111,7 @@ class UnverifiedStatements:
         return [self.skipped[HEADER_BYTES:-1] if self.skipped.endswith(b"\0") else self.skipped, *self.texts]
 
     def is_check_due(self, now_s: float) -> bool:
-        """Return whether the catalog version is to be read after this transaction."""
+        """Return whether the catalog is to be checked after this transaction."""
         return now_s >= self._schedule.due_s or (self.is_infrequent and now_s >= self._schedule.budget_available_s)
 
     def try_discard(self, now_s: float) -> bool:
@@ -114,7 +126,7 @@ class UnverifiedStatements:
         if schedule.has_hazards and any(map(schedule.hazards.is_named_in, self.texts)):
             return False
         if self.is_infrequent:
-            schedule.last_skipped_s = now_s
+            schedule.postpone(self.texts, now_s)
         del self.texts[:]
         self._bytes, self.is_infrequent = 0, False
         return True

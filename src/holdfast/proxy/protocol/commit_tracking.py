@@ -32,11 +32,10 @@ _FORCE_TOKEN_SQL: Final = b"SELECT pg_catalog.pg_logical_emit_message(true, 'hol
 _EMIT_MESSAGE_OID: Final = 3577
 _XID_IF_ASSIGNED_OID: Final = 5060
 TOKEN_SUPPORT_SQL: Final = (
-    f"case when pg_catalog.has_function_privilege('public', {_EMIT_MESSAGE_OID}, 'execute') "
-    f"and pg_catalog.has_function_privilege('public', {_XID_IF_ASSIGNED_OID}, 'execute') "
-    "then pg_catalog.current_setting('server_version_num') end"
+    f"pg_catalog.has_function_privilege('public', {_EMIT_MESSAGE_OID}, 'execute') "
+    f"and pg_catalog.has_function_privilege('public', {_XID_IF_ASSIGNED_OID}, 'execute')"
 )
-"""Expression for the server's version, or NULL unless every role that a session may assume can write a token."""
+"""Expression that is true if every role that a session may assume can write a token."""
 TEXT_BYTES_MAX: Final = 16 * 1024
 """Longer statements are not analyzed."""
 
@@ -188,10 +187,8 @@ OutgoingMessages = list[tuple[bytes, PendingResponse | None]]
 """Messages to send, each with its expected response."""
 
 
-def count_token_arguments(server_version: bytes | None) -> int:
-    """Return the number of arguments of pg_logical_emit_message, or 0, for the result of `TOKEN_SUPPORT_SQL`."""
-    if server_version is None:
-        return 0
+def count_token_arguments(server_version: bytes) -> int:
+    """Return the number of arguments of pg_logical_emit_message for a ``server_version_num``."""
     return 4 if int(server_version) >= 170000 else 3
 
 

@@ -1,177 +1,131 @@
 """Queries that the proxy runs in a client's session, between transactions, to read its state and the catalog.
 
-They run with the client's privileges in a read-only transaction, and leave the unnamed prepared statement alone. All
-results are ``bytea`` in binary format, so that ``client_encoding`` and other output settings do not matter.
+They run in a read-only transaction, and leave the unnamed prepared statement alone. They have only the client's
+privileges, so they use SET and SHOW, which cannot be revoked, and the functions behind the system views.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Generator, Iterable, Sequence
-from functools import lru_cache
 from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.proxy.protocol.commit_tracking import encode_value
 
 SET_CONFIG_OID: Final = 2078
 _NAME: Final = b"holdfast_inspection\0"
 _CLOSE: Final = m.message(m.CLOSE, b"S" + _NAME)
-_RUN: Final = m.message(m.BIND, b"\0" + _NAME + b"\0\0\0\0\0\1\0\1") + m.message(m.EXECUTE, bytes(5))
-_BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY"
-_COMMIT: Final = "COMMIT /* holdfast */"
-_CATALOG_SETTINGS: Final = (
-    "SELECT WHERE pg_catalog.concat(pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true), "
-    "pg_catalog.set_config('statement_timeout', '10s', true), pg_catalog.set_config('lock_timeout', '1s', true), "
-    "pg_catalog.set_config('jit', 'off', true)) IS NULL"
-)
+_EXECUTE: Final = m.message(m.EXECUTE, bytes(5))
 _PARAMETER_NAME: Final = re.compile(r"[a-z_][\w$]*(?:\.[a-z_][\w$]*)*", re.ASCII)
 _CANCELED: Final = "57014"
+_RETRIES_MAX: Final = 3
 
-# Objects created after initdb have OIDs from 16384 on (FirstNormalObjectId).
-VERSION_SQL: Final = """/* holdfast: catalog version */
-WITH temporary AS (SELECT oid FROM pg_class WHERE oid >= 16384 AND relpersistence = 't')
-SELECT int8send(count(*)), int8send(coalesce(sum(hashtext(oid || ' ' || version)), 0)),
-       convert_to(set_config('client_min_messages', NULL, true), 'SQL_ASCII') FROM (
-  SELECT oid, xmin::text || ctid::text FROM pg_proc
-  UNION ALL SELECT oid, relname::text || relispartition || relpersistence::text FROM pg_class
-    WHERE relpersistence <> 't' AND relkind NOT IN ('t', 'S')
-  UNION ALL SELECT oid, xmin::text FROM pg_rewrite
-  UNION ALL SELECT oid, xmin::text FROM pg_trigger
-  UNION ALL SELECT oid, xmin::text FROM pg_policy
-  UNION ALL SELECT oid, xmin::text FROM pg_attrdef WHERE adrelid NOT IN (TABLE temporary)
-  UNION ALL SELECT oid, xmin::text FROM pg_constraint WHERE conrelid NOT IN (TABLE temporary)
-  UNION ALL SELECT oid, xmin::text FROM pg_type WHERE typtype = 'd'
-  UNION ALL SELECT oid, xmin::text FROM pg_operator
-  UNION ALL SELECT oid, xmin::text FROM pg_cast
-  UNION ALL SELECT oid, xmin::text FROM pg_event_trigger
-) AS objects (oid, version) WHERE oid >= 16384"""
-"""One row: the number of user objects, a checksum that changes with their definitions, and the value to which RESET
-would set ``client_min_messages``, which a configuration reload changes without notice."""
-
-# pg_depend has no entries for built-in functions, so stored expressions are searched for their OIDs. Only those
-# that match are deparsed, because deparsing locks the relations.
-DEFINITIONS_SQL: Final = """/* holdfast: catalog definitions */
-WITH builtin AS (
-  SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid < 16384
-    AND (proname ~ '^(set_config|setseed|pg_(try_)?advisory_|ts_(stat|rewrite)$)'
-      OR proname ~ '^(query|table|schema|database)_to_xml')
-), pattern AS (SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM builtin
-), objects (class, oid, key, body) AS MATERIALIZED (SELECT * FROM (
-  SELECT p.tableoid, p.oid, proname || '(', concat_ws(';',
-      CASE WHEN lanname = 'internal' THEN (SELECT min(call) FROM builtin b WHERE b.prosrc = p.prosrc)
-           WHEN lanname <> 'c' THEN prosrc
-           WHEN provolatile = 'v' AND proname ~ '(^|_)(re)?set(_|$)' THEN 'reset' END,
-      CASE WHEN prokind = 'a' THEN (SELECT min(call) FROM pg_aggregate JOIN builtin b
-        ON b.oid IN (aggtransfn, aggfinalfn, aggmtransfn, aggminvtransfn, aggmfinalfn) WHERE aggfnoid = p.oid) END,
-      CASE WHEN prosqlbody::text ~ (TABLE pattern) THEN pg_get_function_sqlbody(p.oid) END,
-      CASE WHEN proargdefaults::text ~ (TABLE pattern) THEN pg_get_expr(proargdefaults, 0) END)
-    FROM pg_proc p JOIN pg_language l ON l.oid = prolang
-  UNION ALL SELECT tableoid, oid, relname::text, NULL FROM pg_class WHERE relkind NOT IN ('i', 'I', 't', 'S')
-  UNION ALL SELECT c.tableoid, indexrelid, relname || '=', NULL FROM pg_index JOIN pg_class c ON c.oid = indrelid
-  UNION ALL SELECT tableoid, oid, typname::text,
-      CASE WHEN typdefaultbin::text ~ (TABLE pattern) THEN typdefault END FROM pg_type
-  UNION ALL SELECT tableoid, oid, ' ' || oprname, (SELECT call FROM builtin b WHERE b.oid = oprcode) FROM pg_operator
-  UNION ALL SELECT r.tableoid, r.oid, relname || CASE ev_type WHEN '1' THEN '' ELSE '=' END,
-      CASE WHEN ev_action::text || ev_qual::text ~ (TABLE pattern) THEN pg_get_ruledef(r.oid) END
-    FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class
-  UNION ALL SELECT t.tableoid, t.oid, relname || '=',
-      CASE WHEN tgqual::text ~ (TABLE pattern) THEN replace(pg_get_triggerdef(t.oid), ' EXECUTE ', ' ') END
-    FROM pg_trigger t JOIN pg_class c ON c.oid = tgrelid
-  UNION ALL SELECT p.tableoid, p.oid, relname::text, CASE WHEN concat(polqual, polwithcheck) ~ (TABLE pattern)
-      THEN concat_ws(';', pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid)) END
-    FROM pg_policy p JOIN pg_class c ON c.oid = polrelid
-  UNION ALL SELECT d.tableoid, d.oid, relname || '=',
-      CASE WHEN adbin::text ~ (TABLE pattern) THEN pg_get_expr(adbin, adrelid) END
-    FROM pg_attrdef d JOIN pg_class c ON c.oid = adrelid
-  UNION ALL SELECT k.tableoid, k.oid, coalesce(relname || '=', typname::text),
-      CASE WHEN conbin::text ~ (TABLE pattern) THEN pg_get_expr(conbin, conrelid) END
-    FROM pg_constraint k LEFT JOIN pg_class c ON c.oid = conrelid LEFT JOIN pg_type t ON t.oid = contypid
-  UNION ALL SELECT k.tableoid, k.oid, coalesce(typname::text, ''), (SELECT call FROM builtin b WHERE b.oid = castfunc)
-    FROM pg_cast k LEFT JOIN pg_type t ON t.oid IN (castsource, casttarget) AND t.oid >= 16384
-  UNION ALL SELECT e.tableoid, e.oid, word, NULL
-    FROM pg_event_trigger e, unnest('{create,alter,drop,grant,revoke,refresh}'::text[]) AS word
-    WHERE evtname <> 'holdfast_subscriptions'
-) AS o WHERE oid >= 16384
-), uses AS (
-  SELECT a.key, b.key AS used, classid, refclassid FROM pg_depend
-    JOIN objects a ON (a.class, a.oid) = (classid, objid) JOIN objects b ON (b.class, b.oid) = (refclassid, refobjid)
-  WHERE deptype = 'n' AND classid <> 'pg_cast'::regclass OR refclassid = 'pg_proc'::regclass
-    OR classid = 'pg_type'::regclass AND refclassid = classid
-)
-SELECT convert_to(key, getdatabaseencoding()), convert_to(used, getdatabaseencoding()),
-       convert_to(body, getdatabaseencoding()) FROM (
-  SELECT key, '', body FROM objects WHERE body <> ''
-  UNION ALL SELECT 'holdfast_call_' || oid || '(', key, '' FROM objects WHERE class = 'pg_proc'::regclass
-  UNION ALL SELECT relname || '=', '', 'update pg_settings' FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class
-    WHERE r.oid >= 16384 AND strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0
-  UNION ALL SELECT relname::text, '', 'unlogged' FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r'
-  UNION ALL SELECT relname || '=', '', 'holdfast_remote' FROM pg_class WHERE relkind = 'f'
-  UNION ALL SELECT key, '', 'holdfast_remote' FROM objects WHERE key ~ '^dblink(_exec|_open|_send_query)?[(]'
-  UNION ALL SELECT DISTINCT key, used, '' FROM uses
-  UNION ALL SELECT DISTINCT CASE WHEN key ~ '[(=]$' THEN key ELSE key || '=' END, used || '=', '' FROM uses
-    WHERE refclassid = 'pg_class'::regclass AND classid IN ('pg_rewrite'::regclass, 'pg_proc'::regclass)
-  UNION ALL SELECT a.relname || '=', b.relname || '=', '' FROM (
-      SELECT inhparent, inhrelid FROM pg_inherits UNION ALL SELECT confrelid, conrelid FROM pg_constraint
-      WHERE confdeltype IN ('c', 'n', 'd') OR confupdtype IN ('c', 'n', 'd')
-    ) AS cascades (parent, child) JOIN pg_class a ON a.oid = parent JOIN pg_class b ON b.oid = child
-) AS definitions (key, used, body)"""
-"""Rows for `HazardsBuilder`. C functions have no source: those named like ``set_limit`` count as setters."""
-
-# This query reads search_path and therefore cannot set it: every name and operator is qualified.
-# set_config(name, NULL, true) returns the value that RESET would restore.
-_STATE_SQL: Final = """/* holdfast: session state */
-WITH listed AS (SELECT pg_catalog.lower(name) AS name, setting, source, context FROM pg_catalog.pg_settings),
-asked AS (SELECT pg_catalog.unnest('{%s}'::pg_catalog.text[]) AS name),
-custom AS MATERIALIZED (
-  SELECT name, pg_catalog.current_setting(name, true) AS setting FROM (TABLE asked EXCEPT SELECT name FROM listed) AS n
-  WHERE name OPERATOR(pg_catalog.~) '[.]')
+# These queries read search_path and client_encoding, and therefore cannot set them: every name and operator is
+# qualified, and the results are bytea.
+_ROWS_SQL: Final = """/* holdfast: session state */
 SELECT pg_catalog.convert_to(kind, encoding), pg_catalog.convert_to(name, encoding),
-       pg_catalog.convert_to(setting, encoding) FROM pg_catalog.getdatabaseencoding() AS encoding, (
+       pg_catalog.convert_to(setting, encoding)
+FROM pg_catalog.getdatabaseencoding() AS encoding, (%s) AS state (kind, name, setting)"""
+_STATE_SQL: Final = """
   SELECT CASE WHEN source OPERATOR(pg_catalog.<>) 'session' THEN 'default'
-              WHEN context OPERATOR(pg_catalog.=) 'user' THEN 'set' ELSE 'privileged' END, name, setting
-    FROM listed WHERE source OPERATOR(pg_catalog.=) 'session' OR name OPERATOR(pg_catalog.=) ANY (TABLE asked)
-  UNION ALL SELECT CASE WHEN setting IS NULL THEN 'default'
-      WHEN setting OPERATOR(pg_catalog.=) pg_catalog.set_config(name, NULL, true) THEN 'initial' ELSE 'set' END,
-      name, setting FROM custom
-  UNION ALL SELECT 'identity', 'session_authorization', pg_catalog.current_setting('session_authorization')
-  UNION ALL SELECT 'identity', 'role', pg_catalog.current_setting('role')
-  UNION ALL SELECT 'lock', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_locks
+              WHEN context OPERATOR(pg_catalog.=) 'user' THEN 'set' ELSE 'privileged' END,
+      pg_catalog.lower(name COLLATE pg_catalog."C"), setting
+    FROM pg_catalog.pg_show_all_settings() WHERE source OPERATOR(pg_catalog.=) 'session'
+      OR pg_catalog.lower(name COLLATE pg_catalog."C") OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.text[])
+  UNION ALL SELECT 'identity', 'session_authorization', SESSION_USER::pg_catalog.text
+  UNION ALL SELECT 'identity', 'role', CURRENT_USER::pg_catalog.text
+  UNION ALL SELECT 'lock', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_lock_status()
     WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid())
-  UNION ALL SELECT 'temporary', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_depend
+  UNION ALL (SELECT 'temporary', '', '' FROM pg_catalog.pg_depend
     WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass::pg_catalog.oid
-    AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema())
+    AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() ORDER BY refobjsubid LIMIT 1)
   UNION ALL SELECT 'listen', channel, '' FROM pg_catalog.pg_listening_channels() AS channel
-  UNION ALL SELECT 'cursor', name, '' FROM pg_catalog.pg_cursors WHERE is_holdable
-  UNION ALL SELECT 'prepared', name, '' FROM pg_catalog.pg_prepared_statements WHERE from_sql
-) AS state (kind, name, setting)"""
-_INITIAL_ROLE_SQL: Final = (
-    "SELECT 'initial role'::pg_catalog.bytea, ''::pg_catalog.bytea, "
-    "pg_catalog.convert_to(pg_catalog.set_config('role', NULL, true), pg_catalog.getdatabaseencoding())"
-)
+  UNION ALL SELECT 'cursor', name, '' FROM pg_catalog.pg_cursor() WHERE is_holdable
+  UNION ALL SELECT 'prepared', name, '' FROM pg_catalog.pg_prepared_statement() WHERE from_sql"""
+_INITIAL_ROLE_SQL: Final = "SELECT 'initial role', '', CURRENT_USER::pg_catalog.text"
+_CUSTOM_SQL: Final = """
+  SELECT $2::pg_catalog.text, name, setting FROM pg_catalog.unnest($1::pg_catalog.text[]) AS name,
+    pg_catalog.current_setting(name, true) AS setting WHERE setting IS NOT NULL"""
 
 InspectionRow = Sequence[bytes]
 InspectionRequest = tuple[bytes, Callable[[InspectionRow], None]]
 """Messages up to a Sync, and the receiver of the rows."""
 InspectionSteps = Generator[InspectionRequest, m.ErrorReport | None, None]
 """A sequence of requests; the generator is sent the error of each, or None."""
+RowSteps = Generator[InspectionRequest, m.ErrorReport | None, list[InspectionRow] | m.ErrorReport]
 
 
-@lru_cache(maxsize=64)
-def _build_batch(*statements: str) -> bytes:
-    parses = (m.message(m.PARSE, _NAME + sql.encode() + b"\0\0\0") for sql in statements)
-    return b"".join(_CLOSE + parse + _RUN for parse in parses) + _CLOSE + m.SYNC_MESSAGE
+def build_statement(sql: str, *values: bytes) -> bytes:
+    """Return the messages that run a statement, with parameters in text format and results in binary format."""
+    parameters = len(values).to_bytes(2, "big") + b"".join(map(encode_value, values))
+    parse = m.message(m.PARSE, _NAME + sql.encode() + b"\0\0\0")
+    bind = m.message(m.BIND, b"\0" + _NAME + b"\0\0" + parameters + b"\0\1\0\1")
+    return _CLOSE + parse + bind + _EXECUTE
 
 
-def build_catalog_query(sql: str) -> bytes:
-    """Return the messages that run a query with ``pg_catalog`` as the search path."""
-    return _build_batch(_BEGIN, _CATALOG_SETTINGS, sql, _COMMIT)
+_BEGIN: Final = build_statement("BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY")
+_COMMIT: Final = build_statement("COMMIT /* holdfast */") + _CLOSE + m.SYNC_MESSAGE
+_ROLLBACK: Final = build_statement("ROLLBACK") + _CLOSE + m.SYNC_MESSAGE
+_SHOW_TIMEOUT_AND_ROLE: Final = b"".join(
+    map(build_statement, ("SHOW statement_timeout", "SET LOCAL statement_timeout = '10s'", "SHOW role"))
+)
+_RESET: Final = b"".join(map(build_statement, ("SAVEPOINT holdfast", "RESET ROLE", "RESET ALL")))
 
 
-def build_state_query(settings: Iterable[str]) -> bytes:
-    """Return the messages that read the rows for `SessionState.reconcile`, including the parameters named."""
-    names = ",".join(f'"{name}"' for name in sorted(set(settings)) if _PARAMETER_NAME.fullmatch(name))
-    return _build_batch(_BEGIN, _STATE_SQL % names, _INITIAL_ROLE_SQL, _COMMIT)
+def build_transaction(*statements: bytes) -> bytes:
+    """Return a batch that runs the results of `build_statement` in one transaction."""
+    return _BEGIN + b"".join(statements) + _COMMIT
+
+
+def _build_state_query(names: Sequence[bytes]) -> bytes:
+    """Read the state, and then the values that RESET would restore, in a savepoint that is rolled back."""
+    custom_names = b",".join(name for name in names if b"." in name)
+
+    def read_custom(kind: bytes) -> bytes:
+        return build_statement(_ROWS_SQL % _CUSTOM_SQL, b"{%b}" % custom_names, kind) if custom_names else b""
+
+    return build_transaction(
+        _SHOW_TIMEOUT_AND_ROLE,
+        build_statement(_ROWS_SQL % _STATE_SQL, b"{%b}" % b",".join(names)),
+        read_custom(b"current"),
+        _RESET,
+        _SHOW_TIMEOUT_AND_ROLE,
+        build_statement(_ROWS_SQL % _INITIAL_ROLE_SQL),
+        read_custom(b"reset"),
+        build_statement("ROLLBACK TO holdfast"),
+    )
+
+
+def fetch_state(settings: Iterable[str]) -> RowSteps:
+    """Return the rows for `SessionState.reconcile`, including the parameters named, or the error."""
+    names = [name.encode() for name in sorted(set(settings)) if _PARAMETER_NAME.fullmatch(name)]
+    result = yield from fetch_rows(_build_state_query(names))
+    if isinstance(result, m.ErrorReport):
+        return result
+    timeout, role, initial_timeout, initial_role = (row[0] for row in result if len(row) == 1)
+    shown_roles = {(b"identity", b"role"): role, (b"initial role", b""): initial_role}
+    current = {b"statement_timeout": timeout}
+    reset = {b"statement_timeout": initial_timeout}
+    rows: list[InspectionRow] = []
+    for kind, name, value in (row for row in result if len(row) > 1):
+        if kind == b"current":
+            current[name] = value
+        elif kind == b"reset":
+            reset[name] = value
+        elif shown_roles.get((kind, name)) == b"none":
+            rows.append((kind, name, b"none"))
+        elif (kind, name) != (b"set", b"statement_timeout"):
+            rows.append((kind, name, value))
+    listed = {name for kind, name, _ in rows if kind in (b"default", b"set", b"privileged")}
+    unlisted: list[InspectionRow] = []
+    for name in sorted({*names, *current} - listed):
+        if name in current:
+            unlisted.append((b"initial" if current[name] == reset.get(name) else b"set", name, current[name]))
+        elif b"." in name:
+            unlisted.append((b"default", name, b""))
+    return unlisted + rows
 
 
 class Inspection:
@@ -214,16 +168,29 @@ class Inspection:
                 if buffer[end - 1] == m.IDLE:
                     self._advance()
                 else:
-                    self._write(_build_batch("ROLLBACK"))
+                    self._write(_ROLLBACK)
         if self.is_done and frames:
             self.client_data += buffer[frames[-1][2] :]
 
 
-def fetch_rows(data: bytes) -> Generator[InspectionRequest, m.ErrorReport | None, list[InspectionRow] | m.ErrorReport]:
-    """Return the rows of a request, or its error. Retry once if a late cancel request of the client hits it."""
+def run_request(
+    data: bytes, receive: Callable[[InspectionRow], None], restart: Callable[[], None] = lambda: None
+) -> Generator[InspectionRequest, m.ErrorReport | None, m.ErrorReport | None]:
+    """Run a request, and return its error or None. ``restart`` is called before rows may be received again.
+
+    A late cancel request of the client can hit it, and so can the client's ``statement_timeout`` before it is replaced.
+    """
+    error = yield data, receive
+    for _ in range(_RETRIES_MAX):
+        if error is None or error.sqlstate != _CANCELED:
+            break
+        restart()
+        error = yield data, receive
+    return error
+
+
+def fetch_rows(data: bytes) -> RowSteps:
+    """Return the rows of a request, or its error."""
     rows: list[InspectionRow] = []
-    error = yield data, rows.append
-    if error is not None and error.sqlstate == _CANCELED:
-        rows.clear()
-        error = yield data, rows.append
+    error = yield from run_request(data, rows.append, rows.clear)
     return rows if error is None else error

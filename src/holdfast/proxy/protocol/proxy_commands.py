@@ -26,8 +26,9 @@ ROUTES: Final = ("primary", AUTO)
 SETTING_PREFIX_BYTES: Final = SETTING_PREFIX.encode()
 
 LSN_SQL: Final = (
-    b"SELECT ('x' || pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_insert_lsn()), 8))"
-    b"::pg_catalog.bit(32)::pg_catalog.int4::pg_catalog.text || ':' || "
+    b"SELECT ('x' OPERATOR(pg_catalog.||) "
+    b"pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_insert_lsn()), 8))"
+    b"::pg_catalog.bit(32)::pg_catalog.int4::pg_catalog.text OPERATOR(pg_catalog.||) ':' OPERATOR(pg_catalog.||) "
     b'pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text AS "holdfast.lsn"'
 )
 """Query that returns `epoch:LSN`. The epoch equals the timeline."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -45,6 +46,10 @@ _PINS: Final = {
     b"cursor": PinReason.CURSOR,
 }
 _TRANSACTION_SETTINGS: Final = frozenset(("transaction_isolation", "transaction_read_only", "transaction_deferrable"))
+_QUOTED_LISTS: Final = (b"search_path", b"temp_tablespaces", b"local_preload_libraries", b"session_preload_libraries")
+"""Parameters for which SET takes each item as a separate value (GUC_LIST_QUOTE)."""
+_LIST_ITEM: Final = re.compile(rb'"((?:[^"]|"")*)"|([^\s,]+)')
+_NEEDS_ESCAPE: Final = re.compile(rb"[^ -~]|['\\]")
 _transaction_key_counter = itertools.count(1)
 _TRANSACTION_CONTROLS: Final = frozenset(
     (
@@ -229,7 +234,7 @@ class SessionState(SessionStateBase):
         return [item.text.encode("latin-1") for statement in statements for item in self._iter_executed(statement)]
 
     def reconcile(self, rows: Sequence[Sequence[bytes]], login: StartupMessage) -> None:
-        """Replace the state inferred from SQL text with the server's rows (`inspection.build_state_query`)."""
+        """Replace the state inferred from SQL text with the server's rows (`inspection.fetch_state`)."""
         pins = {_PINS[kind] for kind, _, _ in rows if kind in _PINS} | (self.pins & {PinReason.UNNAMED_SETTING})
         self._cursors = frozenset(name.decode("latin-1") for kind, name, _ in rows if kind == b"cursor") or EMPTY_SET
         self.channels = tuple(name for kind, name, _ in rows if kind == b"listen")
@@ -263,7 +268,7 @@ class SessionState(SessionStateBase):
     def may_create_temporary(self) -> bool:
         """True if ``search_path`` names ``pg_temp``, so that a plain CREATE may make a temporary object."""
         sql = self.settings.get("search_path", "")
-        return "pg_temp" in sql or b"pg_temp".hex() in sql  # see `_build_set`
+        return "pg_temp" in sql
 
     def _advance_wait_for(self, text: str, login: StartupMessage) -> None:
         """Adopt a token that the server reports. It may be another client's, but waiting for more is safe."""
@@ -354,7 +359,7 @@ class SessionState(SessionStateBase):
         """
         return [
             *self._build_settings_steps(),
-            *map(_build_listen, self.channels),
+            *_build_listen_steps(self.channels),
             *self._build_prepared_steps(self.prepared),
             *_build_transaction_steps(status),
         ]
@@ -375,7 +380,7 @@ class SessionState(SessionStateBase):
 
         Protocol-level prepared statements are omitted; they are prepared on first use.
         """
-        steps = [*self.build_settings_diff(backend, application_name), *map(_build_listen, self.channels)]
+        steps = [*self.build_settings_diff(backend, application_name), *_build_listen_steps(self.channels)]
         return [*steps, *self._build_prepared_steps(self.prepared_by_sql), *_build_transaction_steps(status)]
 
     def build_settings_diff(self, backend: BackendState, application_name: str) -> list[ReplayStep]:
@@ -388,8 +393,8 @@ class SessionState(SessionStateBase):
             if backend.settings:
                 steps.append(ReplayStep(m.query("RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL")))
             if not has_application_name:
-                quoted = application_name.replace("'", "''")
-                steps.append(ReplayStep(m.query(f"SET application_name = '{quoted}'")))
+                quoted = _quote(application_name.encode(errors="surrogateescape"))
+                steps.append(ReplayStep(m.query(f"SET application_name = {quoted}")))
             steps += self._build_settings_steps()
         return steps
 
@@ -411,15 +416,26 @@ class SessionState(SessionStateBase):
 
 def _build_set(name: bytes, value: bytes) -> str:
     """Return SQL that sets a parameter to bytes in the database encoding, whatever the session's other settings are."""
-    return f"select pg_catalog.set_config({_build_text(name)}, {_build_text(value)}, false)"
+    items = [value]
+    if name in _QUOTED_LISTS:
+        fold = bytes if name.endswith(b"_libraries") else bytes.lower  # file names, or identifiers
+        items = [quoted.replace(b'""', b'"') or fold(plain) for quoted, plain in _LIST_ITEM.findall(value)] or [b""]
+    quoted_name = name.decode("latin-1").replace(".", '"."')
+    return f'SET "{quoted_name}" = {", ".join(map(_quote, items))}'
 
 
-def _build_listen(channel: bytes) -> ReplayStep:
-    return ReplayStep(m.query(f"DO $$ BEGIN EXECUTE pg_catalog.format('LISTEN %I', {_build_text(channel)}); END $$"))
+def _quote(value: bytes) -> str:
+    """Return a string constant that means the same bytes under any client encoding and string syntax."""
+    escaped = _NEEDS_ESCAPE.sub(lambda match: b"\\%03o" % ord(match[0]), value)
+    return f"'{escaped.decode()}'" if escaped == value else f"E'{escaped.decode()}'"
 
 
-def _build_text(value: bytes) -> str:
-    return f"pg_catalog.convert_from(pg_catalog.decode('{value.hex()}', 'hex'), pg_catalog.getdatabaseencoding())"
+def _build_listen_steps(channels: Sequence[bytes]) -> list[ReplayStep]:
+    if not channels:
+        return []
+    commands = b"".join(b'LISTEN "%b"; ' % channel.replace(b'"', b'""') for channel in channels)
+    no_conversion = "BEGIN; SET LOCAL client_encoding = SQL_ASCII"
+    return [ReplayStep(m.query(no_conversion)), ReplayStep(m.query(commands + b"COMMIT"))]
 
 
 def _build_transaction_steps(status: int) -> list[ReplayStep]:

@@ -12,9 +12,9 @@ import re
 import string
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from functools import lru_cache
-from typing import Final
+from typing import Final, TypeVar
 
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, find_comment_end, split_statements
@@ -97,6 +97,15 @@ _RISKY_WORDS: Final = frozenset(
 )
 _UNICODE_NAME: Final = re.compile(rb'[uU]&"')
 _DEFINITIONS: Final = frozenset(("create", "alter", "drop", "grant", "revoke", "comment"))
+_OPERATOR: Final = re.compile(rb"[-+*/<>=~!@#%^&|`?]+")
+_QUOTED_NAME: Final = re.compile(rb'"([ !#-~]{1,63})"')
+_NOTABLE_WORDS: Final = frozenset((b"currval", b"lastval", b"unlogged", b"server", b"extension", b"set_config"))
+_SETS: Final = re.compile(rb"""['$]\s*+(?:set|reset|listen|prepare)\s""")  # the first command of an SQL function
+_Item = TypeVar("_Item")
+_LITERAL_BYTES_MAX: Final = 16 * 1024
+"""The length of the start of a statement in which string constants, such as a DO block, are searched for names."""
+_NAME_BYTES_MAX: Final = 63
+_SEQUENCE_READS: Final = (b"currval(", b"lastval(")
 _WORDS_MAX: Final = 20_000
 
 
@@ -287,7 +296,10 @@ class Hazards:
         warning_suppressors: Hazards | None = None,
         primary_only: Hazards | None = None,
         untracked: Hazards | None = None,
+        sequence_readers: Hazards | None = None,
     ) -> None:
+        self.sequence_readers = sequence_readers
+        """The objects that call ``currval()`` or ``lastval()``; None if there are none."""
         self.risks = risks
         self.warning_suppressors = warning_suppressors
         """The subset that may suppress the warning about a cancelled commit; None if it is empty."""
@@ -310,6 +322,15 @@ class Hazards:
             return True
         return bool(self._symbols) and any(symbol in sql for symbol, _ in self._symbols)
 
+    def may_grow_with(self, ddl: bytes) -> bool:
+        """Return whether DDL may add an object, because it names a known one or contains code with such an effect."""
+        if any(each.is_named_in(b"alter " + ddl) for each in (self, self.untracked) if each is not None):
+            return True
+        words = set(split_words(ddl))
+        if _RISKY_WORDS.isdisjoint(words) and _NOTABLE_WORDS.isdisjoint(words):
+            return False
+        return bool(words & _NOTABLE_WORDS or Definition(b"", b"", b"", ddl).ratings or _SETS.search(ddl.lower()))
+
     def rate(self, code: bytes, text: bytes) -> StateChangeRisk:
         """Return the highest risk of the names in lower-case ``code`` and the operators in ``text``."""
         named = (self.risks[key] for key in _find_keys(code) & self.risks.keys())
@@ -319,50 +340,142 @@ class Hazards:
 NO_HAZARDS: Final = Hazards({})
 
 
+class _Effect(Enum):
+    """The attributes of `Hazards` for which objects are rated."""
+
+    STATE = auto()
+    HIDES_WARNINGS = auto()
+    PRIMARY_ONLY = auto()
+    UNTRACKED = auto()
+    READS_SEQUENCES = auto()
+
+
+class Definition:
+    """The analysis of a row with an object's key, and either the key of an object that it uses or its source text."""
+
+    __slots__ = ("dependencies", "key", "name", "ratings", "settings", "used_name")
+
+    def __init__(self, name: bytes, key: bytes, used: bytes, source: bytes) -> None:
+        self.name = name
+        self.key = _normalize_key(key)
+        self.used_name = used.rstrip(b"(=")
+        self.dependencies = (_normalize_key(used),) if used else tuple[bytes, ...]()
+        self.ratings: dict[_Effect, StateChangeRisk] = {}
+        self.settings: tuple[bytes, ...] = ()
+        if source:
+            self._analyze(_strip_comments(source))
+
+    def _analyze(self, body: bytes) -> None:
+        keys = _find_keys(body) | _find_operators(body)
+        settings: set[bytes] = set()
+        ratings = {_Effect.STATE: _scan_body(body, settings), _Effect.PRIMARY_ONLY: StateChangeRisk(rate_code(body))}
+        if body == b"holdfast_remote":
+            ratings[_Effect.UNTRACKED] = WRITES_REMOTELY
+        elif _NOTIFY.search(body):
+            ratings[_Effect.UNTRACKED] = NOTIFIES
+        if scan_settings(body) & HIDES_WARNINGS:
+            ratings[_Effect.HIDES_WARNINGS] = StateChangeRisk.POSSIBLE
+            ratings[_Effect.STATE] = max(ratings[_Effect.STATE], StateChangeRisk.POSSIBLE)
+        if not keys.isdisjoint(_SEQUENCE_READS):
+            ratings[_Effect.READS_SEQUENCES] = StateChangeRisk.POSSIBLE
+        self.dependencies = tuple(keys)
+        self.settings = tuple(settings)
+        self.ratings = {effect: risk for effect, risk in ratings.items() if risk}
+
+
+def _find_operators(code: bytes) -> set[bytes]:
+    """Return the keys of operators. A sign that ends a sequence of symbols may be an operator of its own."""
+    sequences = {part for symbols in set(_OPERATOR.findall(code)) for part in re.split(rb"/\*|\*/|--", symbols)}
+    return {b" " + part for symbols in sequences for part in (symbols, symbols.rstrip(b"+-"), symbols[-1:])}
+
+
+def _discard(index: dict[bytes, set[_Item]], key: bytes, item: _Item) -> None:
+    items = index[key]
+    items.discard(item)
+    if not items:
+        del index[key]
+
+
 class HazardsBuilder:
-    """The analysis of `inspection.DEFINITIONS_SQL`, row by row so that a large catalog does not stall the proxy."""
+    """The definitions of a database's objects, by name (`catalog_queries`), and the dependencies between them."""
 
     def __init__(self) -> None:
-        self._pending: list[tuple[bytes, StateChangeRisk]] = []
-        self._dependents: dict[bytes, list[bytes]] = {}
-        self._bodies: list[tuple[bytes, bytes]] = []
-        self._settings: set[bytes] = set()
-        self._warning_suppressors: list[tuple[bytes, StateChangeRisk]] = []
-        self._primary_only: list[tuple[bytes, StateChangeRisk]] = []
-        self._untracked: list[tuple[bytes, StateChangeRisk]] = []
+        self.by_name: dict[bytes, Sequence[Definition]] = {}
+        self._by_key: dict[bytes, set[Definition]] = {}
+        self._dependents: dict[bytes, set[Definition]] = {}
+        self._spellings: dict[bytes, set[bytes]] = {}  # the names that differ from their key
+        self._sources: set[Definition] = set()
 
-    def add(self, row: Sequence[bytes]) -> None:
-        """Add an object's key with the key of an object that it uses, or with its source text."""
-        key, used, body = _normalize_key(row[0]), row[1], _strip_comments(row[2])
-        for dependency in (_normalize_key(used),) if used else _find_keys(body):
-            self._dependents.setdefault(dependency, []).append(key)
-        if body:
-            self._bodies.append((key, body))
-            self._pending.append((key, _scan_body(body, self._settings)))
-            if need := rate_code(body):
-                self._primary_only.append((key, StateChangeRisk(need)))
-            if body == b"holdfast_remote":
-                self._untracked.append((key, WRITES_REMOTELY))
-            elif _NOTIFY.search(body):
-                self._untracked.append((key, NOTIFIES))
-            if scan_settings(body) & HIDES_WARNINGS:
-                self._warning_suppressors.append((key, StateChangeRisk.POSSIBLE))
+    def add(self, name: bytes, definitions: Sequence[Definition]) -> None:
+        """Set or replace the definitions of a name."""
+        self.remove(name)
+        self.by_name[name] = definitions
+        if (key := _normalize_key(name)) != name:
+            self._spellings.setdefault(key, set()).add(name)
+        for definition in definitions:
+            self._by_key.setdefault(definition.key, set()).add(definition)
+            for dependency in definition.dependencies:
+                self._dependents.setdefault(dependency, set()).add(definition)
+            if definition.ratings or definition.settings:
+                self._sources.add(definition)
+
+    def remove(self, name: bytes) -> None:
+        if name not in self.by_name:
+            return
+        if (key := _normalize_key(name)) != name:
+            _discard(self._spellings, key, name)
+        for definition in self.by_name.pop(name):
+            _discard(self._by_key, definition.key, definition)
+            for dependency in definition.dependencies:
+                _discard(self._dependents, dependency, definition)
+            self._sources.discard(definition)
+
+    def find_referring(self, name: bytes) -> set[bytes]:
+        """Return the names whose definitions refer to ``name`` by OID, and therefore change when it is renamed."""
+        keys = (_normalize_key(name + end) for end in (b"", b"(", b"="))
+        return {each.name for key in keys for each in self._dependents.get(key, ()) if each.used_name == name}
+
+    def find_reachable(self, texts: Iterable[bytes]) -> set[bytes]:
+        """Return the names that the statements may use, directly or through known objects. Most name no object."""
+        code = b" ".join(
+            text if len(text) <= LONG_SQL_BYTES else extract_code(text) + b" " + text[:_LITERAL_BYTES_MAX]
+            for text in texts
+        )
+        words = {word[:_NAME_BYTES_MAX] for word in split_words(code) if not word.isdigit()} | {b""}
+        ends = (b"", b"(") if _WRITES.isdisjoint(words) else (b"", b"(", b"=")
+        keys = {word + end for word in words for end in ends} | _find_operators(code)
+        names = set(_QUOTED_NAME.findall(code))
+        pending = list(keys & self._by_key.keys())
+        while pending:
+            for definition in self._by_key.get(pending.pop(), ()):
+                found = [key for key in definition.dependencies if key not in keys]
+                keys.update(found)
+                pending += found
+                words.update(key.rstrip(b"(=") for key in found)
+                names.add(definition.used_name)
+        return names.union(words, *(self._spellings[word] for word in words & self._spellings.keys()))
 
     def build(self) -> Hazards:
         """Propagate each risk to the objects that use its source."""
-        suppressors = Hazards(self._propagate([*self._warning_suppressors])) if self._warning_suppressors else None
-        primary_only = Hazards(self._propagate(self._primary_only)) if self._primary_only else None
-        risks = self._propagate(self._pending + self._warning_suppressors)
-        untracked = Hazards(self._propagate(self._untracked)) if self._untracked else None
-        return Hazards(risks, self._settings, suppressors, primary_only, untracked)
+        return Hazards(
+            self._propagate(_Effect.STATE),
+            (setting for source in self._sources for setting in source.settings),
+            warning_suppressors=self._build_subset(_Effect.HIDES_WARNINGS),
+            primary_only=self._build_subset(_Effect.PRIMARY_ONLY),
+            untracked=self._build_subset(_Effect.UNTRACKED),
+            sequence_readers=self._build_subset(_Effect.READS_SEQUENCES),
+        )
 
-    def _propagate(self, pending: list[tuple[bytes, StateChangeRisk]]) -> dict[bytes, StateChangeRisk]:
+    def _build_subset(self, effect: _Effect) -> Hazards | None:
+        risks = self._propagate(effect)
+        return Hazards(risks) if risks else None
+
+    def _propagate(self, effect: _Effect) -> dict[bytes, StateChangeRisk]:
+        pending = [(source.key, source.ratings[effect]) for source in self._sources if effect in source.ratings]
         risks: dict[bytes, StateChangeRisk] = {}
         while pending:
             key, risk = pending.pop()
             if risk > risks.get(key, StateChangeRisk.NONE):
                 risks[key] = risk
-                pending += ((dependent, risk) for dependent in self._dependents.get(key, ()))
-                if key.startswith(b" "):
-                    pending += ((dependent, risk) for dependent, body in self._bodies if key[1:] in body)
+                pending += ((dependent.key, risk) for dependent in self._dependents.get(key, ()))
         return risks

@@ -45,11 +45,11 @@ from holdfast.proxy.routing.router import Routing, ServerTarget
 log = structlog.get_logger(__name__)
 
 _PRIMARY_LSN_SQL: Final = (
-    "select pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_current_wal_flush_lsn(), "
-    "pg_catalog.current_setting('wal_block_size'), "
-    "pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size'))"
+    "select pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_current_wal_flush_lsn(); "
+    "show wal_block_size; show wal_segment_size"
 )
 """The insert LSN is needed because, with ``synchronous_commit = off``, a committed write may be unflushed."""
+_UNIT_BYTES: Final = {b"MB": 1 << 20, b"GB": 1 << 30}
 _REPLAY_LSN_SQL: Final = "select pg_catalog.pg_last_wal_replay_lsn()"
 _APPLICATION_NAME: Final = "holdfast reads"
 _UNRESPONSIVE_FAILURES: Final = 5
@@ -140,12 +140,12 @@ class _LsnSampler:
         number = replicas.primary.begin_sample() if target.is_primary else 0
         replicas.counters.samples += 1
         rows = await connection.query(_PRIMARY_LSN_SQL if target.is_primary else _REPLAY_LSN_SQL)
-        values = [b"" if value is None else value for value in rows[0]]
+        values = [b"" if value is None else value for row in rows for value in row]
         position = standby_selection.EpochLsn(target.epoch, Lsn.parse(values[0].decode()))
         if target.is_primary:
             flushed = Lsn.parse(values[1].decode())
             replicas.primary.geometry = standby_selection.WalGeometry(
-                page_bytes=int(values[2]), segment_bytes=int(values[3])
+                page_bytes=int(values[2]), segment_bytes=int(values[3][:-2]) * _UNIT_BYTES[values[3][-2:]]
             )
             replicas.primary.record_sample(number, sent_ms, position, _now_ms(), flushed)
         else:

@@ -310,7 +310,7 @@ class ReadRouter:
         """Find out whether the read can leave state on the standby's shared connection, for example through a view."""
         activity, text = UnverifiedStatements(catalog), self._batch.text
         activity.add(text)
-        is_current = not activity.is_check_due(time.monotonic()) or (yield from catalog.refresh())
+        is_current = not activity.is_check_due(time.monotonic()) or (yield from catalog.refresh(texts=[text]))
         self._is_stateless = is_current and not catalog.hazards.is_named_in(text)
 
     def _send_if_checked(self, server: ServerConnection, inspection: Inspection) -> None:

@@ -22,8 +22,7 @@ from holdfast.proxy.protocol.inspection import (
     SET_CONFIG_OID,
     Inspection,
     InspectionSteps,
-    build_state_query,
-    fetch_rows,
+    fetch_state,
 )
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
@@ -50,7 +49,7 @@ class StateCheck:
     """Verification of one session's state. Client input is buffered while `inspection` is set."""
 
     __slots__ = (
-        *("_is_catalog_stale", "_is_commit_unverified", "_session", "_verified_pins"),
+        *("_is_commit_unverified", "_session", "_verified_pins"),
         *("deferred_response", "inspection"),
     )
 
@@ -58,7 +57,6 @@ class StateCheck:
         self._session = session
         self.inspection: Inspection | None = None
         self.deferred_response = b""  # the end of the client's response
-        self._is_catalog_stale = False  # the session has run DDL since it last read the catalog
         self._is_commit_unverified = False  # the deferred response may acknowledge a cancelled commit
         self._verified_pins: frozenset[PinReason] = EMPTY_SET
 
@@ -101,11 +99,12 @@ class StateCheck:
     def _needs_catalog(self, now_s: float) -> bool:
         activity, state = self._session.activity, self._session.state
         has_run_ddl, state.has_run_ddl = state.has_run_ddl, False
-        self._is_catalog_stale |= has_run_ddl
         activity.is_infrequent |= has_run_ddl
-        # A restore runs thousands of DDL statements: beyond the budget, the catalog is read once after the last.
-        is_lone_ddl = has_run_ddl and len(activity.texts) == 1
-        return activity.is_check_due(now_s) or (self._is_catalog_stale and not is_lone_ddl)
+        if activity.is_check_due(now_s):
+            return True
+        # A restore runs thousands of DDL statements: beyond the budget, most are left to the periodic check.
+        hazards = self._session.catalog.hazards
+        return has_run_ddl and (activity.usage is not None or any(map(hazards.may_grow_with, activity.texts)))
 
     def _check_state(self, server: ServerConnection, terminate: Callable[[m.ErrorReport], None]) -> InspectionSteps:
         session = self._session
@@ -115,13 +114,15 @@ class StateCheck:
         was_hidden = self.hides_warnings(server)
         must_query |= state.has_run_ddl and state.may_create_temporary
         if self._needs_catalog(now_s):
-            self._is_catalog_stale = not (yield from catalog.refresh(server))
+            earlier = session.activity.usage
+            texts = [*session.activity.texts, *(earlier.words if earlier is not None else ())]
+            is_current = yield from catalog.refresh(server, texts)
             self._detect_unverified_commit(server, was_hidden)
-            must_query |= self._is_catalog_stale or bool(state.pins)
+            must_query |= not is_current or bool(state.pins)
         elif session.activity.texts:
             server.backend_state.unchecked_s = now_s
             if session.activity.is_infrequent:
-                catalog.last_skipped_s = now_s
+                catalog.postpone(session.activity.texts, now_s)
         usage = session.activity.summarize()
         risk = usage.rate(catalog.hazards)
         must_query |= catalog.has_hazards and session.activity.usage is not None
@@ -130,7 +131,7 @@ class StateCheck:
         is_shared = session.pool_handle is not None and not self._verified_pins
         if risk or must_query or (server.has_unverified_state and not is_shared):
             names = [name.decode() for name in usage.settings | catalog.hazards.settings]
-            rows = yield from fetch_rows(build_state_query(("application_name", *names, *state.settings)))
+            rows = yield from fetch_state(("application_name", *names, *state.settings))
             if isinstance(rows, m.ErrorReport):
                 state.pins |= {PinReason.UNVERIFIED}
                 session.activity.needs_review = True
@@ -150,7 +151,6 @@ class StateCheck:
                 terminate(_UNVERIFIED_STATE_ERROR)
             self._verified_pins, server.has_unverified_state = state.pins, False
         session.activity.clear()
-        session.activity.needs_review = self._is_catalog_stale
 
     def hides_warnings(self, server: ServerConnection) -> bool:
         """Return whether warnings may be suppressed, and flag the session if a routine that it uses can do so."""

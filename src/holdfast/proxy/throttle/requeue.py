@@ -29,7 +29,8 @@ LogIn = Callable[[ServerTarget, dict[str, str], int], Awaitable[ServerConnection
 """Function that opens a connection with startup parameters and a timeout in milliseconds."""
 _CANCEL_SQL: Final = """
 SELECT pg_catalog.pg_cancel_backend(pid) FROM pg_catalog.unnest($1::pg_catalog.int4[]) AS pid
- WHERE pid <> ALL($2::pg_catalog.int4[]) OR pg_catalog.pg_blocking_pids(pid) <> '{}'
+ WHERE pid OPERATOR(pg_catalog.<>) ALL($2::pg_catalog.int4[])
+    OR pg_catalog.pg_blocking_pids(pid) OPERATOR(pg_catalog.<>) '{}'
 """
 """A statement that may write is cancelled only while it waits for a lock, and so not during its commit."""
 

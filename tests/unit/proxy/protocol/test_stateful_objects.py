@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.proxy.protocol.activity import CHECKS_BURST, CatalogCheckSchedule, UnverifiedStatements
-from holdfast.proxy.protocol.stateful_objects import HazardsBuilder, StateChangeRisk
+from holdfast.proxy.protocol.stateful_objects import Definition, HazardsBuilder, StateChangeRisk
 
 
 @pytest.mark.parametrize(
@@ -27,8 +27,8 @@ from holdfast.proxy.protocol.stateful_objects import HazardsBuilder, StateChange
 )
 def test_risk_of_body_reaches_its_callers(body: str, risk: StateChangeRisk) -> None:
     builder = HazardsBuilder()
-    builder.add((b"outer(", b"", b"select outer(), Inner ()"))
-    builder.add((b"inner(", b"", body.encode()))
+    builder.add(b"outer", [Definition(b"outer", b"outer(", b"", b"select outer(), Inner ()")])
+    builder.add(b"inner", [Definition(b"inner", b"inner(", b"", body.encode())])
     assert builder.build().rate(b"select outer()", b"") is risk
 
 

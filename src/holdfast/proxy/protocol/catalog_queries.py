@@ -1,0 +1,173 @@
+"""Queries that read the definitions of database objects by name, through the catalog's indexes.
+
+A *name* stands for all routines, relations and types that have it, in any schema. A relation includes its rules,
+triggers, policies, defaults, constraints and indexes. Casts, operators and event triggers share the empty name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL
+from holdfast.proxy.protocol.inspection import build_statement, build_transaction
+
+LAST_BUILTIN_OID: Final = 16383
+"""Objects created after initdb have higher OIDs (FirstNormalObjectId)."""
+OID_MAX: Final = 2**32 - 1
+
+_SETTINGS: Final = b"".join(
+    build_statement(f"SET LOCAL {assignment}")
+    for assignment in (
+        "statement_timeout = '10s'",
+        "lock_timeout = '1s'",
+        "search_path = pg_catalog, pg_temp",
+        "client_encoding = SQL_ASCII",  # no conversion
+        "jit = off",
+        "max_parallel_workers_per_gather = 0",
+        "enable_seqscan = off",
+        "enable_indexscan = on",
+    )
+)
+_SHOW_MESSAGE_LEVEL: Final = b"".join(
+    map(build_statement, ("SET LOCAL client_min_messages TO DEFAULT", "SHOW client_min_messages"))
+)
+
+# Each part of a relation depends on it, and replacing a part rewrites these rows of pg_depend. A table without parts
+# gets no checksum, so that its definition need not be read.
+_VERSIONS_SQL: Final = f"""/* holdfast: catalog versions */
+WITH objects (oid, name) AS NOT MATERIALIZED (
+  SELECT oid, proname FROM pg_proc
+  UNION ALL SELECT oid, CASE WHEN relkind NOT IN ('i', 'I', 't', 'S') THEN relname END FROM pg_class
+  UNION ALL SELECT oid, CASE WHEN typtype IN ('d', 'r', 'm') THEN typname END FROM pg_type
+), created AS (SELECT * FROM objects WHERE oid > $2::oid
+), swept AS (%s
+), asked AS (SELECT $1::name[] || ARRAY(SELECT name FROM created UNION ALL SELECT name FROM swept))
+SELECT name::text, count(*)::text, sum(oid::int8)::text, sum(hashtext(version))::text FROM (
+  SELECT proname, oid, concat(xmin, ctid) FROM pg_proc WHERE proname = ANY ((TABLE asked)::name[])
+  UNION ALL SELECT relname, oid, nullif(concat(relpersistence = 'u' OR relkind = 'f',
+      (SELECT sum(hashtext(concat(d.xmin, d.ctid))) FROM pg_depend d
+        WHERE refclassid = c.tableoid AND refobjid = c.oid AND (deptype <> 'i' OR classid = 'pg_rewrite'::regclass)),
+      (SELECT sum(refobjid::int8) FROM pg_depend
+        WHERE classid = c.tableoid AND objid = c.oid AND refclassid <> 'pg_namespace'::regclass)), 'f')
+    FROM pg_class c WHERE relname = ANY ((TABLE asked)::name[]) AND relkind NOT IN ('i', 'I', 't', 'S')
+  UNION ALL SELECT typname, oid, concat(xmin, ARRAY(SELECT oid FROM pg_constraint WHERE contypid = t.oid))
+    FROM pg_type t WHERE typname = ANY ((TABLE asked)::name[]) AND typtype IN ('d', 'r', 'm')
+  UNION ALL SELECT '', oid, xmin::text FROM pg_operator WHERE oid >= 16384
+  UNION ALL SELECT '', oid, xmin::text FROM pg_cast WHERE oid >= 16384
+  UNION ALL SELECT '', oid, xmin::text FROM pg_event_trigger WHERE oid >= 16384
+) AS versions (name, oid, version) WHERE oid::int8 >= 16384 GROUP BY name
+UNION ALL SELECT '', ({TOKEN_SUPPORT_SQL})::text, (SELECT max(oid) FROM created)::text,
+  (SELECT max(oid) FROM swept HAVING count(*) = $4::int)::text"""
+_SWEEP_SQL: Final = "SELECT * FROM objects WHERE oid > $3::oid ORDER BY oid LIMIT $4::int"
+_NO_SWEEP_SQL: Final = "SELECT $3::oid AS oid, NULL::name AS name WHERE false"
+
+# pg_depend has no entries for built-in functions, so stored expressions are searched for their OIDs. Only those
+# that match are deparsed, because deparsing locks the relations. C functions have no source: those named like
+# set_limit count as setters. The listed trigger functions are the CASCADE, SET NULL and SET DEFAULT of foreign keys.
+_DEFINITIONS_SQL: Final = """/* holdfast: catalog definitions */
+WITH builtin AS (
+  SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid::int8 < 16384 AND proname = ANY ('{
+    set_config, setseed, currval, lastval, ts_stat, ts_rewrite, pg_advisory_lock, pg_advisory_lock_shared,
+    pg_try_advisory_lock, pg_try_advisory_lock_shared, pg_advisory_xact_lock, pg_advisory_xact_lock_shared,
+    pg_try_advisory_xact_lock, pg_try_advisory_xact_lock_shared, pg_advisory_unlock, pg_advisory_unlock_shared,
+    pg_advisory_unlock_all, query_to_xml, table_to_xml, schema_to_xml, database_to_xml, query_to_xml_and_xmlschema,
+    table_to_xml_and_xmlschema, schema_to_xml_and_xmlschema, database_to_xml_and_xmlschema}')
+), pattern AS (SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM builtin
+), relations AS (
+  SELECT tableoid AS class, oid, relname, relkind, relpersistence FROM pg_class
+  WHERE relname = ANY ($1::name[]) AND oid::int8 >= 16384 AND relkind NOT IN ('i', 'I', 't', 'S')
+), objects (name, key, class, oid, body) AS (
+  SELECT proname, proname || '(', tableoid, oid, concat_ws(';',
+      CASE (SELECT lanname FROM pg_language l WHERE l.oid = prolang)
+        WHEN 'internal' THEN (SELECT min(call) FROM builtin b WHERE b.prosrc = p.prosrc)
+        WHEN 'c' THEN CASE WHEN provolatile = 'v' AND proname ~ '(^|_)(re)?set(_|$)' THEN 'reset' END ELSE prosrc END,
+      CASE WHEN prokind = 'a' THEN (SELECT min(call) FROM pg_aggregate JOIN builtin b
+        ON b.oid IN (aggtransfn, aggfinalfn, aggmtransfn, aggminvtransfn, aggmfinalfn) WHERE aggfnoid = p.oid) END,
+      CASE WHEN prosqlbody::text ~ (TABLE pattern) THEN pg_get_function_sqlbody(oid) END,
+      CASE WHEN proargdefaults::text ~ (TABLE pattern) THEN pg_get_expr(proargdefaults, 0) END)
+    FROM pg_proc p WHERE proname = ANY ($1::name[]) AND oid::int8 >= 16384
+  UNION ALL SELECT relname, relname || suffix, part.class, part.oid, body FROM relations c, LATERAL (
+    SELECT '', c.class, c.oid, CASE WHEN relpersistence = 'u' AND relkind = 'r' THEN 'unlogged' END
+    UNION ALL SELECT '=', 0, 0, 'holdfast_remote' WHERE relkind = 'f'
+    UNION ALL SELECT '=', c.class, indexrelid, NULL FROM pg_index WHERE indrelid = c.oid
+    UNION ALL SELECT CASE ev_type WHEN '1' THEN '' ELSE '=' END, tableoid, oid,
+        CASE WHEN ev_action::text || ev_qual::text ~ (TABLE pattern) THEN pg_get_ruledef(oid) END
+      FROM pg_rewrite WHERE ev_class = c.oid
+    UNION ALL SELECT '=', 0, 0, 'update pg_settings' FROM pg_rewrite
+      WHERE ev_class = c.oid AND strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0
+    UNION ALL SELECT '=', tableoid, oid,
+        CASE WHEN tgqual::text ~ (TABLE pattern) THEN replace(pg_get_triggerdef(oid), ' EXECUTE ', ' ') END
+      FROM pg_trigger WHERE tgrelid = c.oid
+    UNION ALL SELECT '', tableoid, oid, CASE WHEN concat(polqual, polwithcheck) ~ (TABLE pattern)
+        THEN concat_ws(';', pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid)) END
+      FROM pg_policy WHERE polrelid = c.oid
+    UNION ALL SELECT '=', tableoid, oid, CASE WHEN adbin::text ~ (TABLE pattern) THEN pg_get_expr(adbin, adrelid) END
+      FROM pg_attrdef WHERE adrelid = c.oid
+    UNION ALL SELECT '=', tableoid, oid, CASE WHEN conbin::text ~ (TABLE pattern) THEN pg_get_expr(conbin, conrelid) END
+      FROM pg_constraint WHERE conrelid = c.oid
+  ) AS part (suffix, class, oid, body)
+  UNION ALL SELECT typname, typname, part.* FROM pg_type t, LATERAL (
+    SELECT t.tableoid, t.oid, CASE WHEN typdefaultbin::text ~ (TABLE pattern) THEN typdefault END
+    UNION ALL SELECT tableoid, oid, CASE WHEN conbin::text ~ (TABLE pattern) THEN pg_get_expr(conbin, 0) END
+      FROM pg_constraint WHERE contypid = t.oid
+  ) AS part WHERE typname = ANY ($1::name[]) AND t.oid::int8 >= 16384 AND typtype IN ('d', 'r', 'm')
+  UNION ALL SELECT '', * FROM (
+    SELECT ' ' || oprname, tableoid, oid, (SELECT call FROM builtin b WHERE b.oid = oprcode) FROM pg_operator
+    UNION ALL SELECT coalesce(typname::text, ''), k.tableoid, k.oid, (SELECT call FROM builtin b WHERE b.oid = castfunc)
+      FROM pg_cast k LEFT JOIN pg_type t ON t.oid IN (castsource, casttarget) AND t.oid::int8 >= 16384
+    UNION ALL SELECT unnest('{create,alter,drop,grant,revoke,refresh}'::text[]), tableoid, oid, NULL
+      FROM pg_event_trigger WHERE evtname <> 'holdfast_subscriptions'
+  ) AS unnamed WHERE oid >= 16384 AND '' = ANY ($1::name[])
+), uses AS (
+  SELECT name, key, class, refclassid, CASE refclassid
+      WHEN 'pg_proc'::regclass THEN (SELECT proname || '(' FROM pg_proc WHERE oid = refobjid)
+      WHEN 'pg_operator'::regclass THEN (SELECT ' ' || oprname FROM pg_operator WHERE oid = refobjid)
+      WHEN 'pg_class'::regclass THEN (
+        SELECT relname::text FROM pg_class WHERE oid = refobjid AND relkind NOT IN ('i', 'I', 't', 'S'))
+      WHEN 'pg_type'::regclass THEN (
+        SELECT coalesce((SELECT typname FROM pg_type WHERE oid = t.typelem AND typarray = t.oid), typname)::text
+        FROM pg_type t WHERE oid = refobjid) END AS used
+  FROM objects, LATERAL (
+    SELECT refclassid, refobjid FROM pg_depend WHERE classid = class AND objid = oid AND refobjid::int8 >= 16384
+      AND (deptype = 'n' AND classid <> 'pg_cast'::regclass OR refclassid::int8 = 'pg_proc'::regclass::int8
+        OR classid = 'pg_type'::regclass AND refclassid = classid) OFFSET 0) AS dependencies
+)
+SELECT name::text, key, '', body FROM objects WHERE body <> ''
+UNION ALL SELECT name, 'holdfast_call_' || oid || '(', key, '' FROM objects WHERE class = 'pg_proc'::regclass
+UNION ALL SELECT name, key, '', 'holdfast_remote' FROM objects WHERE key ~ '^dblink(_exec|_open|_send_query)?[(]'
+UNION ALL SELECT DISTINCT name, key, used, '' FROM uses WHERE used <> ''
+UNION ALL SELECT DISTINCT name, CASE WHEN key ~ '[(=]$' THEN key ELSE key || '=' END, used || '=', '' FROM uses
+  WHERE used <> '' AND refclassid = 'pg_class'::regclass AND class IN ('pg_rewrite'::regclass, 'pg_proc'::regclass)
+UNION ALL SELECT relname, relname || '=', (SELECT relname || '=' FROM pg_class WHERE oid = child), ''
+  FROM relations c, LATERAL (
+    SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid
+    UNION ALL SELECT tgconstrrelid FROM pg_trigger
+      WHERE tgrelid = c.oid AND tgfoid IN (1646, 1647, 1650, 1651, 1652, 1653)
+  ) AS cascades (child)"""
+
+
+def build_versions_query(names: Iterable[bytes], newest_oid: int, swept_oid: int, sweep_size: int) -> bytes:
+    """Return the messages that read the versions of ``names``, and of further names that are selected by OID.
+
+    These are all objects after ``newest_oid``, and ``sweep_size`` objects after ``swept_oid``. The rows are:
+
+    - First the default of ``client_min_messages``, which a configuration reload changes without notice.
+    - For each name that exists: the name, its number of objects, a checksum of their OIDs, and a checksum of their
+      definitions, which is empty if there is nothing to read.
+    - Last an empty value, `TOKEN_SUPPORT_SQL`, the newest OID if it is higher, and the last OID of the sweep
+      unless it is complete.
+    """
+    sql = _VERSIONS_SQL % (_SWEEP_SQL if sweep_size else _NO_SWEEP_SQL)
+    numbers = (b"%d" % number for number in (newest_oid, swept_oid, sweep_size))
+    return build_transaction(_SETTINGS, _SHOW_MESSAGE_LEVEL, build_statement(sql, _build_array(names), *numbers))
+
+
+def build_definitions_query(names: Iterable[bytes]) -> bytes:
+    """Return the messages that read the definitions of ``names``. Each row has the arguments of a `Definition`."""
+    return build_transaction(_SETTINGS, build_statement(_DEFINITIONS_SQL, _build_array(names)))
+
+
+def _build_array(names: Iterable[bytes]) -> bytes:
+    escaped = (name.replace(b"\\", b"\\\\").replace(b'"', b'\\"') for name in names)
+    return b'{"%b"}' % b'","'.join(escaped)

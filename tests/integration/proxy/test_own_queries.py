@@ -1,0 +1,213 @@
+"""The proxy's own SQL depends neither on the client's privileges and settings, nor on the size of the schema."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+from holdfast.proxy.pool import catalog as catalog_module
+from holdfast.proxy.protocol import catalog_queries, inspection
+from tests.integration.proxy.test_session_state import (
+    ENTER,
+    SET,
+    TENANT,
+    TRIGGER,
+    Connect,
+    connect,
+    count_idle,
+    define,
+    get_catalog,
+    install,
+    pooled,
+)
+from tests.support.proxy.cluster import Cluster, fetch, until
+from tests.support.proxy.fixtures import with_oldest_and_newest
+from tests.support.proxy.servers import Server
+
+__all__ = ["connect", "pooled"]
+pytestmark = pytest.mark.live
+
+SETTER = define("""set work_mem = '7MB'; set search_path = "$user", "A ""b"; set role pg_signal_backend""")
+
+
+async def assert_state_follows_its_client(cluster: Cluster, connect: Connect, options: str = "") -> None:
+    owner = await connect(options=options)
+    other = await connect(options=options)
+    await owner.execute("select state.f()")
+    assert count_idle(cluster) == 1
+    queries = ("show work_mem", "show search_path", "show role")
+    assert [await fetch(other, sql) for sql in queries] == ["4MB", "state,public", "none"]
+    assert [await fetch(owner, sql) for sql in queries] == ["7MB", '"$user", "A ""b"', "pg_signal_backend"]
+
+
+@with_oldest_and_newest
+@pytest.mark.parametrize("catalogs", ["", ", pg_proc, pg_class"], ids=["readable", "unreadable"])
+async def test_connections_are_shared_despite_revoked_privileges(
+    pooled: Cluster, shared_primary: Server, connect: Connect, catalogs: str
+) -> None:
+    install(shared_primary, SETTER)
+    with ExitStack() as stack:
+        for privilege in (
+            "execute on function set_config, current_setting(text), current_setting(text, bool)",
+            "select on pg_settings, pg_locks, pg_cursors, pg_prepared_statements" + catalogs,
+            "usage on language plpgsql",
+        ):
+            shared_primary.query(f"revoke {privilege} from public", "app")
+            stack.callback(shared_primary.query, f"grant {privilege} to public", "app")
+        await assert_state_follows_its_client(pooled, connect)
+        assert get_catalog(pooled).has_hazards == (not catalogs)
+
+
+async def test_connections_are_shared_despite_unusual_settings(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, SETTER)
+    settings = (
+        "default_transaction_read_only=on default_transaction_isolation=serializable client_min_messages=log "
+        "standard_conforming_strings=off backslash_quote=off array_nulls=off transform_null_equals=on row_security=off "
+        "client_encoding=SJIS bytea_output=escape enable_indexscan=off quote_all_identifiers=on jit=off"
+    )
+    await assert_state_follows_its_client(pooled, connect, " ".join(f"-c {each}" for each in settings.split()))
+    assert get_catalog(pooled).has_hazards
+
+
+async def test_verification_keeps_the_statement_timeout(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, define("set statement_timeout = '7min'"))
+    owner = await connect()
+    other = await connect()
+    await owner.execute("select f()")
+    await other.execute("do 'begin end'")
+    assert [await fetch(each, "show statement_timeout") for each in (owner, other)] == ["7min", "0"]
+
+
+async def test_check_notices_that_commit_tokens_were_revoked(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, "create table t ()")
+    client = await connect()
+    await client.execute("select 1")
+    signature = shared_primary.query("select 3577::regprocedure", "app")[0][0]
+    shared_primary.query(f"revoke execute on function {signature} from public", "app")
+    try:
+        for sql in ("table t", "begin", "insert into t default values", "commit"):
+            await client.execute(sql.encode())
+    finally:
+        shared_primary.query(f"grant execute on function {signature} to public", "app")
+
+
+@with_oldest_and_newest
+async def test_catalog_rows_read_for_a_migration_do_not_grow_with_the_schema(
+    pooled: Cluster, shared_primary: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each check also reports the rows that its backend has read, which no other process can influence."""
+    oids = shared_primary.query("select array_agg(oid)::text from pg_class where oid < 10000", "app")[0][0]
+    counter = inspection.build_statement(
+        f"select '', sum(pg_stat_get_xact_tuples_returned(oid))::text from unnest('{oids}'::oid[]) as oid"
+    )
+    readings: list[int] = []
+    run_request = inspection.run_request
+
+    def build_counted(*statements: bytes) -> bytes:
+        return inspection.build_transaction(counter, *statements, counter)
+
+    def run_counted(data: bytes, receive: Callable[[inspection.InspectionRow], None], *rest: Any) -> Any:
+        return run_request(data, lambda row: readings.append(int(row[1])) if len(row) == 2 else receive(row), *rest)
+
+    monkeypatch.setattr(catalog_queries, "build_transaction", build_counted)
+    monkeypatch.setattr(inspection, "run_request", run_counted)
+    monkeypatch.setattr(catalog_module, "SWEEP_SIZE", 1)
+    catalog = get_catalog(pooled)
+    client = await connect()
+    columns = "(id serial, n int default 0 check (n >= 0))"
+
+    async def count_rows(table: str) -> int:
+        """Return the fewest rows of several runs, because the backend's caches can be invalidated at any time."""
+        counts = []
+        for number in range(3):
+            readings.clear()
+            for sql in (f"create table {table}{number} {columns}", f"insert into {table}{number} default values"):
+                catalog.due_s = 0
+                await client.execute(sql.encode())
+            counts.append(sum(readings[1::2]) - sum(readings[::2]))
+        return min(counts)
+
+    install(shared_primary, "")
+    small = await count_rows("early")
+    shared_primary.query(";".join(f"create table state.t{number} {columns}" for number in range(150)), "app")
+    large = await count_rows("late")
+    assert 0 < large < small + 150
+
+
+HARMLESS = "create function enter() returns text return '';"
+REPLACE = ENTER.replace("create", "create or replace")
+# Definitions, a change that creates no relation or routine, and a statement that sets my.tenant after it.
+CHANGES = [
+    (HARMLESS + define("perform enter()"), REPLACE, "select f()"),
+    (HARMLESS + 'create view "Größe" as select enter()', REPLACE, 'table "Größe"'),
+    ("create view v as select '' as a", f"create or replace view v as select {SET} as a", "table v"),
+    (ENTER + "create view v as select enter()", "alter function enter rename to come", "table v"),
+    (ENTER, 'alter function enter rename to "Come"', 'select "Come"()'),
+    ("create table t (a text)", f"alter table t alter a set default {SET}", "insert into t default values"),
+    (
+        ENTER + TRIGGER + "create table t ()",
+        "create trigger g after delete on t execute function fire()",
+        "delete from t",
+    ),
+    (
+        "create domain d as text; create table t (a d[])",
+        f"alter domain d add check (value <> {SET}) not valid",
+        "insert into t values ('{x}')",
+    ),
+    (
+        "create table t as select 'x' a; create policy p on t using (true);"
+        "alter table t enable row level security, force row level security",
+        f"alter policy p on t using (a = {SET})",
+        "table t",
+    ),
+    (
+        f"create table t (a text) partition by list (a); create table u (a text check (a <> {SET}))",
+        "alter table t attach partition u default",
+        "insert into t values ('x')",
+    ),
+]
+
+
+@with_oldest_and_newest
+async def test_changed_object_is_noticed_without_the_periodic_check(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    owner = await connect()
+    other = await connect()
+    await owner.execute("select 1")
+    get_catalog(pooled).due_s = math.inf
+    for definitions, change, statement in CHANGES:
+        install(shared_primary, definitions)
+        await owner.execute("reset all")
+        shared_primary.query("set search_path = state;" + change, "app")
+        await owner.execute(statement.encode())
+        assert (await fetch(other, TENANT), await fetch(owner, TENANT)) == ("", "a"), change
+
+
+async def test_sweep_notices_changes_that_no_statement_names(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, HARMLESS)
+    client = await connect()
+    catalog = get_catalog(pooled)
+
+    async def is_listed(expected: bool) -> bool:
+        catalog.due_s = 0
+        await client.execute("select 1")
+        return (b"enter(" in catalog.hazards.risks) is expected
+
+    assert await is_listed(False)
+    shared_primary.query("set search_path = state;" + REPLACE, "app")
+    await until(lambda: is_listed(True))
+    shared_primary.query("drop function state.enter", "app")
+    await until(lambda: is_listed(False))
