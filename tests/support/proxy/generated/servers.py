@@ -1,0 +1,262 @@
+"""Simulated servers: their backends, replication, and answers to the proxy's own queries."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from holdfast.pgwire import messages as m
+from tests.support.proxy.generated.backend import Backend, Row, SqlError, Steps, Wait, build_report, split_messages
+from tests.support.proxy.generated.ledger import Ledger, to_lsn
+from tests.support.proxy.generated.network import Link, Network
+
+_DURATIONS_MS = {
+    Wait.STATEMENT: (*[0] * 24, 1, 2, 3, 5, 10, 70),
+    Wait.SLOW_STATEMENT: (100, 400, 900, 1800),
+    Wait.LOCK: (5, 20, 50, 1500),
+    Wait.COMMIT: (*[0] * 12, 1, 5, 80),
+    Wait.REPLICATION: (*[1] * 8, 2, 3, 5, 10, 80),
+}
+_WAIT_EVENTS: dict[Wait | None, Row] = {
+    Wait.LOCK: (b"Lock", b"tuple"),
+    Wait.COMMIT: (b"Lock", b"transactionid"),
+    Wait.REPLICATION: (b"IPC", b"SyncRep"),
+}
+_CANCEL_CODE = m.cancel_request(0, b"")[4:8]
+
+
+@dataclass
+class Node:
+    name: str
+    lag_ms: int
+    is_up: bool = True
+    replayed: int = 0
+
+
+class Servers:
+    """A primary with two standbys, one of which must confirm each commit."""
+
+    def __init__(self, network: Network, on_step: Callable[[Process], None]) -> None:
+        """``on_step`` is called wherever a fault may hit a backend."""
+        self.network = network
+        self.on_step = on_step
+        self.ledger = Ledger()
+        self.nodes = {name: Node(name, network.random.choice((0, 3, 30, 300))) for name in ("n1", "n2", "n3")}
+        self.primary = self.nodes["n1"]
+        self.epoch = 1
+        self.coverage: Counter[str] = Counter()
+        self.processes: dict[int, Process] = {}
+        self.interrupted_commits: dict[int, int] = {}
+        """By process ID, the position for whose replication the backend stopped waiting."""
+
+    async def connect(self, name: str) -> Link:
+        await self.network.sleep(1)
+        if not self.nodes[name].is_up:
+            raise ConnectionRefusedError("connection refused")
+        return Process(self, self.nodes[name]).link
+
+    def replicate(self, epoch: int, position: int) -> None:
+        if epoch != self.epoch or not self.primary.is_up:
+            return
+        self.ledger.replicated = max(self.ledger.replicated, position)
+        for node in self.nodes.values():
+            self.network.schedule(node.lag_ms, partial(self._replay, node, position))
+
+    def _replay(self, node: Node, position: int) -> None:
+        node.replayed = max(node.replayed, position)
+
+    def stop(self, node: Node, end: Callable[[Process], None]) -> None:
+        node.is_up = False
+        for process in list(self.processes.values()):
+            if process.node is node:
+                end(process)
+
+
+class Process(Backend):
+    """A backend that runs in simulated time."""
+
+    def __init__(self, servers: Servers, node: Node) -> None:
+        super().__init__(servers.ledger, {})
+        self.node = node
+        self.link = Link(servers.network, self)
+        self.process_id = 100 + self.link.fileno()
+        self.name = f"{node.name}/{self.process_id}"
+        self.wait: Wait | None = None
+        self.is_sampler = False
+        """True for the connections on which the proxy polls WAL positions. The trace omits them."""
+        self._servers = servers
+        self._network = servers.network
+        self._unparsed = b""
+        self._messages: deque[tuple[int, bytes]] = deque()
+        self._steps: Steps | None = None
+        self._wait_count = 0
+        servers.processes[self.process_id] = self
+
+    @property
+    def is_alive(self) -> bool:
+        return self.process_id in self._servers.processes
+
+    def receive(self, data: bytes) -> None:
+        if not self.is_alive:
+            return
+        if data and "user" not in self.defaults:
+            self._start(data)
+            return
+        messages, self._unparsed = split_messages(self._unparsed + data)
+        self._messages.extend(messages if data else [(m.TERMINATE, b"")])
+        if self.wait is None:
+            self._advance()
+
+    def on_delivery(self) -> None:
+        self._servers.on_step(self)
+
+    def cancel(self) -> None:
+        self._network.log(self.name, f"is signalled during {self.wait}")
+        if self.wait is Wait.REPLICATION:
+            self._servers.interrupted_commits[self.process_id] = self.commit_position
+        if self.wait is not None:
+            self._advance(SqlError("57014"))
+
+    def terminate(self) -> None:
+        """End the session as ``pg_terminate_backend`` and a fast shutdown do."""
+        text = "terminating connection due to administrator command"
+        if self.wait is Wait.REPLICATION:
+            self.warn_unreplicated("57P01", f"canceling the wait for synchronous replication and {text}")
+        else:
+            self.output += build_report("FATAL", "57P01", text)
+            self.flush()
+        self._exit()
+
+    def crash(self, silence_ms: int = 0) -> None:
+        self.link.cut(silence_ms)
+        self._exit()
+
+    def _exit(self) -> None:
+        self._servers.processes.pop(self.process_id, None)
+        self.link.send(b"")
+
+    def _start(self, packet: bytes) -> None:
+        if packet[4:8] == _CANCEL_CODE:
+            self._signal(int.from_bytes(packet[8:12]))
+            self._exit()
+            return
+        words = packet[8:-2].decode().split("\0")
+        self.defaults.update(zip(words[::2], words[1::2], strict=True))
+        self.is_sampler = self.defaults["application_name"] == "holdfast reads"
+        self.output = m.authentication(m.AUTH_OK) + m.backend_key_data(self.process_id, b"1234")
+        self.send_ready()
+
+    def _signal(self, process_id: int) -> None:
+        target = self._servers.processes.get(process_id)
+        if target is not None and target.node is self.node:
+            target.cancel()
+
+    def _advance(self, error: SqlError | None = None) -> None:
+        """Process messages until the backend has to wait."""
+        self._wait_count += 1
+        while self.is_alive:
+            self.wait = None
+            if self._steps is None:
+                if not self._messages:
+                    return
+                kind, body = self._messages.popleft()
+                if not self.is_sampler:
+                    self._network.log_message(self.name, "reads", kind, body)
+                if kind == m.TERMINATE:
+                    self._exit()
+                    return
+                self._steps = self.process(kind, body)
+            try:
+                self.wait = next(self._steps) if error is None else self._steps.throw(error)
+            except StopIteration:
+                self._steps = None
+            error = None
+            is_waiting = self.wait is not None and self._begin_wait(self.wait)
+            self._servers.on_step(self)
+            if is_waiting:
+                return
+
+    def _begin_wait(self, wait: Wait) -> bool:
+        duration_ms = self._network.random.choice(_DURATIONS_MS[wait])
+        if wait is Wait.REPLICATION:
+            self._network.log(self.name, f"commits {self.work.writes}")
+            replicate = partial(self._servers.replicate, self._servers.epoch, self.commit_position)
+            self._network.schedule(duration_ms, replicate)
+        if duration_ms:
+            self._network.schedule(duration_ms, partial(self._end_wait, self._wait_count))
+        return duration_ms > 0
+
+    def _end_wait(self, wait_count: int) -> None:
+        if wait_count == self._wait_count:
+            self._advance()
+
+    def flush(self) -> None:
+        output = self.output
+        self.output = b""
+        if not output:
+            return
+        if self._network.trace is not None and not self.is_sampler:
+            self._network.log(self.name, "sends " + bytes(kind for kind, _ in split_messages(output)[0]).decode())
+        if not self.is_sampler and self._network.random.random() < 0.12:
+            self.link.send_fragmented(output)
+        else:
+            self.link.send(output)
+
+    def get_replay_position(self) -> int | None:
+        return None if self.node is self._servers.primary else self.node.replayed
+
+    def answer(self, text: bytes, values: Row) -> list[Row]:
+        if b"_lsn()" in text:
+            return [self._report_position(text)]
+        if b"holdfast: catalog version" in text:
+            return [[bytes(8), bytes(8), self.defaults["client_min_messages"].encode()]]
+        if b"holdfast: catalog" in text or text.startswith(b"SELECT WHERE"):
+            return []
+        if b"holdfast: session state" in text:
+            return self._report_state(text)
+        if b"'initial role'" in text:
+            return [[b"initial role", b"", b"none"]]
+        if text.startswith(b"select pg_catalog.set_config("):
+            name, value = (bytes.fromhex(part).decode() for part in re.findall(r"decode\('(\w*)'", text.decode()))
+            self.work.settings[name] = value
+            return [[value.encode()]]
+        if b"pg_cancel_backend" in text:
+            for process_id in re.findall(rb"\d+", values[0] or b""):
+                self._signal(int(process_id))
+            return []
+        if b"pg_stat_get_activity" in text:
+            other = self._servers.processes.get(int(values[0] or 0))
+            return [] if other is None else [[b"client backend", *_WAIT_EVENTS.get(other.wait, (None, None))]]
+        return super().answer(text, values)
+
+    def _report_position(self, text: bytes) -> Row:
+        replayed = self.get_replay_position()
+        lsn = str(to_lsn(len(self.ledger.commits) if replayed is None else replayed)).encode()
+        if b"pg_is_in_recovery" in text:
+            flags = b"client_min_messages=" + self.get_setting("client_min_messages").encode()
+            if replayed is None:
+                return [b"f", b"%08X" % self._servers.epoch, lsn, flags, b"180000"]
+            return [b"t", None, None, flags, b"180000"]
+        if b"pg_last_wal_replay_lsn" in text:
+            return [str(to_lsn(self.node.replayed)).encode()]
+        if replayed is not None:
+            raise SqlError("55000")
+        if b"holdfast.lsn" in text:
+            return [b"%d:%b" % (self._servers.epoch, lsn)]
+        return [lsn, lsn, b"8192", b"16777216"]
+
+    def _report_state(self, text: bytes) -> list[Row]:
+        self._servers.coverage["state check"] += 1
+        asked = re.findall(r'"([\w.]+)"', text.decode())
+        changed = [name for name in self.work.settings if "." not in name]
+        rows: list[Row] = [
+            [b"set" if name in self.work.settings else b"default", name.encode(), self.get_setting(name).encode()]
+            for name in sorted({*asked, *changed})
+        ]
+        rows += [[b"identity", b"session_authorization", b"app"], [b"identity", b"role", b"none"]]
+        if self.locks:
+            rows.append([b"lock", b"", b""])
+        return rows
