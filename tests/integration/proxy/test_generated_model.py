@@ -79,11 +79,12 @@ def server(shared_primary: Server) -> Iterator[Server]:
 
 
 def generate(workload: Workload, checker: ResponseChecker, dialect: s.Template) -> Iterator[Batch]:
-    yield from workload.build_single(dialect)
     yield from workload.build_preparation()
-    workload.writes.append(s.DIALECTS[dialect])
     workload.reads += [s.SLOW_READ, s.HUGE_READ, s.DEADLOCK]
     for index in range(16):
+        if index == 8:
+            yield from workload.build_single(dialect)
+            workload.use_dialect(dialect)
         yield from workload.build_single(s.LOCK) if index == 10 else workload.build_transaction()
         if checker.status != m.IDLE:
             yield from workload.build_single(s.ROLLBACK)

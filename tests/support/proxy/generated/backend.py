@@ -136,6 +136,9 @@ class Backend:
     def flush(self) -> None:
         """Deliver `output`, at the points at which PostgreSQL does."""
 
+    def on_statement(self, template: Template, number: int) -> None:
+        """Observe a statement that is about to take effect."""
+
     def get_replay_position(self) -> int | None:
         """Return the position that a standby has replayed, or None on a primary."""
         return None
@@ -315,6 +318,7 @@ class Backend:
         if template.action is Action.OTHER:
             return self.answer(template.text, values)
         number = int(values[0] or 0) if values else 0
+        self.on_statement(template, number)
         name, value = template.setting
         match template.action:
             case Action.READ:

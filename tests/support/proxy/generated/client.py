@@ -39,11 +39,12 @@ class Client:
         self._random = random
         self._number = number
         self._port = EndpointKind.READ if random.random() < scenario.read_port_share else EndpointKind.WRITE
+        self._is_reader = self._port is EndpointKind.READ or random.random() < 0.1
         self._is_survivable = random.random() < 0.5
         self._pipelined_share = random.choice((0, 0, 0, 0.5, 1))
-        self._fragmented_share = random.choice((0, 0, 0.1, 0.6))
+        self._fragmented_share = random.choice((0, 0, 0, 0.1, 0.6))
         ledger = scenario.servers.ledger
-        self._workload = Workload(random, ledger, number, is_read_only=self._port is EndpointKind.READ)
+        self._workload = Workload(random, ledger, number, 0 if self._is_reader else scenario.write_share)
         self._workload.reads += scenario.extra_reads
         self._checker = ResponseChecker(ledger, self._workload, is_survivable=self._is_survivable)
         self._script = self._generate()
@@ -56,7 +57,7 @@ class Client:
         self._link = Link(self._network, self)
 
     def connect(self) -> None:
-        login = {"user": "app", "database": "app"}
+        login = {"user": "app", "database": "app", "application_name": self._port + self._random.choice("1112")}
         if self._is_survivable:
             login["holdfast.survivable_errors"] = "on"
         self._network.log(self.name, f"connects to the {self._port} port with {login}")
@@ -83,14 +84,16 @@ class Client:
             setting = random.choice(list(s.DIALECTS))
             yield (batches := workload.build_single(setting))
             if batches[0].error is None:
-                workload.writes += [s.DIALECTS[setting]] * 14
+                workload.use_dialect(setting)
+            else:  # the setting may be unknown
+                workload.writes = list(s.WRITES)
         if random.random() < 0.15:
             yield workload.build_preparation()
         is_locking = random.random() < 0.04
         if is_locking:
             yield workload.build_single(s.LOCK)
         for _ in range(random.randint(1, 4)):
-            if self._port is EndpointKind.READ and self._scenario.lsn_tokens and random.random() < 0.5:
+            if self._is_reader and self._scenario.lsn_tokens and random.random() < 0.7:
                 yield from self._wait_for_other_client()
             batches = workload.build_transaction()
             if random.random() < self._pipelined_share / 2 and len(batches[-1].statements) == 1:
@@ -98,12 +101,14 @@ class Client:
             yield batches
             while self._checker.status != m.IDLE:
                 yield workload.build_single(s.ROLLBACK)
-            if self._port is EndpointKind.WRITE and random.random() < self._scenario.read_port_share:
+            if not self._is_reader and random.random() < 2 * self._scenario.read_port_share:
                 yield from self._publish_position()
         if is_locking or random.random() < 0.3:  # the others stay, because a disconnect could hide a leak
             self.disconnect()
 
     def _publish_position(self) -> Iterator[list[Batch]]:
+        if not self._checker.visible_writes:
+            return
         yield (batches := self._workload.build_single(s.SHOW_LSN))
         if batches[0].error is None:
             writes = set(self._checker.visible_writes)

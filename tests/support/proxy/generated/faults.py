@@ -37,7 +37,7 @@ def _to_member(node: Node) -> Member:
 class Faults:
     def __init__(self, scenario: Scenario) -> None:
         self.rate = 0.0
-        """Probability of a fault at each step of a backend."""
+        """Probability of a fault at each step of a backend. Most are the proxy's own, so others count more."""
         self._scenario = scenario
         self._servers = scenario.servers
         self._network = scenario.network
@@ -57,8 +57,7 @@ class Faults:
         await self._publish(self._state)
 
     def on_step(self, process: Process) -> None:
-        is_committing = process.wait is Wait.COMMIT or process.wait is Wait.REPLICATION
-        if self._random.random() >= (5 * self.rate if is_committing else self.rate):
+        if self._random.random() >= (12 * self.rate if process.is_running_for_client else self.rate):
             return
         if process.is_sampler or not process.is_alive:
             return

@@ -48,6 +48,7 @@ class Scenario:
         """Results of ``SHOW holdfast.lsn``, each with its client and that client's acknowledged writes."""
         self.last_response_ms = network.now_ms
         self.read_port_share = random.choice((0, 0, 0.2, 0.4))
+        self.write_share = random.choice((0.1, 0.5, 0.9))
         self.client_fault_rate = random.choice((0, 0.03, 0.15))
         self.extra_reads: list[Template] = random.choices(
             ([], [s.SLOW_READ] * 60, [s.DEADLOCK] * 100, [s.HUGE_READ, s.WIDE_READ] * 4), (14, 4, 1, 1)
@@ -88,7 +89,7 @@ class Scenario:
         queue = {"queue_timeout_ms": random.choice((40, 3000, 3000)), "max_queue_length": random.choice((2, 99, 99))}
         is_replaying = random.random() < 0.6
         return {
-            "route": random.choice(("primary", "auto")),
+            "route": "auto" if random.random() > self.write_share - 0.1 else "primary",
             "transaction_replay": ("*",) if is_replaying else (),
             "commit_tracking": is_replaying or random.random() < 0.8,
             "max_concurrent_statements": random.choice((None, None, 2, 4)),
@@ -132,7 +133,7 @@ class Scenario:
         await self.network.sleep(1)
 
     async def _run_clients(self, clients: list[Client]) -> None:
-        self._faults.rate = 0 if self._is_healthy else self.random.choice((0.001, 0.004, 0.012))
+        self._faults.rate = 0 if self._is_healthy else self.random.choice((0.001, 0.003, 0.008))
         for client in clients:
             self.network.schedule(self.random.randrange(40), client.connect)
         while waiting := [client.name for client in clients if not client.is_done]:

@@ -12,6 +12,7 @@ from holdfast.pgwire import messages as m
 from tests.support.proxy.generated.backend import Backend, Row, SqlError, Steps, Wait, build_report, split_messages
 from tests.support.proxy.generated.ledger import Ledger, to_lsn
 from tests.support.proxy.generated.network import Link, Network
+from tests.support.proxy.generated.statements import BEGIN_READ_ONLY, HIDDEN_WRITE, SET_LOCAL, Action, Template
 
 _DURATIONS_MS = {
     Wait.STATEMENT: (*[0] * 24, 1, 2, 3, 5, 10, 70),
@@ -44,10 +45,11 @@ class Servers:
         self.network = network
         self.on_step = on_step
         self.ledger = Ledger()
-        self.nodes = {name: Node(name, network.random.choice((0, 3, 30, 300))) for name in ("n1", "n2", "n3")}
+        self.nodes = {name: Node(name, network.random.choice((0, 3, 30, 30, 300))) for name in ("n1", "n2", "n3")}
         self.primary = self.nodes["n1"]
         self.epoch = 1
         self.coverage: Counter[str] = Counter()
+        self.preambles: set[tuple[int, int]] = set()
         self.processes: dict[int, Process] = {}
         self.interrupted_commits: dict[int, int] = {}
         """By process ID, the position for whose replication the backend stopped waiting."""
@@ -93,11 +95,17 @@ class Process(Backend):
         self._messages: deque[tuple[int, bytes]] = deque()
         self._steps: Steps | None = None
         self._wait_count = 0
+        self._has_read = False
         servers.processes[self.process_id] = self
 
     @property
     def is_alive(self) -> bool:
         return self.process_id in self._servers.processes
+
+    @property
+    def is_running_for_client(self) -> bool:
+        """True during a tracked commit, and at the end of a read."""
+        return self._has_read or (self.wait is not None and bool(self.work.token))
 
     def receive(self, data: bytes) -> None:
         if not self.is_alive:
@@ -176,6 +184,7 @@ class Process(Backend):
             error = None
             is_waiting = self.wait is not None and self._begin_wait(self.wait)
             self._servers.on_step(self)
+            self._has_read = False
             if is_waiting:
                 return
 
@@ -204,6 +213,17 @@ class Process(Backend):
             self.link.send_fragmented(output)
         else:
             self.link.send(output)
+
+    def on_statement(self, template: Template, number: int) -> None:
+        servers = self._servers
+        self._has_read = template.action is Action.READ or template is HIDDEN_WRITE
+        is_routed = self.node is not servers.primary and self.get_setting("application_name").startswith("write")
+        if is_routed and template is BEGIN_READ_ONLY:
+            servers.coverage["routed transaction"] += 1
+        if template is SET_LOCAL:
+            # Only a move repeats the start of a transaction without a failover.
+            servers.coverage["moved transaction"] += (servers.epoch, number) in servers.preambles
+            servers.preambles.add((servers.epoch, number))
 
     def get_replay_position(self) -> int | None:
         return None if self.node is self._servers.primary else self.node.replayed

@@ -106,6 +106,8 @@ WRITES = (
     _add(Template(b"INSERT INTO ledger VALUES (#) RETURNING id", Action.WRITE, b"INSERT 0 1", 1)),
     _add(Template(b"SELECT add_entry /* x */ (#)", Action.WRITE, b"SELECT 1", 1)),
 )
+AMBIGUOUS_INSERT = _add_insert(b"'a\\' -- ');ROLLBACK;BEGIN;SELECT (1\n", ("standard_conforming_strings", "on"))
+"""A write that would be several statements with the other string syntax."""
 DIALECTS = {
     _add_set(*setting): _add_insert(literal, setting)
     for setting, literal in (

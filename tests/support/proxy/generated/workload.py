@@ -65,30 +65,34 @@ class Batch:
 class Workload:
     """The source of one client's batches. Like a script, a transaction continues after an error."""
 
-    def __init__(self, random: Random, ledger: Ledger, client: int, *, is_read_only: bool = False) -> None:
+    def __init__(self, random: Random, ledger: Ledger, client: int, write_share: float = 0.6) -> None:
         self.prepared: dict[Template, bytes] = {}
         """The statements whose ParseComplete the client has received."""
-        self.writes = list(s.WRITES)
+        self.writes = [*s.WRITES, s.AMBIGUOUS_INSERT]
         self.reads = [*[s.READ] * 50, *[s.DIVISION] * 3, s.WIDE_READ]
         self.observed_client = client
         """The client whose writes the reads return."""
         self._random = random
         self._ledger = ledger
         self._client = client
-        self._write_share = 0 if is_read_only else random.choice((0.3, 0.6, 0.9))
+        self._write_share = write_share
         self._extended_share = random.choice((0, 0.5, 1))
         self._grouped_share = random.choice((0, 0, 0.3, 0.7))
         self._numbers = itertools.count(1)
         self._names = itertools.count(1)
+
+    def use_dialect(self, setting: Template) -> None:
+        """Adapt the writes to a key of `DIALECTS` that has run."""
+        self.writes = [*s.WRITES, *[s.DIALECTS[setting]] * 14]
 
     def build_single(self, template: Template) -> list[Batch]:
         return [self._encode([self._instantiate(template)])]
 
     def build_preparation(self) -> list[Batch]:
         """Prepare and describe a statement without running it."""
-        statement = self._instantiate(self._random.choice((s.READ, s.INSERT, s.BEGIN, s.COMMIT)))
+        statement = self._instantiate(self._random.choice((s.READ, s.READ, s.INSERT, s.BEGIN, s.COMMIT)))
         batch = Batch([])
-        name = self._add_named_parse(batch, statement)
+        name = self._add_parse(batch, statement, is_named=self._random.random() < 0.5)
         batch.messages += [m.describe_statement(name), m.SYNC_MESSAGE]
         batch.responses.append(Response(m.PARAMETER_DESCRIPTION, statement))
         batch.expect_description(statement)
@@ -135,7 +139,7 @@ class Workload:
         transaction = Transaction()
         begins = (s.BEGIN, s.BEGIN, s.START) if is_writing else (s.BEGIN, s.BEGIN_READ_ONLY, s.BEGIN_READ_ONLY)
         block = [self._instantiate(random.choice(begins))]
-        if random.random() < 0.2:
+        if random.random() < 0.3:
             block.append(self._instantiate(random.choice((s.SET_LOCAL, s.SET_LOCAL, s.SET, s.SET_CONFIG))))
         for _ in range(random.choice((1, 1, 2, 3))):
             if is_writing and random.random() < 0.7:
@@ -155,6 +159,7 @@ class Workload:
                 self._add_extended(batch, statement)
             batch.messages.append(m.SYNC_MESSAGE)
             return batch
+        self._forget_unnamed()
         batch.messages.append(m.query(s.SEPARATOR.join(statement.text for statement in statements)))
         for statement in statements:
             if statement.template.columns:
@@ -162,8 +167,11 @@ class Workload:
             batch.expect_result(statement)
         return batch
 
-    def _add_named_parse(self, batch: Batch, statement: Statement) -> bytes:
-        name = b"s%d" % next(self._names)  # other clients use the same names for other statements
+    def _forget_unnamed(self) -> None:
+        self.prepared = {template: name for template, name in self.prepared.items() if name}
+
+    def _add_parse(self, batch: Batch, statement: Statement, *, is_named: bool) -> bytes:
+        name = b"s%d" % next(self._names) if is_named else b""  # other clients use the same names for other statements
         batch.messages.append(m.parse(name, statement.template.text.replace(b"#", b"$1") + bytes(3)))
         batch.responses.append(Response(m.PARSE_COMPLETE, statement, name))
         return name
@@ -171,13 +179,16 @@ class Workload:
     def _add_extended(self, batch: Batch, statement: Statement) -> None:
         random = self._random
         template = statement.template
-        name = self.prepared.get(template, b"")
-        if not name and template.tag != b"SET" and random.random() < 0.25:
-            name = self._add_named_parse(batch, statement)
-        if not name:
+        name = self.prepared.get(template)
+        if name is None and template.tag != b"SET" and random.random() < 0.25:
+            name = self._add_parse(batch, statement, is_named=True)
+        values = [b"%d" % statement.number] if b"#" in template.text else []
+        if name is None:
+            name = b""
+            values = []
+            self._forget_unnamed()
             batch.messages.append(m.parse(b"", statement.text + bytes(3)))
             batch.responses.append(Response(m.PARSE_COMPLETE, statement))
-        values = [b"%d" % statement.number] if name and b"#" in template.text else []
         batch.messages.append(m.message(m.BIND, b"\0" + name + bytes(3) + encode_row(values) + bytes(2)))
         batch.responses.append(Response(m.BIND_COMPLETE, statement))
         if random.random() < 0.6:
