@@ -24,9 +24,22 @@ _REPORTED = {
     "server_version": "18.0",
     "standard_conforming_strings": "on",
 }
-_DEFAULTS = {**_REPORTED, s.SETTING: s.SETTING_DEFAULT, "client_min_messages": "notice"}
+_DEFAULTS = {
+    **_REPORTED,
+    s.SETTING: s.SETTING_DEFAULT,
+    "client_min_messages": "notice",
+    "lc_messages": "C",
+    "log_min_messages": "warning",
+    "role": "none",
+    "server_version_num": "180000",
+    "statement_timeout": "0",
+    "synchronous_commit": "on",
+    "wal_block_size": "8192",
+    "wal_segment_size": "16MB",
+}
 _EMIT_MESSAGE_OID = 3577
 _COLUMN = b"c\0" + struct.pack("!IHIhih", 0, 0, 25, -1, -1, 0)
+_read_bind = lru_cache(maxsize=64)(m.read_bind)
 _ENDS_FAILURE = (Action.COMMIT, Action.ROLLBACK, Action.ROLLBACK_TO)
 
 
@@ -100,8 +113,10 @@ def _parse(text: bytes) -> tuple[Template, Row]:
         return template, _NUMBER.findall(text)[:1]
     lowered = text.lower()
     if lowered.startswith(b"rollback to"):
-        return Template(text, Action.FAIL, b"", sqlstate="3B001"), ()
-    for control in (s.BEGIN, s.COMMIT, s.ROLLBACK, s.START):
+        return Template(text, Action.ROLLBACK_TO, b"ROLLBACK"), ()
+    if lowered.startswith(b"show "):
+        return Template(text, Action.SHOW, b"SHOW", 1, (lowered[5:].decode(), "")), ()
+    for control in (s.BEGIN, s.COMMIT, s.ROLLBACK, s.START, s.SAVEPOINT):
         if lowered.startswith(control.tag.lower()):
             return Template(text, control.action, control.tag), ()
     if match := re.fullmatch(r"(?i)SET (LOCAL )?\"?([\w.]+)\"? (?:=|TO) E?'?(.*?)'?", text.decode("latin-1")):
@@ -150,6 +165,7 @@ class Backend:
             return [[None if is_skipped else self._emit_token(values[0])]]
         if text == b"RESET ALL":
             self.work.settings.clear()
+            self.work.local_settings.clear()
         elif text not in (b"RESET ROLE", b"RESET SESSION AUTHORIZATION", b"DISCARD SEQUENCES", b"SELECT 1"):
             raise Violation(f"the model does not know this statement: {text!r}")
         return []
@@ -214,7 +230,7 @@ class Backend:
             self._prepared[name] = text
             self.output += m.message(m.PARSE_COMPLETE)
         elif kind == m.BIND:
-            bind = m.read_bind(body)
+            bind = _read_bind(body)
             template, values = _parse(self._get_prepared(bind.statement))
             self._check_not_failed(template)
             if bind.portal and bind.portal in self._portals:
@@ -300,7 +316,7 @@ class Backend:
                 yield Wait.SLOW_STATEMENT
             elif template is s.DEADLOCK:
                 yield Wait.LOCK
-            elif template.columns or template.action is Action.WRITE:
+            elif tag.startswith((b"SELECT", b"INSERT")):
                 yield Wait.STATEMENT
             portal.rows = self._run(template, portal.values)
         rows = portal.rows or []
@@ -323,6 +339,8 @@ class Backend:
         match template.action:
             case Action.READ:
                 return self._read(template, number)
+            case Action.SHOW:
+                return [[self.get_setting(name).encode()]]
             case Action.WRITE:
                 self._write(template, number)
             case Action.BEGIN:

@@ -19,7 +19,6 @@ from holdfast.model.cluster_state import (
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.first_response import WriteRestriction
 from holdfast.model.hold import HoldRequest
-from tests.support.proxy.generated.backend import Wait
 from tests.support.proxy.generated.ledger import Commit
 from tests.support.proxy.generated.servers import Node, Process
 

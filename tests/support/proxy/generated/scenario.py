@@ -53,6 +53,7 @@ class Scenario:
         self.extra_reads: list[Template] = random.choices(
             ([], [s.SLOW_READ] * 60, [s.DEADLOCK] * 100, [s.HUGE_READ, s.WIDE_READ] * 4), (14, 4, 1, 1)
         )[0]
+        self._is_overloaded = s.SLOW_READ in self.extra_reads
         self._is_healthy = random.random() < 0.1
         """True if no server fails and no limit is tight, so that the proxy has no reason for an error."""
         self._faults: Faults = Faults(self)
@@ -104,7 +105,7 @@ class Scenario:
         policy = self._choose_policy()
         pooling: dict[str, Any] = {
             "pool_mode": random.choice(("session", "transaction")),
-            "default_pool_size": random.choice((1, 2, 4)),
+            "default_pool_size": 4 if self._is_overloaded else random.choice((1, 2, 4)),
         }
         hold_timeout_ms = 600_000 if self._is_healthy else random.choice((100, 3000, 3000))
         self.network.log("proxy", f"{pooling} hold_timeout_ms={hold_timeout_ms} {policy}")

@@ -95,6 +95,7 @@ class Process(Backend):
         self._messages: deque[tuple[int, bytes]] = deque()
         self._steps: Steps | None = None
         self._wait_count = 0
+        self._is_inspected = False
         self._has_read = False
         servers.processes[self.process_id] = self
 
@@ -171,8 +172,7 @@ class Process(Backend):
                 if not self._messages:
                     return
                 kind, body = self._messages.popleft()
-                if not self.is_sampler:
-                    self._network.log_message(self.name, "reads", kind, body)
+                self._trace(kind, body)
                 if kind == m.TERMINATE:
                     self._exit()
                     return
@@ -183,10 +183,19 @@ class Process(Backend):
                 self._steps = None
             error = None
             is_waiting = self.wait is not None and self._begin_wait(self.wait)
-            self._servers.on_step(self)
+            if self.wait is not None or not self._is_inspected:
+                self._servers.on_step(self)
             self._has_read = False
             if is_waiting:
                 return
+
+    def _trace(self, kind: int, body: bytes) -> None:
+        """Log a message. The many that form one inspection count as one, also for the choice of faults."""
+        if kind == m.SYNC:
+            self._is_inspected = False
+        if not self.is_sampler and not self._is_inspected:
+            self._network.log_message(self.name, "reads", kind, body)
+            self._is_inspected = b"holdfast_inspection" in body
 
     def _begin_wait(self, wait: Wait) -> bool:
         duration_ms = self._network.random.choice(_DURATIONS_MS[wait])
@@ -232,17 +241,11 @@ class Process(Backend):
         if b"_lsn()" in text:
             return [self._report_position(text)]
         if b"holdfast: catalog version" in text:
-            return [[bytes(8), bytes(8), self.defaults["client_min_messages"].encode()]]
-        if b"holdfast: catalog" in text or text.startswith(b"SELECT WHERE"):
-            return []
-        if b"holdfast: session state" in text:
-            return self._report_state(text)
+            return [[b"", b"true", b"", b""]]  # no object changes session state
         if b"'initial role'" in text:
-            return [[b"initial role", b"", b"none"]]
-        if text.startswith(b"select pg_catalog.set_config("):
-            name, value = (bytes.fromhex(part).decode() for part in re.findall(r"decode\('(\w*)'", text.decode()))
-            self.work.settings[name] = value
-            return [[value.encode()]]
+            return [[b"initial role", b"", b"app"]]
+        if b"holdfast: session state" in text:
+            return self._report_state(values)
         if b"pg_cancel_backend" in text:
             for process_id in re.findall(rb"\d+", values[0] or b""):
                 self._signal(int(process_id))
@@ -256,27 +259,28 @@ class Process(Backend):
         replayed = self.get_replay_position()
         lsn = str(to_lsn(len(self.ledger.commits) if replayed is None else replayed)).encode()
         if b"pg_is_in_recovery" in text:
-            flags = b"client_min_messages=" + self.get_setting("client_min_messages").encode()
             if replayed is None:
-                return [b"f", b"%08X" % self._servers.epoch, lsn, flags, b"180000"]
-            return [b"t", None, None, flags, b"180000"]
+                return [b"f", b"%08X" % self._servers.epoch, lsn, b"t"]
+            return [b"t", None, None, b"t"]
         if b"pg_last_wal_replay_lsn" in text:
             return [str(to_lsn(self.node.replayed)).encode()]
         if replayed is not None:
             raise SqlError("55000")
         if b"holdfast.lsn" in text:
             return [b"%d:%b" % (self._servers.epoch, lsn)]
-        return [lsn, lsn, b"8192", b"16777216"]
+        return [lsn, lsn]
 
-    def _report_state(self, text: bytes) -> list[Row]:
+    def _report_state(self, values: Row) -> list[Row]:
+        asked = (values[0] or b"").decode().strip("{}").split(",")
+        if len(values) > 1:  # custom parameters
+            return [[values[1], name.encode(), self.get_setting(name).encode()] for name in asked]
         self._servers.coverage["state check"] += 1
-        asked = re.findall(r'"([\w.]+)"', text.decode())
-        changed = [name for name in self.work.settings if "." not in name]
         rows: list[Row] = [
             [b"set" if name in self.work.settings else b"default", name.encode(), self.get_setting(name).encode()]
-            for name in sorted({*asked, *changed})
+            for name in sorted({*asked, *self.work.settings})
+            if "." not in name
         ]
-        rows += [[b"identity", b"session_authorization", b"app"], [b"identity", b"role", b"none"]]
+        rows += [[b"identity", b"session_authorization", b"app"], [b"identity", b"role", b"app"]]
         if self.locks:
             rows.append([b"lock", b"", b""])
         return rows

@@ -46,6 +46,7 @@ class Action(Enum):
     FAIL = auto()
     SET = auto()
     SET_LOCAL = auto()
+    SHOW = auto()
     LOCK = auto()
     OTHER = auto()
 
