@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from holdfast.migrate.types import MigrationRefusedError
-from holdfast.sql.lexer import TokenKind, remove_literals, split_statements, tokenize
+from holdfast.sql.lexer import TokenKind, remove_literals, split_standard, tokenize
 
 DIRECT_HINT: Final = "To run it unchanged, put the comment `-- holdfast: direct` before it"
 _DIRECT: Final = re.compile(r"--\s*holdfast:\s*direct\b")
@@ -147,7 +147,7 @@ def abbreviate(sql: str, width: int = 100) -> str:
 def split_script(script: str) -> list[FileStatement]:
     """Return all statements as written, without their transaction blocks and settings."""
     masked, statements, position, line = _NON_ASCII.sub("_", script), [], 0, 1
-    for statement in split_statements(f"{masked}\n;".encode()):
+    for statement in split_standard(f"{masked}\n;".encode()):
         start = masked.index(statement.text.rstrip("\n;"), position)
         sql = Sql.parse(script[start : start + len(statement.text)])
         comments = sql.source[: sql.tokens[0].start]

@@ -49,7 +49,7 @@ cdef extern from *:
     static const unsigned char holdfast_pairs[256] = {
         ['v'] = 'i', ['n'] = 'f', ['l'] = 'l', ['b'] = 'a', ['d'] = 'f', ['x'] = 'e', ['m'] = 'p', ['p'] = 's',
         ['V'] = 'i', ['N'] = 'f', ['L'] = 'l', ['B'] = 'a', ['D'] = 'f', ['X'] = 'e', ['M'] = 'p', ['P'] = 's',
-        ['e'] = 'e', ['r'] = 'r', ['t'] = 'v', ['E'] = 'e', ['R'] = 'r', ['T'] = 'v'};
+        ['e'] = 'e', ['r'] = 'r', ['t'] = 'v', ['E'] = 'e', ['R'] = 'r', ['T'] = 'v', ['&'] = 34};
     /* The third letter, by the lower-case first one, where the pair alone is too common. */
     static const unsigned char holdfast_thirds[256] = {['b'] = 's', ['p'] = 'h', ['e'] = 'd', ['r'] = 'v'};
     """
@@ -57,7 +57,7 @@ cdef extern from *:
     const unsigned char holdfast_thirds[256]
 
 
-# adVIsory, set_coNFig, deaLLocate, dataBASe, holDFast, eXEcute, teMP, snaPSHot, setsEED, cuRRVal, lasTVal
+# adVIsory, set_coNFig, deaLLocate, dataBASe, holDFast, eXEcute, teMP, snaPSHot, setsEED, cuRRVal, lasTVal, u&"
 cdef inline bint may_contain_keyword(bytes text) noexcept:
     cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(text)
     cdef const unsigned char* end = at + PyBytes_GET_SIZE(text)

@@ -39,6 +39,7 @@ KEYWORDS = (
     "setseed",
     "currval",
     "lastval",
+    'u&"',
 )
 """Words without which a statement always satisfies `fast_batch.is_plain`."""
 
@@ -58,6 +59,7 @@ def may_contain_keyword(text: bytes) -> bool:
         or "setseed" in lowered
         or "currval" in lowered
         or "lastval" in lowered
+        or 'u&"' in lowered
     )
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind, split_statements
+from holdfast.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind
+from holdfast.sql.script import analyze
 
 _KEYWORD: Final = b"database"
 
@@ -13,7 +14,8 @@ def find_exclusive_database(sql: bytes) -> str | None:
     """Return the database that `sql` drops, renames, moves or uses as a template, if any."""
     if len(sql) > LONG_SQL_BYTES or _KEYWORD not in sql.lower():
         return None
-    return next((name for statement in split_statements(sql) if (name := _get_exclusive_database(statement))), None)
+    statements = analyze(sql).possible_statements
+    return next((name for statement in statements if (name := _get_exclusive_database(statement))), None)
 
 
 def _get_exclusive_database(statement: Statement) -> str:

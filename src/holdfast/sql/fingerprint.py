@@ -14,7 +14,8 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from holdfast.model.quarantine import FINGERPRINT_DIGITS
-from holdfast.sql.lexer import SqlToken, TokenKind, TransactionControl, classify_control, split_statements
+from holdfast.sql.lexer import SqlToken, TokenKind, TransactionControl, classify_control, split_standard
+from holdfast.sql.script import analyze
 from holdfast.sql.sqlcommenter import strip_tags
 
 READ_BYTES_MAX: Final = 4096
@@ -23,6 +24,7 @@ TEXT_LENGTH_MAX: Final = 200
 """Limit for the display text. It does not affect the ID."""
 
 _LITERALS: Final = (TokenKind.STRING, TokenKind.NUMBER, TokenKind.PARAMETER)
+_NOT_DATA_COMMANDS: Final = (b"commit", b"rollback", b"fetch")
 _WORD_LITERALS: Final = ("true", "false", "null", "default")
 _BEFORE_LITERAL: Final = ("", "(", ",", "[")
 _BEFORE_SIGN: Final = frozenset(
@@ -63,15 +65,16 @@ def _fingerprint(sql: bytes) -> Fingerprint:
 @lru_cache(maxsize=512)
 def has_data_statement(sql: bytes) -> bool:
     """Return whether `sql` contains anything other than transaction control and session commands."""
-    statements = split_statements(sql[:READ_BYTES_MAX])
     return any(
-        classify_control(s) is TransactionControl.OTHER and s.word(0) not in ("commit", "rollback") for s in statements
+        classify_control(statement) is TransactionControl.OTHER and statement.head[0] not in _NOT_DATA_COMMANDS
+        for statement in analyze(sql[:READ_BYTES_MAX]).possible_statements
     )
 
 
 def _normalize(sql: bytes) -> str:
     is_truncated = len(sql) > READ_BYTES_MAX
-    statements = split_statements(sql[:READ_BYTES_MAX])
+    is_readable = not is_truncated and analyze(sql).is_known
+    statements = analyze(sql).statements if is_readable else split_standard(sql[:READ_BYTES_MAX])
     words = [word for statement in statements for word in (*_normalize_tokens(statement.tokens), ";")][:-1]
     if is_truncated:
         words = words[:-1]  # the last token may be incomplete

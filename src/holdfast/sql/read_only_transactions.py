@@ -11,8 +11,8 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final
 
-from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, split_statements
-from holdfast.sql.script import extract_code
+from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind
+from holdfast.sql.script import analyze, extract_code, split_statements
 from holdfast.sql.sqlcommenter import strip_tags
 
 
@@ -67,17 +67,22 @@ def rate_statements(sql: bytes) -> tuple[PrimaryNeed, bytes]:
     """Return the need of a client's text, and its lower-case code without comments and string constants."""
     if len(sql) <= LONG_SQL_BYTES:
         return _rate_short(strip_tags(sql))
+    if not analyze(sql).is_known:
+        return _rate_tokens(sql)
     code = extract_code(sql)
     is_preferred = any(_PREFERRED_COMMAND.match(text.lstrip()) for text in code.decode("latin-1").split(";"))
     return max(rate_code(code), PrimaryNeed(is_preferred)), code
 
 
-@lru_cache(maxsize=2048)
-def _rate_short(sql: bytes) -> tuple[PrimaryNeed, bytes]:
-    statements = split_statements(sql)
+def _rate_tokens(sql: bytes) -> tuple[PrimaryNeed, bytes]:
+    facts = analyze(sql)
+    statements = facts.possible_statements
     words = (t.text for s in statements for t in s.tokens if t.kind is not TokenKind.STRING or s.word(0) == "do")
     code = " ".join(words).encode("latin-1").lower()
     is_preferred = _PREFERRED.search(sql.lower()) or any(
         _PREFERRED_COMMAND.match(" ".join(token.text for token in statement.tokens).lower()) for statement in statements
     )
-    return max(rate_code(code), PrimaryNeed(bool(is_preferred))), code
+    return max(rate_code(code), PrimaryNeed(bool(is_preferred) or not facts.is_known)), code
+
+
+_rate_short = lru_cache(maxsize=2048)(_rate_tokens)

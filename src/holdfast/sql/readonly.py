@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from holdfast.sql.lexer import SqlToken, TokenKind, split_statements
+from holdfast.sql.lexer import SqlToken, TokenKind
+from holdfast.sql.script import analyze, split_statements
 from holdfast.sql.sqlcommenter import strip_tags
 
 TEXT_BYTES_MAX: Final = 16 * 1024
@@ -102,13 +103,14 @@ READ_ONLY_FUNCTIONS: Final = _parse_word_list(
 )
 """Functions in `pg_catalog` whose overloads are all immutable or stable. A test checks this against PostgreSQL."""
 _CATALOG: Final = "pg_catalog"
-_UNICODE_NAME: Final = b'u&"'
-"""Prefix of identifiers with Unicode escapes, which could conceal any name."""
 _ALIAS_KEYWORDS: Final = tuple(SqlToken(TokenKind.WORD, word) for word in ("as", "with", "recursive"))
 """After these words, a name before a parenthesis is an alias."""
 _BY: Final = SqlToken(TokenKind.WORD, "by")
-_REVERSED_CALL: Final = re.compile(rb'\(\s*+([\w"\x80-\xff]+)')
-"""A name before a parenthesis, in reversed text: a pattern that begins with a literal is much faster."""
+_REVERSED_CALL: Final = re.compile(rb'\(\s*+([\w$"\x80-\xff]++)(?:\.golatac_gp\b|\s*+(\.))?')
+"""A name before a parenthesis, and the dot after a schema other than ``pg_catalog``.
+
+It matches reversed code, because a pattern that begins with a literal is much faster.
+"""
 _REVERSED_HARMLESS_NAMES: Final = frozenset(
     name[::-1].encode() for name in (*READ_ONLY_FUNCTIONS, *KEYWORDS, *TYPES, *_CONTEXTUAL_KEYWORDS)
 )
@@ -116,7 +118,13 @@ _REVERSED_HARMLESS_NAMES: Final = frozenset(
 
 def may_call_writing_function(sql: bytes) -> bool:
     """Return whether an unknown name precedes a parenthesis. This estimate is much cheaper than `is_read_only`."""
-    return b"(" in sql and not _REVERSED_HARMLESS_NAMES.issuperset(_REVERSED_CALL.findall(sql.lower()[::-1]))
+    if b"(" not in sql:
+        return False
+    facts = analyze(sql)
+    if not facts.is_known:
+        return True
+    calls = _REVERSED_CALL.findall(facts.readings[0].code[::-1])
+    return any(dot or name not in _REVERSED_HARMLESS_NAMES for name, dot in calls)
 
 
 def is_read_only(sql: bytes) -> bool:
@@ -128,8 +136,6 @@ def is_read_only(sql: bytes) -> bool:
 
 @lru_cache(maxsize=2048)
 def _is_read_only(sql: bytes) -> bool:
-    if _UNICODE_NAME in sql.lower():
-        return False
     statements = split_statements(sql)
     if len(statements) != 1 or statements[0].word(0) not in _READ_COMMANDS:
         return False

@@ -1,133 +1,154 @@
-"""Fast scanning of long SQL texts, such as scripts and multi-row inserts.
+"""Facts about a client's SQL text, which hold whatever syntax the server reads it with.
 
-Scanning blocks the proxy's event loop. Long texts are therefore not tokenized: only statement boundaries are found, and
-literal data is skipped.
+The server reports ``client_encoding`` and ``standard_conforming_strings`` only after it has used them: an earlier
+message of a pipeline or a configuration reload can change them at any time. A text is therefore read with every syntax
+that makes a difference. A reading that is a syntax error is dismissed, because it would execute nothing. Unless the
+other readings agree, the text is unknown.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from functools import cached_property, lru_cache
 from typing import Final
 
-from holdfast.sql.lexer import LONG_SQL_BYTES, TransactionControl, classify_control, find_comment_end, split_statements
-
-_DELIMITER: Final = re.compile(
-    r"""
-    ; | \( | \) | \[ | \] | /\* | --[^\n\r]*+ | "[^"]*+(?:"|\Z)
-  | '[^']*+(?>(?:' (?>(?:[\s,\d.]++|\)\s*+,\s*+\(|null|NULL)*) '[^']*+)*) (?:'|\Z)
-  | \$(?:[A-Za-z_\x80-\xff][A-Za-z_0-9\x80-\xff]*+)?\$
-    """,
-    re.VERBOSE | re.ASCII,
+from holdfast.sql.lexer import (
+    LONG_SQL_BYTES,
+    Reading,
+    SpanKind,
+    SqlToken,
+    Statement,
+    TokenKind,
+    TransactionControl,
+    classify_control,
+    scan,
 )
-"""A semicolon, bracket, comment, quoted identifier, or run of string and numeric literals across rows."""
-_ESCAPED: Final = re.compile(r"'(?>(?:[^'\\]++|\\.?+|'')*)(?:'|\Z)", re.DOTALL)
-_ATOMIC: Final = b"atomic"
-"""BEGIN ATOMIC bodies contain semicolons and need the full lexer."""
-_TRAILING_CHARACTERS: Final = b"; \t\n\r\f\v"
-_DML_PREFIX: Final = re.compile(rb"\s*+(?:select|insert|update|delete|merge|with)\b", re.IGNORECASE)
-_LITERAL_OR_COMMENT_STARTS: Final = ("'", "-", "/")
+from holdfast.sql.sqlcommenter import strip_tags
+from holdfast.sql.syntax import STANDARD, Syntax, list_syntaxes, may_gain_backslash
+
+QUOTE_DEPTH_MAX: Final = 8
+"""Limit for the analysis of code in string constants."""
+
+_CACHED_BYTES_MAX: Final = 256 * 1024
+_NUMBER: Final = re.compile(rb"(?<![\w$.\x80-\xff])\d++(?:\.\d++)?\b")
 
 
-def _scan_delimiters(text: str) -> Iterator[tuple[str, int, int]]:
-    """Yield the first character, start and end of each top-level `_DELIMITER`."""
-    position = 0
-    while (match := _DELIMITER.search(text, position)) is not None:
-        start, position = match.span()
-        first = text[start]
-        if first == "'":
-            if text[start - 1 : start] in ("e", "E") and not _is_in_name(text, start - 1):
-                escaped = _ESCAPED.match(text, start)
-                position = escaped.end() if escaped is not None else len(text)
-        elif first == "/":
-            position = find_comment_end(text, position)
-        elif first == "$":
-            if _is_in_name(text, start):
-                position = start + 1
-                continue
-            closing = text.find(match.group(), position)
-            position = closing + len(match.group()) if closing >= 0 else len(text)
-        yield first, start, position
-
-
-def _is_in_name(text: str, position: int) -> bool:
-    """Return whether the character at `position` continues an identifier."""
-    previous = text[position - 1 : position]
-    return previous.isalnum() or previous in ("_", "$") or previous >= "\x80"
-
-
-def split_statement_texts(sql: bytes) -> list[bytes]:
-    """Return the text of each statement, with the same boundaries as `split_statements`."""
-    if len(sql) > LONG_SQL_BYTES and b";" not in sql.rstrip(_TRAILING_CHARACTERS):
-        return [sql]
-    if len(sql) <= LONG_SQL_BYTES or _ATOMIC in sql.lower():
-        return [statement.text.encode("latin-1") for statement in split_statements(sql)]
-    text = sql.decode("latin-1")
-    texts: list[bytes] = []
-    begin = consumed = depth = 0
-    is_empty = True
-    for first, start, end in _scan_delimiters(text):
-        if is_empty and (first not in "-/;" or text[consumed:start].strip(" \t\n\r\f\v")):
-            is_empty = False
-        consumed = end
-        if first in "([":
-            depth += 1
-        elif first in ")]":
-            depth -= 1
-        elif first == ";" and depth <= 0:
-            if not is_empty:
-                texts.append(sql[begin:start])
-            begin, depth, is_empty = end, 0, True
-    if not is_empty or text[consumed:].strip(" \t\n\r\f\v"):
-        texts.append(sql[begin:])
-    return texts
-
-
-def extract_code(sql: bytes) -> bytes:
-    """Return lower-case SQL. Comments and strings, except dollar-quoted ones, are removed from a long text."""
-    if len(sql) <= LONG_SQL_BYTES:
-        return sql.lower()
-    text = sql.decode("latin-1")
-    parts: list[str] = []
-    consumed = 0
-    for first, start, end in _scan_delimiters(text):
-        if first in _LITERAL_OR_COMMENT_STARTS:
-            parts.append(text[consumed:start])
-            consumed = end
-    parts.append(text[consumed:])
-    return " ".join(parts).encode("latin-1").lower()
-
-
-def classify_controls(sql: bytes) -> list[TransactionControl]:
-    """Return the effect of each statement on the transaction."""
-    if len(sql) > LONG_SQL_BYTES:
-        return [
-            control
-            for text in split_statement_texts(sql)
-            for control in classify_controls(_get_statement_prefix(text))[:1]
-        ]
-    return [classify_control(statement) for statement in split_statements(sql)]
-
-
-def _get_statement_prefix(text: bytes) -> bytes:
-    """Return enough of a statement for `classify_control`: all of a short one, the first words of a long one."""
-    if len(text) <= LONG_SQL_BYTES:
-        return text
-    match = _DML_PREFIX.match(text)
-    return b" ".join((match.group() if match else extract_code(text)).split(maxsplit=3)[:3])[:LONG_SQL_BYTES]
-
-
-class Script:
-    """A long multi-statement query, which is split at most once."""
-
-    __slots__ = ("_texts", "sql")
+class StatementFacts:
+    """The analysis of the text of a Query or Parse message. Each fact is computed when it is first used."""
 
     def __init__(self, sql: bytes) -> None:
         self.sql = sql
-        self._texts: list[bytes] | None = None
 
-    def get_statement(self, index: int) -> bytes:
-        """Return the text of statement number `index`, or `b""`."""
-        if self._texts is None:
-            self._texts = split_statement_texts(self.sql)
-        return self._texts[index] if index < len(self._texts) else b""
+    @cached_property
+    def readings(self) -> tuple[Reading, ...]:
+        """The different readings that the server may execute; if there is none, those that it rejects."""
+        readings = [Reading(self.sql, syntax) for syntax in list_syntaxes(self.sql)]
+        if len(readings) == 1:
+            return tuple(readings)
+        by_code: dict[bytes, Reading] = {}
+        for reading in readings:
+            if not reading.is_malformed:
+                by_code.setdefault(reading.code, reading)
+        return tuple(by_code.values() or readings)
+
+    @cached_property
+    def is_known(self) -> bool:
+        """True if the statements, and the names in them, are certain."""
+        if len(self.readings) > 1 or may_gain_backslash(self.sql):
+            return False
+        return not self.readings[0].has_unicode_names
+
+    @cached_property
+    def possible_statements(self) -> tuple[Statement, ...]:
+        """The statements of all readings, for a caller that overestimates."""
+        return tuple(statement for reading in self.readings for statement in reading.split())
+
+    @cached_property
+    def statements(self) -> tuple[Statement, ...]:
+        """The statements. An unknown text has one, without code or words, which therefore passes no allowlist."""
+        if self.is_known:
+            return self.possible_statements
+        return (Statement(self.sql, b"", STANDARD, (SqlToken(TokenKind.UNKNOWN, ""),)),)
+
+    @cached_property
+    def controls(self) -> tuple[TransactionControl, ...]:
+        """The effect of each of `statements` on the transaction."""
+        return tuple(map(classify_control, self.statements))
+
+    @cached_property
+    def command(self) -> bytes:
+        """The first word in lower case; empty unless the text is known to be a single statement."""
+        return self.statements[0].head[0] if len(self.statements) == 1 else b""
+
+    @cached_property
+    def template(self) -> bytes:
+        """The text with ``?`` for each constant; the text itself if it is unknown."""
+        if not self.is_known:
+            return self.sql
+        parts: list[bytes] = []
+        position = 0
+        for span in scan(self.sql, self.readings[0].syntax):
+            parts.append(_NUMBER.sub(b"?", self.sql[position : span.start]))
+            is_constant = span.kind in (SpanKind.STRING, SpanKind.DOLLAR_STRING)
+            parts.append(b"?" if is_constant else self.sql[span.start : span.end])
+            position = span.end
+        return b"".join(parts) + _NUMBER.sub(b"?", self.sql[position:])
+
+
+_analyze_short = lru_cache(maxsize=512)(StatementFacts)
+_analyze_long = lru_cache(maxsize=4)(StatementFacts)
+
+
+def analyze(sql: bytes) -> StatementFacts:
+    """Return the facts about a complete text, which are shared with other callers. They omit sqlcommenter tags."""
+    sql = strip_tags(sql)
+    if len(sql) <= LONG_SQL_BYTES:
+        return _analyze_short(sql)
+    return _analyze_long(sql) if len(sql) <= _CACHED_BYTES_MAX else StatementFacts(sql)
+
+
+def split_statements(sql: bytes) -> tuple[Statement, ...]:
+    """Return `StatementFacts.statements`."""
+    return analyze(sql).statements
+
+
+def classify_controls(sql: bytes) -> list[TransactionControl]:
+    """Return the effect of each statement on the transaction; only `TransactionControl.UNKNOWN` for an unknown text."""
+    return list(analyze(sql).controls)
+
+
+def extract_code(sql: bytes) -> bytes:
+    """Return lower-case SQL in which to search for words. A long text loses its comments and data."""
+    if len(sql) <= LONG_SQL_BYTES:
+        return sql.lower()
+    facts = analyze(sql)
+    if not facts.is_known:
+        return sql.lower()
+    return b";".join(item.sql.lower() if has_body(item) else item.code for item in facts.statements)
+
+
+def has_body(statement: Statement) -> bool:
+    """Return whether the string constants of a statement may be the code of a routine."""
+    return statement.head[0] in (b"do", b"create")
+
+
+def strip_comments(body: bytes) -> bytes:
+    """Return the body of a routine with a space for each comment; once for each reading, if they differ."""
+    if b"--" not in body and b"/*" not in body:
+        return body
+    texts = (_strip_comments(body, reading.syntax, 0) for reading in StatementFacts(body).readings)
+    return b";".join(dict.fromkeys(texts))
+
+
+def _strip_comments(body: bytes, syntax: Syntax, depth: int) -> bytes:
+    parts: list[bytes] = []
+    position = 0
+    for span in scan(body, syntax):
+        if span.kind is SpanKind.COMMENT:
+            parts += (body[position : span.start], b" ")
+            position = span.end
+        elif span.kind is SpanKind.DOLLAR_STRING and depth < QUOTE_DEPTH_MAX:  # it may be code as well
+            content = _strip_comments(body[span.content_start : span.content_end], syntax, depth + 1)
+            parts += (body[position : span.content_start], content)
+            position = span.content_end
+    return b"".join(parts) + body[position:]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from holdfast.sql.lexer import LONG_SQL_BYTES, SqlToken, Statement, TokenKind
-from holdfast.sql.script import extract_code
+from holdfast.sql.lexer import SqlToken, Statement, TokenKind, TransactionControl, classify_control
+from holdfast.sql.script import strip_comments
 
 
 class PinReason(StrEnum):
@@ -205,7 +205,8 @@ _SET_COMMAND: Final = re.compile(
 
 def _analyze_do(statement: Statement) -> list[SessionEffect]:
     """Analyze the text of a DO block. Functions that it calls are not considered."""
-    texts = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
+    bodies = (token.text.encode("latin-1") for token in statement.tokens if token.kind is TokenKind.STRING)
+    texts = [strip_comments(body).decode("latin-1") for body in bodies]
     effects: list[SessionEffect] = []
     if any(_SESSION_LOCK.search(text) for text in texts):
         effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.ADVISORY_LOCK))
@@ -227,7 +228,10 @@ def _analyze_select(statement: Statement, values: Sequence[bytes | None] = ()) -
                 effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.TEMPORARY))
             continue
         if token.text == "set_config":
-            effects.append(_analyze_set_config(statement.tokens[index + 2 :], values))
+            effect = _analyze_set_config(statement.tokens[index + 2 :], values)
+            if effect.sql and statement.has_uncertain_strings:
+                effect = SessionEffect(EffectKind.PIN, pin=PinReason.SETTING)
+            effects.append(effect)
             if not effects[-1].sql.isascii():  # the replayed value would depend on client_encoding
                 effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.SETTING))
         elif token.text == "pg_advisory_unlock_all":
@@ -285,7 +289,7 @@ def _analyze_close(statement: Statement) -> list[SessionEffect]:
 
 
 def _analyze_prepare(statement: Statement) -> list[SessionEffect]:
-    if statement.word(1) == "transaction":
+    if classify_control(statement) is TransactionControl.COMMIT:
         return []
     return [SessionEffect(EffectKind.PREPARE, statement.name(1), statement.text)]
 
@@ -294,10 +298,7 @@ def get_prepared_body(statement: Statement) -> Statement:
     """Return the statement inside a PREPARE. Any other statement is returned unchanged."""
     if statement.word(0) != "prepare":
         return statement
-    begin = next(
-        (i for i, token in enumerate(statement.tokens) if token == (TokenKind.WORD, "as")), len(statement.tokens)
-    )
-    return replace(statement, tokens=statement.tokens[begin + 1 :])
+    return statement.get_part_after(b"as")
 
 
 def _analyze_deallocate(statement: Statement) -> list[SessionEffect]:
@@ -339,10 +340,9 @@ def may_have_effect(tag: bytes, sql: bytes) -> bool:
     """Return False for most statements that change no session state, using only the command tag and keywords."""
     if not tag.startswith(PLAIN_TAGS):
         return True
-    return _may_change_session(sql.lower()) and (len(sql) <= LONG_SQL_BYTES or _may_change_session(extract_code(sql)))
-
-
-def _may_change_session(lowered: bytes) -> bool:
+    lowered = sql.lower()
+    if b'u&"' in lowered:
+        return True
     return b"set_config" in lowered or b"advisory" in lowered or mentions_execute(lowered) or mentions_temp(lowered)
 
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from holdfast.sql.lexer import LONG_SQL_BYTES, Statement, split_statements
+from holdfast.sql.lexer import LONG_SQL_BYTES, Statement
+from holdfast.sql.script import analyze
 
 _ADDING: Final = ("insert", "update", "merge", "create", "refresh", "reindex", "cluster", "call", "do")
 _FREEING: Final = ("delete", "truncate", "drop", "vacuum")
@@ -21,12 +22,12 @@ def adds_data(sql: bytes) -> bool:
     sql = sql[:LONG_SQL_BYTES]
     if _PLAIN_WRITE.match(sql):
         return True
-    return _CANDIDATE.search(sql) is not None and any(map(_adds_data, split_statements(sql)))
+    return _CANDIDATE.search(sql) is not None and any(map(_adds_data, analyze(sql).possible_statements))
 
 
 def frees_space(sql: bytes) -> bool:
     """Return whether the text removes data, and adds none."""
-    statements = split_statements(sql[:LONG_SQL_BYTES])
+    statements = analyze(sql[:LONG_SQL_BYTES]).possible_statements
     removes = any(s.word(0) in _FREEING or (s.word(0) == "with" and s.has_word("delete")) for s in statements)
     return removes and not adds_data(sql)
 

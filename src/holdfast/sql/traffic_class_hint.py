@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from holdfast.sql.lexer import scan
+from holdfast.sql.script import analyze
 from holdfast.sql.sqlcommenter import split_tags
 
 TEXT_BYTES_MAX: Final = 64 * 1024
@@ -18,15 +20,13 @@ _CLASS_COMMENT: Final = re.compile(rb"holdfast:\s*class\s*=\s*([a-z0-9_-]{1,63})
 
 def parse_traffic_class(text: bytes) -> str:
     """Return the class that the statement names, or an empty string."""
-    if len(text) > TEXT_BYTES_MAX or b"holdfast" not in text:
+    if len(text) > TEXT_BYTES_MAX or b"holdfast" not in text or not _CLASS_COMMENT.search(text):
         return ""
     text, tags = split_tags(text)
     text = text.strip(b" \t\r\n;")
-    comments = []
-    if text.startswith(b"/*"):
-        comments.append(text[: text.find(b"*/")])
-    if text.endswith(b"*/"):
-        comments.append(text[text.rfind(b"/*") :])
+    spans = scan(text, analyze(text).readings[0].syntax, joins_values=True)
+    outermost = (span for span in spans if span.start == 0 or span.end == len(text))
+    comments = [text[span.start : span.end] for span in outermost if text.startswith(b"/*", span.start)]
     for comment in (*comments, tags):
         if (match := _CLASS_COMMENT.search(comment)) is not None:
             return (match[1] or match[2]).decode()

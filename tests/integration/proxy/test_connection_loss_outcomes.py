@@ -35,6 +35,9 @@ STATEMENTS = (
     "declare c cursor with hold for select write()",
     "do 'begin perform write(); commit; end'",
     *("LONG select write()", "LONG commit", "rollback LONG to s"),
+    *("set standard_conforming_strings = off", "set standard_conforming_strings = on"),
+    *(r"select write(), 'O\'Neil'", "select write(), 'a\\'; commit; --'\n"),
+    "select write(), begin atomic from (select 1 as begin) t",
 )
 
 
@@ -80,8 +83,11 @@ def classify_at_each_message(
         queue.on_sent(kind, requests.track(kind, buffer, start, end))
     for message in answer:
         yield classify_connection_loss(queue)
+        head = queue.head
         if queue.on_received(message[0]) is ResponseStep.READY:
             queue.on_ready(message[-1])
+        elif head is not None and message[0] == m.COMMAND_COMPLETE:
+            queue.on_tag(head, message[5:-1])
 
 
 @with_oldest_and_newest

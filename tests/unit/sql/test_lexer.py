@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.sql.lexer import TransactionControl, classify_control, split_statements
+from holdfast.sql.lexer import TransactionControl, classify_control
+from holdfast.sql.script import split_statements
 from holdfast.sql.session_effects import EffectKind, PinReason, SessionEffect, find_effects
 
 
@@ -22,6 +23,10 @@ from holdfast.sql.session_effects import EffectKind, PinReason, SessionEffect, f
         ("select 1 -- ;\r; select 2", 2),
         ("create rule r as on insert to t do also (delete from a; delete from b); select 1", 2),
         ("create function f() returns int begin atomic select case when true then 1 end; select 2; end; select 3", 2),
+        ("create procedure p() begin atomic select 1 as end, 2 case; select t.case; end; commit", 2),
+        ("create procedure p() begin atomic end; commit", 2),
+        ("create function f(begin atomic) returns int return 1; commit", 2),
+        ("select begin atomic from t; commit", 2),
         ("begin; commit", 2),
         ("select 'open ; string", 1),
         ("select $1; select a$b$c; select 1.5e3", 3),
@@ -59,6 +64,8 @@ def test_random_quotes_and_comments_do_not_raise(sql: str) -> None:
         ("end", TransactionControl.COMMIT),
         ("prepare transaction 'x'", TransactionControl.COMMIT),
         ("prepare x as select 1", TransactionControl.NON_WRITING),
+        ("prepare transaction as select 1", TransactionControl.NON_WRITING),
+        ("fetch c", TransactionControl.OTHER),
         ("commit prepared 'x'", TransactionControl.OTHER),
         ("rollback prepared 'x'", TransactionControl.OTHER),
         ("rollback", TransactionControl.ROLLBACK),

@@ -1,44 +1,25 @@
-"""Fast scanner for long SQL texts, which must agree with the lexer."""
+"""Analysis of long SQL texts."""
 
 from __future__ import annotations
 
-import random
 import time
-
-import pytest
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.session_state import SessionState
-from holdfast.sql import script
-from holdfast.sql.lexer import LONG_SQL_BYTES, TransactionControl, split_statements
-from holdfast.sql.script import classify_controls, extract_code, split_statement_texts
+from holdfast.sql.lexer import LONG_SQL_BYTES, TransactionControl
+from holdfast.sql.script import classify_controls, extract_code
 from holdfast.sql.session_effects import PinReason
 
-PIECES = (
-    *("'a;b'", "'it''s', 'temp'", "e'\\';'", "date'2020'", '"a;""b"', "$$it's; $$", "$x$ $$;'$x$", "a$b$c", "$1"),
-    *("(", ")", "[", "]", ",", ";", ";", "), (", "-- don't;\n", "/* a /* b */ don't; */", "select", "null", "1.5"),
-    *("\xe9", "/", "-", "begin atomic", "case", "end"),
-)
 PADDING = "," * LONG_SQL_BYTES
 ROW = "(12345, 'some text about the temp and the database', 3.14, null, 'execute'), "
 
 
-def test_scanner_splits_like_lexer(monkeypatch: pytest.MonkeyPatch) -> None:
-    rng = random.Random(7)
-    texts = [" ".join(rng.choices(PIECES, k=rng.randint(1, 12))).encode("latin-1") for _ in range(3000)]
-    expected = [[statement.text.encode("latin-1") for statement in split_statements(text)] for text in texts]
-    monkeypatch.setattr(script, "LONG_SQL_BYTES", -1)
-    for text, statements in zip(texts, expected, strict=True):
-        if b";" in text.rstrip(b"; \n"):  # a single statement is returned unchanged
-            assert split_statement_texts(text) == statements
-
-
 def test_extract_code_omits_strings_and_comments() -> None:
     long = f"insert into t values ('set_config', e'\\'temp') -- advisory\n, ($$execute$$){PADDING}".encode()
-    assert b"execute" in extract_code(long)
-    assert not any(word in extract_code(long) for word in (b"set_config", b"temp", b"advisory"))
+    assert b"execute" in extract_code(long + b"; do $$execute$$")
+    assert not any(word in extract_code(long) for word in (b"set_config", b"temp", b"advisory", b"execute"))
 
 
 def test_session_effects_in_long_script_are_tracked() -> None:

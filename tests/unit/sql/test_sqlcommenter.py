@@ -12,7 +12,7 @@ from holdfast.proxy.protocol.stale_result_options import build_cache_key
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
 from holdfast.proxy.reads.stale_cache import StaleCache
 from holdfast.sql.fingerprint import fingerprint
-from holdfast.sql.lexer import split_statements
+from holdfast.sql.script import split_statements
 from holdfast.sql.sqlcommenter import TraceParent, parse_traceparent, strip_tags
 from holdfast.sql.traffic_class_hint import parse_traffic_class
 

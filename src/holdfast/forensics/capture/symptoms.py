@@ -17,7 +17,7 @@ from holdfast.model.findings import LOW_MEMORY_PERCENT
 from holdfast.model.formatting import format_count, format_duration, pluralize
 from holdfast.model.lock_graph import find_root_blockers
 from holdfast.sql.fingerprint import fingerprint
-from holdfast.sql.lexer import TokenKind, split_statements
+from holdfast.sql.lexer import TokenKind, split_standard
 
 LONG_QUERY_S = 5.0
 MIN_BLOCKED_SESSIONS = 2
@@ -188,7 +188,7 @@ def _detect_full_scans(active: Sequence[JsonRow], tables: JsonValue) -> Detectio
 def _extract_identifiers(query: JsonValue) -> set[str]:
     if not isinstance(query, str):
         return set()
-    statements = split_statements(query.encode(errors="replace"))
+    statements = split_standard(query.encode(errors="replace"))
     return {t.text for s in statements for t in s.tokens if t.kind in (TokenKind.WORD, TokenKind.QUOTED)}
 
 

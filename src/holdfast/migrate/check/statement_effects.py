@@ -13,7 +13,7 @@ from psycopg.pq import TransactionStatus
 from holdfast.migrate.check.types import RehearsedStatement
 from holdfast.postgres.isolated_server import NO_CONNECTIONS_PATH, Connection
 from holdfast.postgres.session import format_error
-from holdfast.sql.lexer import TransactionControl, classify_control, split_statements
+from holdfast.sql.lexer import TransactionControl, classify_control, split_standard
 from holdfast.system.tasks import cancel_and_wait
 
 _SAMPLE_INTERVAL_S: Final = 0.002
@@ -50,7 +50,7 @@ class StatementObserver:
 
     async def run(self, line: int, text: str) -> RehearsedStatement:
         """Run one statement. Its failure is part of the result."""
-        (statement,), started_s = split_statements(text.encode()), time.monotonic()
+        (statement,), started_s = split_standard(text.encode()), time.monotonic()
         try:
             # A query of the catalog would prevent SET TRANSACTION.
             if classify_control(statement) is not TransactionControl.OTHER:

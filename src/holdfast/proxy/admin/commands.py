@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.pgwire import messages as m
-from holdfast.sql.lexer import Statement, TransactionControl, classify_control, split_statements
+from holdfast.sql.lexer import Statement, TransactionControl, classify_control, split_standard
+from holdfast.sql.script import strip_comments
 
 HELP: Final = """
 	SHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|VERSION
@@ -33,11 +34,10 @@ _UNSUPPORTED_HINTS: Final = {
     "shutdown": "Stop `holdfast proxy` with SIGTERM or through its service manager.",
 }
 
-_SPACE = r"(?:\s|--[^\n]*(?:\n|\Z)|/\*.*?\*/)"
-_COMMAND = re.compile(rf"{_SPACE}*(?P<verb>\w+)(?P<rest>.*?){_SPACE}*\Z", re.DOTALL)
-_NAME = re.compile(rf"""{_SPACE}+(?:"(?P<quoted>(?:[^"]|"")+)"|'(?P<text>[^']+)'|(?P<bare>[^\s"';]+))\Z""", re.DOTALL)
+_COMMAND = re.compile(r"\s*(?P<verb>\w+)(?P<rest>.*?)\s*\Z", re.DOTALL)
+_NAME = re.compile(r"""\s+(?:"(?P<quoted>(?:[^"]|"")+)"|'(?P<text>[^']+)'|(?P<bare>[^\s"';]+))\Z""", re.DOTALL)
 _SETTING = re.compile(
-    rf"{_SPACE}+(?P<key>[\w.]+)(?:\s*=\s*|\s+to\s+)(?P<value>'(?:[^']|'')*'|.*)\Z", re.DOTALL | re.IGNORECASE
+    r"\s+(?P<key>[\w.]+)(?:\s*=\s*|\s+to\s+)(?P<value>'(?:[^']|'')*'|.*)\Z", re.DOTALL | re.IGNORECASE
 )
 
 
@@ -66,7 +66,7 @@ class ConsoleCommand:
 
 def parse_commands(sql: bytes) -> list[ConsoleCommand]:
     """Parse the commands of one query string. Raises `ConsoleError`."""
-    return [_parse_command(statement) for statement in split_statements(sql)]
+    return [_parse_command(statement) for statement in split_standard(sql)]
 
 
 def _parse_command(statement: Statement) -> ConsoleCommand:
@@ -74,7 +74,7 @@ def _parse_command(statement: Statement) -> ConsoleCommand:
     if control in (TransactionControl.BEGIN, TransactionControl.COMMIT, TransactionControl.ROLLBACK):
         return ConsoleCommand(control.value)
     try:
-        text = statement.text.encode("latin-1").decode()
+        text = strip_comments(statement.sql).decode()
     except UnicodeDecodeError:
         raise ConsoleError("22021", "the command is not valid UTF-8") from None
     match = _COMMAND.match(text)

@@ -16,8 +16,9 @@ from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
-from holdfast.sql.lexer import Statement, TokenKind, TransactionControl, classify_control, split_statements
+from holdfast.sql.lexer import Statement, TokenKind
 from holdfast.sql.readonly import may_call_writing_function
+from holdfast.sql.script import analyze, split_statements
 from holdfast.sql.sqlcommenter import strip_tags
 
 _SLASH: Final = ord("/")
@@ -45,15 +46,15 @@ _CONVERTED_STATEMENT: Final = b"holdfast_plain"
 _READ_ONLY_STATEMENT: Final = b"holdfast_read_only"
 _TEXT_OID: Final = b"\0\0\0\x19"
 _COMMIT_BYTES_MAX: Final = 256
-_FIRST_WORD: Final = re.compile(rb"(?>(?:\s|--[^\n\r]*+|/\*(?>(?:(?!/\*|\*/).)*)\*/)*)(\w*)", re.DOTALL)
+_INTO: Final = re.compile(rb"\binto\b")
 _WRITE_WORD: Final = re.compile(rb"\b(?:insert|update|delete|merge)\b")
 _PARAMETER: Final = re.compile(rb"\$\d")
 _WRITE_TAGS: Final = (b"INSERT", b"UPDATE", b"DELETE", b"MERGE")
 _NEUTRAL_TAGS: Final = (b"SET\0", b"SHOW", b"SAVEPOINT", b"RELEASE")
-_WRITES: Final = ("insert", "update", "delete", "merge")
-_READS: Final = ("select", "with", "values", "table")
+_WRITES: Final = (b"insert", b"update", b"delete", b"merge")
+_READS: Final = (b"select", b"with", b"values", b"table")
 _COMMITS: Final = frozenset(
-    tuple(f"{verb} {noise_word} {chain}".split())
+    tuple(f"{verb} {noise_word} {chain}".encode().split())
     for verb in ("commit", "end")
     for noise_word in ("", "work", "transaction")
     for chain in ("", "and no chain")
@@ -92,34 +93,30 @@ def classify_statement(text: bytes) -> StatementKind:
 
 @lru_cache(maxsize=512)
 def _classify_cached(text: bytes) -> StatementKind:
-    first = _find_first_word(text)
-    if first and first not in ("commit", "end") and not _has_inner_semicolon(text):
-        # Statements with literals are never in the cache, and tokenizing them would cost more than the token.
-        if first in _WRITES or (first == "with" and _WRITE_WORD.search(text.lower())):
-            return StatementKind.WRITE
-        if first not in _READS or b"into" not in text.lower():
-            return StatementKind.READ if first in _READS else StatementKind.OTHER
-    statements = split_statements(text)
-    if len(statements) != 1:
+    facts = analyze(text)
+    command = facts.command
+    if not command:
         return StatementKind.OTHER
-    statement = statements[0]
-    if classify_control(statement) is TransactionControl.COMMIT:
-        words = tuple(token.text for token in statement.tokens if token.kind is TokenKind.WORD)
-        is_bare_commit = len(text) <= _COMMIT_BYTES_MAX and len(words) == len(statement.tokens) and words in _COMMITS
-        return StatementKind.COMMIT if is_bare_commit else StatementKind.OTHER
-    first = statement.word(0)
-    if first in _WRITES or (first == "with" and statement.has_word(*_WRITES)):
+    code = facts.statements[0].code
+    if command in _WRITES or (command == b"with" and _WRITE_WORD.search(code)):
         return StatementKind.WRITE
-    return StatementKind.READ if first in _READS and not statement.has_word("into") else StatementKind.OTHER
+    if command in _READS:
+        return StatementKind.OTHER if _INTO.search(code) else StatementKind.READ
+    is_bare_commit = len(text) <= _COMMIT_BYTES_MAX and tuple(code.split()) in _COMMITS
+    return StatementKind.COMMIT if is_bare_commit else StatementKind.OTHER
 
 
-def _find_first_word(text: bytes) -> str:
-    """Return the first word in lower case, or an empty string if it takes the lexer to find it."""
-    match = _FIRST_WORD.match(text)
-    return "" if match is None else match[1].decode().lower()
+def _may_write(text: bytes) -> bool:
+    """Return whether a single statement that has completed with the tag SELECT shows any sign of a write."""
+    lowered = text.lower()
+    needs_analysis = not lowered.startswith(b"select") or b"into" in lowered
+    if needs_analysis and classify_statement(text) is not StatementKind.READ:
+        return True
+    return may_call_writing_function(text)
 
 
 def _has_inner_semicolon(text: bytes) -> bool:
+    """Return False if the text certainly has only one statement."""
     return b";" in text.rstrip(b"; \t\r\n")
 
 
@@ -145,8 +142,7 @@ def _classify_writes_cached(text: bytes, tag: bytes) -> Writes:
         return Writes.POSSIBLE
     if tag.startswith((b"BEGIN", b"START")):
         return Writes.NONE
-    is_read = tag == b"SELECT" and classify_statement(text) is StatementKind.READ
-    is_neutral = not may_call_writing_function(text) if is_read else tag.startswith(_NEUTRAL_TAGS)
+    is_neutral = not _may_write(text) if tag == b"SELECT" else tag.startswith(_NEUTRAL_TAGS)
     return Writes.UNKNOWN if is_neutral else Writes.POSSIBLE
 
 
@@ -156,9 +152,9 @@ def writes_at_commit(text: bytes) -> bool:
     Such a transaction may get its XID only during the commit, which is too late for a conditional token.
     """
     lowered = text.lower() if len(text) <= TEXT_BYTES_MAX else b""
-    if b"notify" not in lowered and b"hold" not in lowered:
+    if b"notify" not in lowered and b"hold" not in lowered and b'u&"' not in lowered:
         return False
-    return any(map(_is_deferred_write, split_statements(text)))
+    return any(map(_is_deferred_write, analyze(text).possible_statements))
 
 
 def _is_deferred_write(statement: Statement) -> bool:

@@ -2,17 +2,20 @@
 
 The outcome is unknown if any unacknowledged statement could have committed: a COMMIT, or any statement outside a
 transaction block (even a SELECT can call a function that writes). Otherwise, the transaction did not commit.
+
+A text that cannot be classified, or whose classification the server's command tags contradict, could have committed.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cache
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.commit_tracking import find_commit_token
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue, ResponseState
-from holdfast.sql.lexer import TransactionControl
-from holdfast.sql.script import classify_controls
+from holdfast.sql.lexer import CONTROLS_BY_TAG, TransactionControl, is_chained
+from holdfast.sql.script import analyze, classify_controls
 
 OUTCOME_UNKNOWN = "08007"
 """transaction_resolution_unknown"""
@@ -24,6 +27,7 @@ _SERVER_FAILURE_SQLSTATES = ("53", "57P01", "57P02", "57P03", "58", "XX")
 """Prefixes of the SQLSTATEs of a server that shuts down or fails. pg_terminate_backend() also uses 57P01."""
 
 _ANY_STATUS = (m.IDLE, m.IN_TRANSACTION, m.IN_FAILED_TRANSACTION)
+_ENDS = (TransactionControl.COMMIT, TransactionControl.ROLLBACK)
 _OPENS = ((m.IDLE, TransactionControl.BEGIN), (m.IN_FAILED_TRANSACTION, TransactionControl.ROLLBACK_TO))
 _COMMITS = ((m.IDLE, TransactionControl.OTHER), (m.IN_TRANSACTION, TransactionControl.COMMIT))
 
@@ -62,20 +66,48 @@ def is_session_error(report: m.ErrorReport) -> bool:
 
 def _get_controls(response: PendingResponse) -> list[TransactionControl]:
     """Classify the statements that the server may have executed for a pending response."""
+    if response.is_indirect:
+        return [TransactionControl.UNKNOWN]
     if response.state is ResponseState.QUERY_FAILED:
-        return classify_controls(response.sql or b"")[: response.completed_count]
+        return _list_controls(response.sql, response.completed_count)
     if response.is_simple or response.state in (
         ResponseState.EXECUTE,
         ResponseState.EXECUTE_COPY_IN,
         ResponseState.EXECUTE_COPY_OUT,
-        ResponseState.CALL,
     ):
-        return [TransactionControl.OTHER] if response.sql is None else classify_controls(response.sql)
-    return []
+        # Without a text, the portal is a cursor, or its statement was made by PREPARE. Neither can be a COMMIT.
+        return [TransactionControl.OTHER] if response.sql is None else _list_controls(response.sql)
+    return [TransactionControl.OTHER] if response.state is ResponseState.CALL else []
+
+
+def _list_controls(sql: bytes | None, count: int | None = None) -> list[TransactionControl]:
+    """Classify the first ``count`` statements of a text, or all. AND CHAIN counts as an additional BEGIN."""
+    facts = analyze(sql or b"")
+    controls: list[TransactionControl] = []
+    for statement, control in zip(facts.statements[:count], facts.controls, strict=False):
+        controls.append(control)
+        if control in _ENDS and is_chained(statement):
+            controls.append(TransactionControl.BEGIN)
+    return controls
+
+
+def _is_contradicted(queue: ResponseQueue) -> bool:
+    """Return whether the server has completed other statements in this batch than their texts seem to contain."""
+    get_controls = cache(classify_controls)
+    for response, index, tag in queue.control_tags or ():
+        controls = get_controls(response.sql or b"")
+        if index >= len(controls) or controls[index] not in CONTROLS_BY_TAG[tag]:
+            return True
+    head = queue.head
+    if head is None or head.sql is None:
+        return False
+    return head.completed_count > len(get_controls(head.sql))
 
 
 def _get_next_status(status: int, control: TransactionControl) -> int:
-    if control in (TransactionControl.COMMIT, TransactionControl.ROLLBACK):
+    if control is TransactionControl.UNKNOWN:
+        return m.IN_TRANSACTION  # the client's next statements must not commit on their own
+    if control in _ENDS:
         return m.IDLE
     return m.IN_TRANSACTION if (status, control) in _OPENS else status
 
@@ -94,6 +126,10 @@ class _StatusTracker:
         self.status = queue.status
         """The status if every statement succeeded."""
         self.is_outcome_unknown = queue.has_executed and (queue.status == m.IDLE or queue.is_status_outdated)
+        for response, _, _ in queue.control_tags or ():
+            if not response.is_simple:  # a completed Execute has left the queue
+                for control in _get_controls(response):
+                    self.status = _get_next_status(self.status, control)
         self._possible_statuses = set(_ANY_STATUS) if self.is_outcome_unknown else {queue.status}
         # The failed statement is no longer in the queue, and may have been a COMMIT.
         self._statuses_on_error = (
@@ -102,6 +138,11 @@ class _StatusTracker:
 
     def apply_statement(self, control: TransactionControl) -> None:
         self.status = _get_next_status(self.status, control)
+        if control is TransactionControl.UNKNOWN:
+            self.is_outcome_unknown = True
+            self._possible_statuses = set(_ANY_STATUS)
+            self._statuses_on_error = set(_ANY_STATUS)
+            return
         self.is_outcome_unknown = self.is_outcome_unknown or any(
             (status, control) in _COMMITS for status in self._possible_statuses
         )
@@ -118,6 +159,9 @@ def classify_connection_loss(queue: ResponseQueue, *, commit_unconfirmed: bool =
     `commit_unconfirmed` means that the server reported an interrupted wait for synchronous replication.
     """
     tracker = _StatusTracker(queue)
+    is_contradicted = _is_contradicted(queue)
+    if is_contradicted:
+        tracker.apply_statement(TransactionControl.UNKNOWN)
     responses: list[BatchResponse] = []
     failed = queue.batch_failed
     in_batch = queue.in_batch or queue.is_skipping
@@ -137,5 +181,6 @@ def classify_connection_loss(queue: ResponseQueue, *, commit_unconfirmed: bool =
     if in_batch:
         responses.append(BatchResponse(not (failed and not responses), None))
     unknown = tracker.is_outcome_unknown or commit_unconfirmed
-    token = find_commit_token(queue.pending()) if unknown and len(responses) == 1 else None
+    is_resolvable = len(responses) == 1 and not is_contradicted
+    token = find_commit_token(queue.pending()) if unknown and is_resolvable else None
     return ConnectionLoss(unknown, tuple(responses), _get_status_after_error(tracker.status), in_batch, token)

@@ -37,8 +37,8 @@ _WORD_BYTES: Final = 8
 _CHAIN_BYTES_MIN: Final = len("end and chain")
 
 _NEVER_PLAIN: Final = re.compile(
-    rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|snapshot\s*+(?:e?'|[$/-])|"
-    rb"setseed|currval|lastval|" + re.escape(SETTING_PREFIX_BYTES)
+    rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|snapshot\s*+(?:e?'|u&|[$/-])|"
+    rb'setseed|currval|lastval|u&"|' + re.escape(SETTING_PREFIX_BYTES)
 )
 
 # C constants in the compiled module, hence without annotations.

@@ -11,8 +11,8 @@ from holdfast.pgwire import headers
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.proxy_commands import WAIT_FOR, parse_lsn_token
-from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, TransactionControl, split_statements
-from holdfast.sql.script import classify_controls
+from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, TransactionControl
+from holdfast.sql.script import analyze, classify_controls, split_statements
 
 BEGIN_FOR_IMPORT: Final = b"BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY"
 """The only kind of transaction in which a standby imports a snapshot."""
@@ -90,9 +90,10 @@ def list_upcoming(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, on
 
 
 def is_lone_begin(sql: bytes) -> bool:
-    return sql[:8].lstrip().lower().startswith((b"begin", b"start")) and classify_controls(sql) == [
-        TransactionControl.BEGIN
-    ]
+    lowered = sql.lower()
+    if b"begin" not in lowered and b"start" not in lowered:
+        return False
+    return classify_controls(sql) == [TransactionControl.BEGIN]
 
 
 def read_first_executed(buffer: bytes, start: int, texts: Mapping[bytes, bytes]) -> bytes:
@@ -112,9 +113,11 @@ def _split_batch(buffer: bytes, start: int) -> Iterator[tuple[int, bytes]]:
 
 
 def _find_import(sql: bytes) -> bytes:
-    for statement in split_statements(sql[:LONG_SQL_BYTES]):
+    for statement in analyze(sql).possible_statements:
+        if statement.head[0] != b"set":
+            continue
         last = statement.tokens[-1]
-        is_import = statement.word(0) == "set" and statement.has_word("snapshot") and last.kind is TokenKind.STRING
+        is_import = statement.has_word("snapshot") and last.kind is TokenKind.STRING
         if is_import and _SNAPSHOT_ID.fullmatch(last.text):
             return last.text.encode()
     return b""

@@ -14,7 +14,8 @@ from typing import Final
 from holdfast.model.lsn import Lsn
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, Frame
-from holdfast.sql.lexer import Statement, TokenKind, split_statements
+from holdfast.sql.lexer import Statement, TokenKind
+from holdfast.sql.script import split_statements
 
 SETTING_PREFIX: Final = "holdfast."
 ROUTE: Final = "holdfast.route"

@@ -14,8 +14,8 @@ from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, EXTENDED_MESSAGES
-from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, TransactionControl, split_statements
-from holdfast.sql.script import classify_controls, extract_code, split_statement_texts
+from holdfast.sql.lexer import CONTROLS_BY_TAG, TransactionControl
+from holdfast.sql.script import analyze, classify_controls
 
 
 class IneligibleReason(StrEnum):
@@ -51,8 +51,12 @@ _FORBIDDEN_CODE: Final = re.compile(
     r"""
     ^(?:commit|rollback)\ prepared\b | ^set\b.*\bsnapshot\b | ^declare\b.*\bwith\ hold\b
   | (?<!\binsert\ )(?<!\bmerge\ )\binto\b  # SELECT INTO creates a table
-  | \b(?:dblink\w*|setval|lo_import|lo_export|pg_export_snapshot|pg_(?:terminate|cancel)_backend|pg_reload_conf
-      |pg_(?:logical|replication|create|copy|drop|file|backup|stat_reset)\w*)"?\ ?\(  # effects that a rollback keeps
+  | \b(?:dblink\w*|setval|setseed|lo_import|lo_export)\ ?\(  # effects that a rollback keeps
+  | \b(?:query_to_xml\w*|ts_stat|ts_rewrite)\ ?\(  # these execute a string
+  | \bpg_(?!(?:  # of the administrative functions, only these are known to be harmless
+        notify|sleep\w*|typeof|backend_pid|client_encoding|collation_for|has_role|trigger_depth|is_in_recovery
+      | (?:get|current|input|size)_\w+|\w+_(?:size|is_visible)
+    )\b)\w+\ ?\(
     """,
     re.VERBOSE,
 )
@@ -61,9 +65,14 @@ _EXPLICIT_LOCK: Final = re.compile(r"^lock\b|\bpg_(?:try_)?advisory_|\bskip lock
 _ENDS_BATCH: Final = frozenset((m.QUERY, m.SYNC))
 _ALLOWED_MESSAGES: Final = _ENDS_BATCH | EXTENDED_MESSAGES | {m.FLUSH}
 _ENDS_TRANSACTION: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
+_KEEPS_STATUS: Final = frozenset(TransactionControl).difference(*CONTROLS_BY_TAG.values())
 _FLUSH: Final = m.message(m.FLUSH)
 _IDLE_READY: Final = m.ready_for_query(m.IDLE)
-_COMMITTED: Final = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
+_ALLOWED_TAG: Final = re.compile(
+    rb"SELECT|INSERT|UPDATE|DELETE|MERGE|NOTIFY|DECLARE|FETCH|MOVE|CLOSE"
+    rb"|BEGIN|START|ROLLBACK\0|SAVEPOINT|RELEASE|SET|RESET|SHOW|DEALLOCATE"
+)
+"""The command tags of `_ALLOWED_COMMAND`, except that of a commit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,16 +103,14 @@ def normalize(response: bytes) -> bytes:
 
 def check_sql(sql: bytes) -> IneligibleReason | None:
     """Return the reason why a transaction with this text must not be replayed, or None."""
-    for text in split_statement_texts(sql):
-        if len(text) > LONG_SQL_BYTES:
-            words = extract_code(text).decode("latin-1").split()
-        else:
-            tokens = chain.from_iterable(statement.tokens for statement in split_statements(text))
-            words = [token.text for token in tokens if token.kind is not TokenKind.STRING]
-        code = " ".join(words)
+    facts = analyze(sql)
+    if not facts.is_known:
+        return IneligibleReason.STATEMENT
+    for statement in facts.statements:
+        code = statement.compact_code.decode("latin-1")
         if _EXPLICIT_LOCK.search(code):
             return IneligibleReason.LOCK
-        if not _ALLOWED_COMMAND.match(code) or _FORBIDDEN_CODE.search(code) or b'u&"' in text.lower():
+        if not _ALLOWED_COMMAND.match(code) or _FORBIDDEN_CODE.search(code):
             return IneligibleReason.STATEMENT
     return None
 
@@ -128,7 +135,7 @@ def plan_replay(
         return end
     *complete, partial = answers
     position = sum(map(len, batches[: len(complete)]))
-    if end < position or any(_COMMITTED in answer for answer in answers):
+    if end < position or not _is_confirmed(batches, answers, prepared):
         return IneligibleReason.OUTCOME_UNKNOWN  # for example COMMIT AND CHAIN
     exchanges = [Exchange(b"".join(batch), answer) for batch, answer in zip(batches, complete, strict=False)]
     if partial:
@@ -156,6 +163,29 @@ def _is_aligned(batch: Sequence[bytes], answer: Sequence[bytes]) -> bool:
     kinds, answer_kinds = {message[0] for message in batch}, {message[0] for message in answer}
     may_be_skipped = m.QUERY in kinds and not EXTENDED_MESSAGES.isdisjoint(kinds) and m.ERROR in answer_kinds
     return kinds <= _ALLOWED_MESSAGES and m.COPY_IN not in answer_kinds and not may_be_skipped
+
+
+def _is_confirmed(
+    batches: Sequence[Sequence[bytes]], answers: Sequence[Sequence[bytes]], prepared: Mapping[bytes, bytes]
+) -> bool:
+    """Return whether the server's command tags show no commit, and agree with the statements found in the texts."""
+    tracker = RequestTracker()
+    tracker.texts = get_statement_texts(prepared)
+    for batch, answer in zip(batches, answers, strict=False):
+        controls: list[TransactionControl] = []
+        for message in batch:
+            response = tracker.track(message[0], message, 0, len(message))
+            if response is not None and message[0] in (m.QUERY, m.EXECUTE):
+                controls += classify_controls(response.sql or b"")
+        completions = [message for message in answer if message[0] in (m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED)]
+        if len(completions) > len(controls):
+            return False
+        for message, control in zip(completions, controls, strict=False):
+            if message[0] == m.COMMAND_COMPLETE and not _ALLOWED_TAG.match(message, HEADER_BYTES):
+                return False
+            if control not in CONTROLS_BY_TAG.get(message[HEADER_BYTES:-1], _KEEPS_STATUS):
+                return False
+    return True
 
 
 def _find_transaction_end(messages: Sequence[bytes], prepared: Mapping[bytes, bytes]) -> int | IneligibleReason:

@@ -9,6 +9,7 @@ from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.protocol.session_state import DroppedStatements, SessionState
 from holdfast.sql.commit_settings import scan_settings
+from holdfast.sql.script import analyze
 
 _STATEMENT: Final = ord("S")
 _PARSE: Final = bytes((m.PARSE,))
@@ -31,13 +32,14 @@ class RequestTracker:
         """Record a client message, and return its expected response if that needs more than the message type."""
         body = start + 5
         if kind == m.QUERY:
-            self.commit_flags |= scan_settings(buffer[body:end])
-            return PendingResponse(ResponseState.QUERY, buffer[body : end - 1])
+            query = buffer[body : end - 1]
+            self.commit_flags |= scan_settings(query)
+            return self._expect_execution(ResponseState.QUERY, query, ())
         if kind == m.EXECUTE:
             (portal,), _ = m.read_strings(buffer, 1, body)
             sql, values = self.portals.get(portal, (None, ()))
             self.commit_flags |= scan_settings(sql or b"", values)
-            return PendingResponse(ResponseState.EXECUTE, sql, values=values)
+            return self._expect_execution(ResponseState.EXECUTE, sql, values)
         if kind == m.BIND:
             (portal, name), _ = m.read_strings(buffer, 2, body)
             sql = self.texts.get(name)
@@ -58,6 +60,17 @@ class RequestTracker:
             self.texts.pop(name, None)
             return PendingResponse(ResponseState.CLOSE, name=name)
         return None
+
+    def _expect_execution(
+        self, state: ResponseState, sql: bytes | None, values: tuple[bytes | None, ...]
+    ) -> PendingResponse:
+        response = PendingResponse(state, sql, values=values)
+        if sql is None or not self.texts:
+            return response
+        for statement in analyze(sql).statements if b"execute" in sql.lower() else ():
+            if statement.head[0] == b"execute" and statement.name(1).encode("latin-1") in self.texts:
+                response.is_indirect = True
+        return response
 
     def get_sql(self, kind: int, buffer: bytes, start: int, end: int) -> bytes | None:
         """Return the SQL that the message at `start` refers to, if any."""

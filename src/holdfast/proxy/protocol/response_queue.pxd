@@ -8,6 +8,7 @@ cdef class ResponseQueue:
     cdef public object _queue
     cdef public bint _copying
     cdef public Py_ssize_t _ignored_syncs
+    cdef public list control_tags
     cdef public int status
     cdef public int writes
     cdef public bint is_skipping

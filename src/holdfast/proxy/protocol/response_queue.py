@@ -16,7 +16,7 @@ from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.lsn import Lsn
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import format_message_type
-from holdfast.sql.lexer import TransactionControl
+from holdfast.sql.lexer import CONTROLS_BY_TAG, TransactionControl
 from holdfast.sql.script import classify_controls
 
 
@@ -176,6 +176,7 @@ class PendingResponse:
         "dropped_name",
         "is_converted_query",
         "is_hidden",
+        "is_indirect",
         "is_suppressed",
         "is_token_statement",
         "name",
@@ -218,6 +219,8 @@ class PendingResponse:
         self.shape = b""
         self.is_token_statement = is_token_statement
         self.is_converted_query = is_converted_query
+        self.is_indirect = False
+        """True if `sql` uses EXECUTE on a statement from a Parse, which can be any command, even COMMIT."""
         self.is_suppressed = False
         self.token: CommitToken | None = None
 
@@ -238,6 +241,7 @@ def _changes_status(response: PendingResponse, status: int) -> bool:
     return status == m.IN_FAILED_TRANSACTION or classify_controls(response.sql or b"") in (
         [TransactionControl.COMMIT],
         [TransactionControl.ROLLBACK],
+        [TransactionControl.UNKNOWN],
     )
 
 
@@ -246,7 +250,7 @@ class ResponseQueue:
 
     __slots__ = (
         *("_copying", "_queue", "_ignored_syncs", "batch_failed", "has_executed", "in_batch", "is_status_outdated"),
-        *("is_skipping", "status", "writes"),
+        *("control_tags", "is_skipping", "status", "writes"),
     )
 
     def __init__(self, status: int = m.IDLE) -> None:
@@ -266,6 +270,8 @@ class ResponseQueue:
         """True if a statement was executed since the last ReadyForQuery."""
         self.batch_failed = False
         """True if an ErrorResponse arrived since the last ReadyForQuery."""
+        self.control_tags: list[tuple[PendingResponse, int, bytes]] | None = None
+        """The request, statement index and tag of each of `CONTROLS_BY_TAG` since the last ReadyForQuery."""
         self.writes = 0
         """The `commit_tracking.Writes` of the open transaction."""
 
@@ -375,6 +381,12 @@ class ResponseQueue:
         if next_state is not None:
             head.state = next_state
 
+    def on_tag(self, response: PendingResponse, tag: bytes) -> None:
+        """Record the command tag, without its zero byte, of the statement that `on_received` has just completed."""
+        if tag in CONTROLS_BY_TAG:
+            self.control_tags = self.control_tags or []
+            self.control_tags.append((response, response.completed_count - 1, tag))
+
     def on_ready(self, status: int) -> None:
         """Complete the oldest response at ReadyForQuery. Raises `ProtocolViolationError` for an invalid status."""
         if status not in (m.IDLE, m.IN_TRANSACTION, m.IN_FAILED_TRANSACTION):
@@ -389,6 +401,7 @@ class ResponseQueue:
         self.status = status
         if status == m.IDLE:
             self.writes = 0
+        self.control_tags = None
         self.has_executed = self.batch_failed = self.is_status_outdated = False
 
     def _drop_stray_copy_ends(self) -> None:

@@ -22,6 +22,7 @@ from holdfast.proxy.protocol.statement_descriptions import (
     compute_shape,
     is_result_type_changed,
 )
+from holdfast.sql.syntax import SYNTAX_PARAMETERS
 
 STREAMABLE: Final = frozenset((m.DATA_ROW, m.COPY_DATA, m.FUNCTION_RESULT))
 _INSPECTED: Final = frozenset((m.ERROR, m.NOTICE, m.PARAMETER_STATUS))
@@ -220,6 +221,7 @@ class ResponseTracker:
     def _record_writes(self, kind: int, head: PendingResponse, body: bytes) -> None:
         if kind == m.COMMAND_COMPLETE:
             self.record_tag(body)
+            self.queue.on_tag(head, body[:-1])
         if self.queue.writes != Writes.CERTAIN:
             tag = body if kind == m.COMMAND_COMPLETE else b"SELECT"
             self.queue.writes = max(self.queue.writes, classify_writes(head.sql, tag))
@@ -265,6 +267,8 @@ class ResponseTracker:
         """Process an error, notice or parameter status, and return whether the connection must be abandoned."""
         if kind == m.PARAMETER_STATUS:
             name, value = m.read_parameter_status(body)
+            if name in SYNTAX_PARAMETERS:
+                self._state.on_parameter_changed(name, self.reported_parameters.get(name, value), value)
             self.reported_parameters = intern_parameters({**self.reported_parameters, name: value})
             self._parameters[name] = value
         elif kind == m.ERROR:

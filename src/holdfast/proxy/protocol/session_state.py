@@ -13,7 +13,7 @@ from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX, WAIT_FOR, get_wait_for_token, parse_lsn_token
 from holdfast.proxy.protocol.state_base import EMPTY_SET, BackendState, SessionStateBase
-from holdfast.proxy.protocol.statement_descriptions import build_definition
+from holdfast.proxy.protocol.statement_descriptions import build_definition, make_unmatchable
 from holdfast.sql.lexer import (
     LONG_SQL_BYTES,
     Statement,
@@ -21,9 +21,8 @@ from holdfast.sql.lexer import (
     TransactionControl,
     classify_control,
     get_savepoint_name,
-    split_statements,
 )
-from holdfast.sql.script import Script, extract_code, split_statement_texts
+from holdfast.sql.script import StatementFacts, analyze, extract_code, split_statements
 from holdfast.sql.session_effects import (
     EffectKind,
     PinReason,
@@ -34,6 +33,7 @@ from holdfast.sql.session_effects import (
     mentions_execute,
     mentions_temp,
 )
+from holdfast.sql.syntax import depends_on_setting
 
 LOST_SAVEPOINT = "holdfast_server_connection_lost"
 """Nonexistent savepoint. Rolling back to it aborts a new transaction; the name appears in the server log."""
@@ -50,6 +50,10 @@ _QUOTED_LISTS: Final = (b"search_path", b"temp_tablespaces", b"local_preload_lib
 """Parameters for which SET takes each item as a separate value (GUC_LIST_QUOTE)."""
 _LIST_ITEM: Final = re.compile(rb'"((?:[^"]|"")*)"|([^\s,]+)')
 _NEEDS_ESCAPE: Final = re.compile(rb"[^ -~]|['\\]")
+_SELF_DESCRIBING_TAGS: Final = (b"COMMIT", b"DEALLOCATE ALL", b"DISCARD ALL")
+"""Command tags that are also the text of their statement."""
+_UNVERIFIABLE_TAGS: Final = (b"SET", b"RESET", b"LOAD", b"DEALLOCATE", b"SAVEPOINT", b"RELEASE", b"ROLLBACK")
+"""Command tags of statements whose effect the server cannot report, such as that on a custom parameter."""
 _transaction_key_counter = itertools.count(1)
 _TRANSACTION_CONTROLS: Final = frozenset(
     (
@@ -85,11 +89,21 @@ class DroppedStatements:
     """True if all prepared statements on the connection were dropped."""
 
 
+@dataclass(frozen=True, slots=True)
+class _SyntaxChange:
+    """A prepared statement whose text would now be read differently, with its shape and the former parameter values."""
+
+    message: bytes
+    shape: bytes
+    parameters: dict[str, str] = field(default_factory=dict)
+
+
 class SessionState(SessionStateBase):
     """Settings, prepared statements and pins of a session. A pin is state that cannot be replayed."""
 
     __slots__ = (
-        "_cursors", "_dropped", "_outdated", "_script", "channels", "has_run_ddl", "proxy_settings", "substituted",
+        "_cursors", "_dropped", "_outdated", "_script", "_syntax_changes", "channels", "has_run_ddl", "proxy_settings",
+        "substituted",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -106,7 +120,8 @@ class SessionState(SessionStateBase):
         self._dropped = DroppedStatements()
         self._cursors: frozenset[str] = EMPTY_SET
         """Names of the open WITH HOLD cursors."""
-        self._script: Script | None = None  # the long multi-statement query in progress
+        self._script: tuple[bytes, StatementFacts] | None = None  # the query in progress
+        self._syntax_changes: dict[bytes, _SyntaxChange] | None = None
 
     @property
     def outdated(self) -> frozenset[bytes]:
@@ -135,22 +150,51 @@ class SessionState(SessionStateBase):
         self.shapes[name] = shape
         self.stale -= {name}
 
+    def on_parameter_changed(self, parameter: str, previous: str, value: str) -> None:
+        """Keep statements from being prepared again while their text has another meaning than at their Parse.
+
+        Where that would be necessary, the client is told that the cached plan is invalid.
+        """
+        changes = self._syntax_changes or {}
+        changes = {name: change for name, change in changes.items() if self.prepared.get(name) is change.message}
+        for name, message in self.prepared.items():
+            if not name or not depends_on_setting(self._get_prepared_sql(name), parameter):
+                continue
+            change = changes.setdefault(name, _SyntaxChange(message, self.shapes.get(name, b"")))
+            if change.parameters.setdefault(parameter, previous) == value:
+                del change.parameters[parameter]
+            self.shapes[name] = make_unmatchable(change.shape) if change.parameters else changes.pop(name).shape
+        self._syntax_changes = changes or None
+
     def on_command_complete(self, sql: bytes, index: int, tag: bytes, values: Sequence[bytes | None] = ()) -> None:
         """Apply the effects of statement number `index` in `sql`, which completed with `tag`."""
-        if len(sql) > LONG_SQL_BYTES:
-            if self._script is None or self._script.sql is not sql:
-                self._script = Script(sql)
-            sql, index = self._script.get_statement(index), 0
-        if not may_have_effect(tag, sql):
+        if self._script is not None and self._script[0] is sql:
+            facts = self._script[1]
+        elif may_have_effect(tag, sql) or (index and len(sql) > LONG_SQL_BYTES):  # search a script only once
+            facts = analyze(sql)
+            self._script = sql, facts
+        else:
             return
-        if tag.startswith((b"CREATE", b"ALTER")) and not (tag == b"CREATE TABLE" and mentions_temp(sql.lower())):
+        if not facts.is_known or index >= len(facts.statements):
+            self._apply_unknown(tag)
+        elif may_have_effect(tag, facts.statements[index].code):
+            self._apply_statement(facts.statements[index], tag, values)
+
+    def _apply_unknown(self, tag: bytes) -> None:
+        """Pin the session after a statement of which only the tag is known, until the server has reported its state."""
+        if tag in _SELF_DESCRIBING_TAGS:
+            self._apply_statement(split_statements(tag)[0], tag, ())
+        self.has_run_ddl |= tag.startswith((b"CREATE", b"ALTER"))
+        self._transaction_key = b"%d" % next(_transaction_key_counter)
+        self.pins |= {PinReason.UNVERIFIED}
+        if tag in _UNVERIFIABLE_TAGS:
+            self.pins |= {PinReason.UNNAMED_SETTING}
+
+    def _apply_statement(self, statement: Statement, tag: bytes, values: Sequence[bytes | None]) -> None:
+        if tag.startswith((b"CREATE", b"ALTER")) and not (tag == b"CREATE TABLE" and mentions_temp(statement.code)):
             self.has_run_ddl = True
-        if tag in (b"SET", b"RESET") or b"set_config" in sql.lower():
+        if tag in (b"SET", b"RESET") or b"set_config" in statement.sql.lower():
             self._transaction_key = b"%d" % next(_transaction_key_counter)
-        statements = split_statements(sql)
-        if index >= len(statements):
-            return
-        statement = statements[index]
         control = classify_control(statement)
         if control in _TRANSACTION_CONTROLS:
             self._apply_control(control, statement, tag)
@@ -172,7 +216,8 @@ class SessionState(SessionStateBase):
         """Yield the prepared statements run by EXECUTE, including under EXPLAIN ANALYZE or CREATE TABLE AS."""
         for index, token in enumerate(statement.tokens):
             if token == (TokenKind.WORD, "execute"):
-                yield from split_statements(self._get_prepared_sql(statement.name(index + 1).encode("latin-1")))
+                name = statement.name(index + 1).encode("latin-1")
+                yield from analyze(self._get_prepared_sql(name)).possible_statements
 
     def _get_prepared_sql(self, name: bytes) -> bytes:
         message = self.prepared.get(name)
@@ -229,9 +274,8 @@ class SessionState(SessionStateBase):
 
     def find_executed(self, sql: bytes) -> list[bytes]:
         """Return the texts of the prepared statements that ``sql`` runs with EXECUTE."""
-        texts = split_statement_texts(sql)
-        statements = [item for text in texts if mentions_execute(extract_code(text)) for item in split_statements(text)]
-        return [item.text.encode("latin-1") for statement in statements for item in self._iter_executed(statement)]
+        statements = (item for item in analyze(sql).possible_statements if mentions_execute(item.code))
+        return [item.sql for statement in statements for item in self._iter_executed(statement)]
 
     def reconcile(self, rows: Sequence[Sequence[bytes]], login: StartupMessage) -> None:
         """Replace the state inferred from SQL text with the server's rows (`inspection.fetch_state`)."""

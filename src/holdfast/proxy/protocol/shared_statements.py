@@ -22,7 +22,8 @@ from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueu
 from holdfast.proxy.protocol.session_state import DroppedStatements
 from holdfast.proxy.protocol.state_base import BackendState
 from holdfast.proxy.protocol.statement_descriptions import is_result_type_changed
-from holdfast.sql.lexer import LONG_SQL_BYTES, split_statements
+from holdfast.sql.lexer import LONG_SQL_BYTES
+from holdfast.sql.script import analyze, split_statements
 
 PREPARED_MAX: Final = 500
 """Maximum number of prepared statements per pooled connection. The least recently used are closed."""
@@ -33,8 +34,6 @@ _STATEMENT: Final = b"S"
 _UNNAMED: Final = b""
 _PREFIX: Final = b"holdfast_"
 _DEALLOCATE: Final = b"deallocate"
-_HEAD_BYTES: Final = 64
-"""Length of the prefix that is searched for DEALLOCATE, which allows for a short leading comment."""
 _DEFINITION_BYTES_MAX: Final = 16 * 1024
 """Longer definitions use a smaller name cache, to bound memory use."""
 _DUMMY_DEFINITION: Final = b"SELECT 1\0\0\0"
@@ -385,10 +384,10 @@ class PreparedStatementMap:
 
     def _parse_deallocate(self, sql: bytes) -> bytes | None:
         """Return the name in a lone `DEALLOCATE [PREPARE] name`, if the client has such a statement."""
-        if _DEALLOCATE not in sql[:_HEAD_BYTES].lower() or len(sql) > LONG_SQL_BYTES:
+        if len(sql) > LONG_SQL_BYTES or _DEALLOCATE not in sql.lower():
             return None
         statements = split_statements(sql)
-        if len(statements) != 1:
+        if len(statements) != 1 or statements[0].word(0) != "deallocate":
             return None
         statement = statements[0]
         index = 2 if statement.word(1) == "prepare" and len(statement.tokens) > 2 else 1
@@ -412,11 +411,13 @@ _long_shared_name_cached = lru_cache(maxsize=64)(_compute_shared_name)
 def _may_change_setting(sql: bytes) -> bool:
     """Return whether `sql` may change a setting, and thereby the meaning of statements parsed after it."""
     lowered = sql.lower()
+    if b'u&"' in lowered:
+        return True
     if b"set" not in lowered and b"discard" not in lowered:
         return False
     if len(sql) > LONG_SQL_BYTES or b"set_config" in lowered:
         return True
-    return any(statement.word(0) in _SETTING_COMMANDS for statement in split_statements(sql))
+    return any(statement.word(0) in _SETTING_COMMANDS for statement in analyze(sql).possible_statements)
 
 
 def _may_drop_all(sql: bytes) -> bool:

@@ -17,10 +17,9 @@ from functools import lru_cache
 from typing import Final, TypeVar
 
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
-from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, find_comment_end, split_statements
+from holdfast.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind
 from holdfast.sql.read_only_transactions import rate_code
-from holdfast.sql.script import extract_code, split_statement_texts
-from holdfast.sql.sqlcommenter import strip_tags
+from holdfast.sql.script import analyze, extract_code, has_body, strip_comments
 
 
 class StateChangeRisk(IntEnum):
@@ -44,10 +43,6 @@ _LETTERS: Final = (string.ascii_letters + string.digits + "_").encode()
 _TO_WORDS: Final = bytes(byte if byte in _LETTERS else 32 for byte in range(256)).lower()
 _WRITES: Final = frozenset((b"insert", b"update", b"delete", b"merge", b"copy", b"truncate", b"alter"))
 _CALL: Final = re.compile(rb'\b(\w++)"?\s*+\(|\.\s*+"?(\w++)')  # t.f is a call of f(t)
-_COMMENT_OR_QUOTE: Final = re.compile(
-    r"""--[^\n\r]*+|/\*|\be'(?>(?:[^'\\]++|\\.|'')*)'|'[^']*+'|"[^"\n]*+"|(?<![\w$])\$(?:[a-z_]\w*+)?\$""", re.DOTALL
-)
-_QUOTE_DEPTH_MAX: Final = 8
 _STRING: Final = re.compile(rb"'[^']*+'")
 _DYNAMIC: Final = re.compile(
     rb"\b(?:execute\b(?!\s++(?:on|function|procedure)\s)|spi_(?:exec|query|prepare)|query_to_xml|ts_stat\b)"
@@ -95,6 +90,7 @@ _RISKY_WORDS: Final = frozenset(
         *_QUERY_FUNCTIONS,
     )
 )
+_INTERPRETS_STRINGS: Final = re.compile(rb"set_config|query_to_xml|ts_stat")
 _UNICODE_NAME: Final = re.compile(rb'[uU]&"')
 _DEFINITIONS: Final = frozenset(("create", "alter", "drop", "grant", "revoke", "comment"))
 _OPERATOR: Final = re.compile(rb"[-+*/<>=~!@#%^&|`?]+")
@@ -187,23 +183,7 @@ def _scan_body(code: bytes, settings: set[bytes]) -> StateChangeRisk:
 
 
 def _strip_comments(body: bytes) -> bytes:
-    return "".join(_split_at_comments(body.lower().decode("latin-1"), 0)).encode("latin-1")
-
-
-def _split_at_comments(text: str, depth: int) -> Iterator[str]:
-    """Yield the text with a space for each comment. A dollar-quoted string may be code; its comments end with it."""
-    position = 0
-    while (match := _COMMENT_OR_QUOTE.search(text, position)) is not None:
-        yield text[position : match.start()]
-        delimiter, position = match.group(), match.end()
-        if delimiter == "/*":
-            position = find_comment_end(text, position)
-        yield " " if delimiter.startswith(("--", "/*")) else delimiter
-        if delimiter.startswith("$") and depth < _QUOTE_DEPTH_MAX and (end := text.find(delimiter, position)) >= 0:
-            yield from _split_at_comments(text[position:end], depth + 1)
-            yield delimiter
-            position = end + len(delimiter)
-    yield text[position:]
+    return strip_comments(body).lower()
 
 
 def _executes_argument(code: bytes) -> bool:
@@ -227,15 +207,15 @@ class ObjectUsage:
         if b"conflict" in words and sql[:7].lower() == b"insert " and b";" not in sql[:-1]:
             words.discard(b"do")
         if b"u" in words and _UNICODE_NAME.search(sql):
-            self.risk = max(self.risk, StateChangeRisk.POSSIBLE)
-        if _RISKY_WORDS.isdisjoint(words) and not hazards.is_named_in(sql, words):
+            self.risk = max(self.risk, StateChangeRisk.OPAQUE if b"uescape" in words else StateChangeRisk.POSSIBLE)
+        elif _RISKY_WORDS.isdisjoint(words) and not hazards.is_named_in(sql, words):
             if len(self.words) < _WORDS_MAX:  # the catalog may be read again before the transaction is rated
                 self.words |= words
             return
-        for text in split_statement_texts(sql):
-            risk, settings = (_rate_cached if len(text) <= LONG_SQL_BYTES else _rate_statement)(
-                strip_tags(text), hazards
-            )
+        rate = _rate_cached if len(sql) <= LONG_SQL_BYTES else _rate_statement
+        facts = analyze(sql)
+        for statement in facts.possible_statements:
+            risk, settings = rate(statement, hazards, facts.is_known)
             self.risk = max(self.risk, risk)
             self.settings |= settings
 
@@ -252,34 +232,34 @@ def _shorten(literal: str) -> str:
     return f"'{literal}'" if _SHORT_STRING.fullmatch(literal) else "''"
 
 
-def _rate_statement(text: bytes, hazards: Hazards) -> tuple[StateChangeRisk, set[bytes]]:
+def _rate_statement(statement: Statement, hazards: Hazards, is_known: bool) -> tuple[StateChangeRisk, set[bytes]]:
     settings: set[bytes] = set()
-    code = extract_code(text)
-    if len(text) > LONG_SQL_BYTES and b"set_config" not in code and not code.lstrip().startswith((b"do", b"create")):
-        return max(_scan_calls(code, settings), hazards.rate(code, text)), settings  # mostly data: not tokenized
-    risk = StateChangeRisk.NONE
-    for statement in split_statements(text):
-        strings = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
-        body = _strip_comments(";".join(strings).encode("latin-1"))
-        parts = (_shorten(token.text) if token.kind is TokenKind.STRING else token.text for token in statement.tokens)
-        code = " ".join(parts).replace(" . ", ".").encode("latin-1").lower()
-        if _PLAIN_SET_CONFIG.fullmatch(code):  # fully handled by `sql.effects`
-            continue
-        call_risk = _scan_calls(code, settings)
-        risk = hazards.rate(_STRING.sub(b"", code), text)
-        if call_risk:  # `effects` pins the session for these calls
-            risk = max(risk, call_risk if call_risk is StateChangeRisk.OPAQUE else StateChangeRisk.POSSIBLE)
-        # A routine that is created, called and dropped in one transaction never appears in the catalog.
-        if statement.word(0) == "create" and statement.has_word("function", "procedure"):
-            risk = max(risk, min(StateChangeRisk.POSSIBLE, _scan_body(body, settings)))
-        if statement.word(0) == "do" or b"query_to_xml" in code or b"ts_stat" in code:
-            risk = max(risk, StateChangeRisk.POSSIBLE, _scan_body(body, settings), hazards.rate(body, body))
-        elif risk:  # an argument may become part of dynamic SQL
-            _scan_body(body, settings)
-        head = {statement.word(index) for index in range(1, 4)}
-        runs_query = not head.isdisjoint(("table", "materialized")) and statement.has_word("select")
-        if statement.word(0) in _DEFINITIONS and not (statement.word(0) == "create" and runs_query):
-            risk = min(risk, StateChangeRisk.POSSIBLE)
+    text = statement.sql
+    code = statement.code
+    needs_tokens = not is_known or has_body(statement) or _INTERPRETS_STRINGS.search(code)
+    if len(text) > LONG_SQL_BYTES and not needs_tokens:  # mostly data
+        return max(_scan_calls(code, settings), hazards.rate(code, text)), settings
+    strings = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
+    body = _strip_comments(";".join(strings).encode("latin-1"))
+    parts = (_shorten(token.text) if token.kind is TokenKind.STRING else token.text for token in statement.tokens)
+    code = " ".join(parts).replace(" . ", ".").encode("latin-1").lower()
+    if is_known and _PLAIN_SET_CONFIG.fullmatch(code):  # fully handled by `sql.effects`
+        return StateChangeRisk.NONE, settings
+    call_risk = _scan_calls(code, settings)
+    risk = hazards.rate(_STRING.sub(b"", code), text)
+    if call_risk:  # `effects` pins the session for these calls
+        risk = max(risk, call_risk if call_risk is StateChangeRisk.OPAQUE else StateChangeRisk.POSSIBLE)
+    # A routine that is created, called and dropped in one transaction never appears in the catalog.
+    if statement.word(0) == "create" and statement.has_word("function", "procedure"):
+        risk = max(risk, min(StateChangeRisk.POSSIBLE, _scan_body(body, settings)))
+    if statement.word(0) == "do" or b"query_to_xml" in code or b"ts_stat" in code:
+        risk = max(risk, StateChangeRisk.POSSIBLE, _scan_body(body, settings), hazards.rate(body, body))
+    elif risk:  # an argument may become part of dynamic SQL
+        _scan_body(body, settings)
+    head = {statement.word(index) for index in range(1, 4)}
+    runs_query = not head.isdisjoint(("table", "materialized")) and statement.has_word("select")
+    if statement.word(0) in _DEFINITIONS and not (statement.word(0) == "create" and runs_query):
+        risk = min(risk, StateChangeRisk.POSSIBLE)
     return risk, settings
 
 

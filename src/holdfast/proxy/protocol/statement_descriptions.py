@@ -10,7 +10,6 @@ their text formats. It is empty if there is nothing to compare.
 
 from __future__ import annotations
 
-import re
 from enum import Enum, auto
 from functools import lru_cache
 from hashlib import blake2b
@@ -18,14 +17,13 @@ from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
-from holdfast.sql.lexer import get_text_after
+from holdfast.sql.script import analyze
 
 _DIGEST_BYTES: Final = 16
 _TEXT_DIGEST_BYTES: Final = 8
 _TEXT_FORMATS: Final = {21: 20, 23: 20, 700: 701, 1043: 25}
 """Type OIDs that have the text format of another type: int2 and int4 of int8, float4 of float8, varchar of text."""
 _NO_PARAMETERS: Final = b"\0\0"
-_NOT_REVALIDATED: Final = re.compile(rb"\s*(?:fetch|execute)\b", re.IGNORECASE)
 
 UNMATCHABLE: Final = _NO_PARAMETERS + bytes(_DIGEST_BYTES)
 """Shape of a statement that had already changed when it was first described."""
@@ -46,7 +44,7 @@ def is_result_type_changed(report: m.ErrorReport) -> bool:
 
 def has_fixed_shape(sql: bytes) -> bool:
     """Return whether PostgreSQL enforces a statement's shape. FETCH and EXECUTE take theirs from another object."""
-    return _NOT_REVALIDATED.match(sql) is None
+    return analyze(sql).command not in (b"fetch", b"execute")
 
 
 @lru_cache(maxsize=512)
@@ -66,6 +64,11 @@ def compute_shape(parameters: bytes, columns: bytes) -> bytes:
         text_digest.update(b"%s\0%d\0" % (name, _TEXT_FORMATS.get(oid, oid)))
         position += 18
     return parameters + digest.digest() + text_digest.digest()
+
+
+def make_unmatchable(shape: bytes) -> bytes:
+    """Return a shape that has the same parameter types, and that no statement has."""
+    return shape[:-_DIGEST_BYTES] + bytes(_DIGEST_BYTES) if shape else UNMATCHABLE
 
 
 class ShapeChange(Enum):
@@ -101,7 +104,8 @@ def build_definition(message: bytes, shape: bytes) -> bytes:
     The types are those of ``shape``: the client encodes its values for the types that were inferred originally.
     """
     if message[0] == m.QUERY:
-        sql, types = get_text_after(message[HEADER_BYTES:-1], "as"), _NO_PARAMETERS
+        sql = analyze(message[HEADER_BYTES:-1]).statements[0].get_part_after(b"as").sql
+        types = _NO_PARAMETERS
     else:
         _, sql, types = message[HEADER_BYTES:].split(b"\0", 2)
     return sql + b"\0" + (shape[:-_DIGEST_BYTES] or types)

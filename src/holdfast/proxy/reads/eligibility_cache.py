@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from holdfast.proxy.pool.pool import PoolKey
+from holdfast.sql.script import analyze
 from holdfast.sql.sqlcommenter import strip_tags
 
 _FAILED_MAX: Final = 512
@@ -19,9 +19,6 @@ _READ_ONLY_VIOLATION: Final = "25006"
 """read_only_sql_transaction."""
 _TRANSIENT_SQLSTATES: Final = frozenset(("40001", "40P01", "57014", "57P01", "57P02", "57P03", "53300", ""))
 """Errors that do not depend on the statement, such as recovery conflicts and shutdowns."""
-_LITERALS: Final = re.compile(rb"'[^']*'|(?<![\w$.])\d+(?:\.\d+)?\b")
-_HIDES_LITERALS: Final = re.compile(rb"[\"\\]|--|/\*|\$(?!\d)")
-"""Syntax with which `_LITERALS` cannot find literals reliably."""
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
 
@@ -62,13 +59,13 @@ class EligibilityCache:
         return until_s is not None and time.monotonic() < until_s
 
     def record_success(self, key: PoolKey, settings_digest: bytes, sql: bytes) -> None:
-        cache_key = key, settings_digest, _strip_literals(sql)
+        cache_key = key, settings_digest, analyze(sql).template
         if cache_key not in self._succeeded:
             _put_bounded(self._succeeded, cache_key, None, _SUCCEEDED_MAX)
 
     def has_succeeded(self, key: PoolKey, settings_digest: bytes, sql: bytes) -> bool:
         """Return whether a standby has run this statement, or one that differs only in its literals."""
-        return (key, settings_digest, _strip_literals(sql)) in self._succeeded
+        return (key, settings_digest, analyze(sql).template) in self._succeeded
 
 
 def _put_bounded(cache: dict[_Key, _Value], key: _Key, value: _Value, max_size: int) -> None:
@@ -76,8 +73,3 @@ def _put_bounded(cache: dict[_Key, _Value], key: _Key, value: _Value, max_size: 
     if len(cache) >= max_size:
         del cache[next(iter(cache))]
     cache[key] = value
-
-
-def _strip_literals(sql: bytes) -> bytes:
-    sql = strip_tags(sql)
-    return sql if _HIDES_LITERALS.search(sql) else _LITERALS.sub(b"?", sql)

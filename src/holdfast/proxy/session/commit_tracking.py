@@ -234,7 +234,9 @@ def _is_commit(sql: bytes | None) -> bool:
     return sql is not None and classify_controls(sql) == [TransactionControl.COMMIT]
 
 
-_TRANSACTION_ENDS: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
+_TRANSACTION_ENDS: Final = frozenset(
+    (TransactionControl.COMMIT, TransactionControl.ROLLBACK, TransactionControl.UNKNOWN)
+)
 _EXECUTING_REPLIES: Final = frozenset(
     (
         ResponseState.EXECUTE,

@@ -24,7 +24,8 @@ from holdfast.proxy.protocol.statement_descriptions import (
 )
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import register_injected
-from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, split_statements
+from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind
+from holdfast.sql.script import split_statements
 
 _PROBE_STATEMENT_NAME: Final = b"holdfast_probe"
 _BIND: Final = bytes((m.BIND,))

@@ -106,6 +106,8 @@ class ReadOnlyTransaction:
         sql = session.requests.get_sql(kind, buffer, start, end) or b""
         controls = classify_controls(sql)
         need = PrimaryNeed.NONE if kind == m.EXECUTE else self._rate(sql, buffer, start)
+        if TransactionControl.UNKNOWN in controls:
+            need = PrimaryNeed.REQUIRED
         if not _ENDS.isdisjoint(controls[:-1]):  # the rest of the query is outside the transaction
             need = PrimaryNeed.REQUIRED
         if self.is_on_standby and (need is PrimaryNeed.REQUIRED or (need and not self._has_read)):

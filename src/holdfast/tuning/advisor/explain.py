@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.session import SuperuserSession, is_rejection
-from holdfast.sql.lexer import split_statements
+from holdfast.sql.lexer import split_standard
 
 NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
     "log_min_messages": "panic",
@@ -89,7 +89,7 @@ def build_prepare_statement(text: str) -> str:
 
     The parentheses make a semicolon a syntax error, so the text cannot inject a second statement.
     """
-    statements = split_statements(text.encode(errors="replace"))
+    statements = split_standard(text.encode(errors="replace"))
     keyword = statements[0].word(0) if len(statements) == 1 else None
     body = statements[0].text.encode("latin-1").decode() if statements else ""
     if keyword in _READ_KEYWORDS:

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from itertools import pairwise
 from typing import Final
 
-from holdfast.sql.lexer import SqlToken, TokenKind, split_statements
+from holdfast.sql.lexer import SqlToken, TokenKind, split_standard
 
 
 class PredicateKind(Enum):
@@ -59,7 +59,7 @@ _OPERATOR_CHARACTERS: Final = frozenset("+-*/<>=~!@#%^&|`?")
 
 def parse_filter(text: str, alias: str) -> ScanFilter:
     """Extract the predicates on the table with the given alias."""
-    statements = split_statements(text.encode()) if len(text) <= LENGTH_MAX else ()
+    statements = split_standard(text.encode()) if len(text) <= LENGTH_MAX else ()
     if len(statements) != 1:
         return ScanFilter(unindexable_count=1)
     terms = _split_conjuncts(_strip_parentheses(statements[0].tokens))
