@@ -103,8 +103,9 @@ async def test_commit_inside_a_lost_query_is_neither_denied_nor_repeated(pair: P
 
 async def test_statement_is_not_prepared_again_with_another_syntax(cluster: Cluster, shared_primary: Server) -> None:
     await cluster.serve(shared_primary, 1)
-    await cluster.start_proxy(pool_mode="transaction")
-    async with await cluster.connect(prepare_threshold=0) as connection:
+    await cluster.start(pool_mode="transaction")
+    async with await cluster.connect() as connection:
+        connection.prepare_threshold = 0
         sql = r"select 'a\\b'"
         assert await fetch(connection, sql) == r"a\\b"
         await connection.execute("set standard_conforming_strings = off")
@@ -128,7 +129,7 @@ async def test_setting_in_unusual_text_stays_with_its_session(
     cluster: Cluster, shared_primary: Server, sql: str
 ) -> None:
     await cluster.serve(shared_primary, 1)
-    await cluster.start_proxy(pool_mode="transaction")
+    await cluster.start(pool_mode="transaction")
     async with await cluster.connect() as owner, await cluster.connect() as other:
         await owner.execute(sql)
         assert not await fetch(other, "select current_setting('my.a', true)")
