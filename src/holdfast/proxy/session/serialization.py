@@ -63,7 +63,8 @@ class SessionSnapshot:
         """Copy the saved state into a new session."""
         state = session.state
         state.settings.update(self.settings)
-        session.requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
+        for sql in self.settings.values():
+            session.requests.commit_flags |= scan_settings(sql.encode("latin-1"))
         state.proxy_settings.update(self.proxy_settings)
         session.replace_prepared(_encode_latin1(self.prepared), _encode_latin1(self.shapes))
         state.mark_outdated(name.encode("latin-1") for name in self.outdated)
