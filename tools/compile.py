@@ -39,6 +39,7 @@ MODULES = (
     "holdfast/proxy/protocol/request_timer",
     "holdfast/proxy/protocol/shared_statements",
     "holdfast/proxy/throttle/admission_base",
+    "holdfast/proxy/session/base",
     "holdfast/proxy/session/fast_path",
     "holdfast/proxy/routing/route_cache",
     "holdfast/proxy/pool/server_connection_base",

@@ -25,12 +25,14 @@ def make_fatal(report: m.ErrorReport, server_error: m.ErrorReport | None = None)
     If the server has ended the session with ``server_error``, the client sees that message, as it would on a direct
     connection, and the outcome moves to the detail.
     """
-    if report.is_fatal:
+    if report.is_fatal and server_error is None:
         return report
     hint = _RECONNECT_HINT if report.hint == _RETRY_HINT else f"{report.hint or ''} {_CLOSED_HINT}".lstrip()
     if server_error is None or not server_error.is_fatal:
         return m.fatal(report.sqlstate, report.text, detail=report.detail, hint=hint)
     outcome = f"{report.text[:1].upper()}{report.text[1:]}."
+    if report.is_fatal:  # its own detail states the outcome
+        return m.fatal(report.sqlstate, server_error.text, detail=f"{outcome} {report.detail}", hint=report.hint)
     return m.fatal(report.sqlstate, server_error.text, detail=outcome, hint=hint)
 
 

@@ -84,7 +84,6 @@ from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.statement_observer import StatementObserver
-from holdfast.proxy.session.transaction_replay import apply_replay_policy
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.primary_load import poll_activity, poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
@@ -467,7 +466,7 @@ class Proxy:
         if self._replay_policy != self.routing.policy.transaction_replay:
             self._replay_policy = self.routing.policy.transaction_replay
             for session in self._sessions.values():
-                apply_replay_policy(session)
+                session.apply_replay_policy()
         cluster_state = self.routing.cluster_state
         self.breakers.apply_policy(self.routing.policy)
         self.breakers.on_dcs_change(cluster_state.committed.epoch if cluster_state is not None else 0)

@@ -66,14 +66,14 @@ async def test_delayed_transaction_leaves_the_pool_to_reads_and_can_be_cancelled
     cluster: Cluster, restrict: Restrict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(throttling, "_MAX_WRITE_DELAY_S", 600)
-    delays: list[object] = []
-    wait = throttling.SessionThrottling.wait
+    delays: set[object] = set()
+    wait = throttling.SessionThrottling._wait
 
     def record_wait(self: throttling.SessionThrottling) -> object:
-        delays.append(self)
+        delays.add(self._waiter)
         return wait(self)
 
-    monkeypatch.setattr(throttling.SessionThrottling, "wait", record_wait)
+    monkeypatch.setattr(throttling.SessionThrottling, "_wait", record_wait)
     async with await cluster.connect() as writer, await cluster.connect() as reader:
         restrict(WriteRestriction("lag", 1))
         for statement in (b"begin", b"insert into restricted values (1)", b"insert into restricted values (2)", b"end"):

@@ -13,7 +13,6 @@ from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.session.transaction_replay import apply_replay_policy
 from tests.support.proxy.cluster import member
 from tests.support.proxy.fake_backend import Backend
 from tests.support.proxy.session_harness import SessionHarness
@@ -56,7 +55,7 @@ class ReplayHarness(SessionHarness):
         self.endpoint.commit_verifier.choose_requirement = lambda *arguments: None  # type: ignore[method-assign]
         self.endpoint.routing.policy = Policy(transaction_replay=entries)
         self.set_epoch(1)
-        apply_replay_policy(self.session)
+        self.session.apply_replay_policy()
 
     async def __aenter__(self) -> ReplayHarness:
         return self

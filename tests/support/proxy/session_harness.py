@@ -29,6 +29,7 @@ from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.sql.fingerprint import fingerprint
@@ -48,6 +49,16 @@ class ObservedSession(Session):
 
     task_waiter: PoolWaiter | None = None
     """The pool waiter that a task has taken over from the fast path."""
+    may_use_fast_path = True
+    waits_for_server = False
+
+    @property
+    def is_fast_path_allowed(self) -> bool:
+        return self.may_use_fast_path and super().is_fast_path_allowed
+
+    def _start_wait(self, wait: Wait) -> asyncio.Task[None]:
+        self.waits_for_server = getattr(wait.until, "func", wait.until) == self._acquire_server
+        return super()._start_wait(wait)
 
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         self.task_waiter = waiter
@@ -127,7 +138,7 @@ class SessionHarness:
         login = StartupMessage(0, parameters, ())
         self.session = ObservedSession(self.client, self.endpoint, login, 1, b"key!")
         self.session._state_check = SkippedStateCheck(self.session)
-        self.session.is_fast_path_allowed = self._fast
+        self.session.may_use_fast_path = self._fast
         self.session.catalog.due_s = self.session.catalog.budget_available_s = math.inf
         fall_back = self.session.fall_back
 
@@ -410,10 +421,10 @@ class SessionHarness:
             "orphans": len(self.endpoint.orphans),
             "counters": self._counted(),
             "flags": (
-                session.phase,
-                session.is_discarding,
+                session.is_closed,
+                session._rejected_batch is not None,
                 session._withheld_data,
-                session._recovery.unreported_loss,
+                session._unreported_loss,
                 session.rejection,
             ),
             "waits": waits,

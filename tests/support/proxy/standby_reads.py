@@ -24,6 +24,7 @@ from tests.support.proxy.fake_backend import Backend, Sink
 from tests.support.proxy.session_harness import SessionHarness
 
 AUTO = "-c holdfast.route=auto"
+_SETTLE_ITERATIONS = 12
 both_pool_modes = pytest.mark.parametrize("pooling", ["session", "transaction"])
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
@@ -96,6 +97,7 @@ class RoutedHarness(SessionHarness):
         replicas = self.endpoint.replicas
         replicas.set_sampler_login = lambda user, database: None  # type: ignore[method-assign]
         self.primary = self.backends[0]
+        self.primary.connection.parameters.update(parameters)
         self.replica = ReadReplica(replicas, replace(self._target, node="n2", is_primary=False))
         self.replica.sampler.target = self.replica.target
         replicas._members.append(self.replica)
@@ -106,7 +108,7 @@ class RoutedHarness(SessionHarness):
         assert self.session.read_router is not None
         self.reads = self.session.read_router
         self.sampled()
-        self.reads._get_required_positions()  # treats earlier activity as a write
+        self.reads.on_response()  # treats earlier activity as a write
         self.sampled()
 
     def new_reader(self) -> Backend:
@@ -138,19 +140,20 @@ class RoutedHarness(SessionHarness):
         self.replica.sampler.position = reached if replayed is None else EpochLsn(1, Lsn(replayed))
         self.replica.lag_state = StandbyEligibility(is_eligible=True, lag_ms=0.0, was_evaluated=True)
 
-    def ask(self, data: bytes) -> Backend | None:
+    async def ask(self, data: bytes) -> Backend | None:
         """Send a batch and deliver all responses. Return the backend that last received a request."""
-        offsets = [len(backend.sink.written) for backend in self.backends]
         self.client.data_received(data)
-        last_backend, has_new_data = None, True
-        while has_new_data:
-            has_new_data = False
-            for index, backend in enumerate(self.backends):
-                new_data, offsets[index] = bytes(backend.sink.written[offsets[index] :]), len(backend.sink.written)
-                if new_data and new_data != m.TERMINATE_MESSAGE:
-                    last_backend, has_new_data = backend, True
+        return await self.settle()
+
+    async def settle(self) -> Backend | None:
+        last_backend = None
+        for _ in range(_SETTLE_ITERATIONS):
+            for backend in self.backends:
+                if backend.sink.written[backend._read_offset :] not in (b"", m.TERMINATE_MESSAGE):
+                    last_backend = backend
                 backend.listen()
             self.answer(100)
+            await asyncio.sleep(0)
         return last_backend
 
     def close(self) -> None:

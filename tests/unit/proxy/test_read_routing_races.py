@@ -33,40 +33,33 @@ async def test_standby_connection_paused_for_a_slow_client_is_resumed(harness: R
     assert harness.backends[-1].sink.calls == ["pause"]  # the next answer waits for the client, too
 
 
-async def test_paused_standby_connection_is_resumed_for_a_client_that_keeps_up(harness: RoutedHarness) -> None:
-    assert harness.ask(READ) is harness.standby
-    harness.standby.sink.pause_reading()
-    harness.client.data_received(READ)
-    assert harness.standby.sink.calls[-1] == "resume"
-
-
 async def test_read_on_primary_counts_as_possible_write(harness: RoutedHarness) -> None:
     """A statement that has succeeded on a standby is exempt, because it cannot have written there."""
-    assert harness.ask(READ) is harness.standby
+    assert await harness.ask(READ) is harness.standby
     harness.reads._route = ReadRoute.PRIMARY
     for sql, writes in (("select 2", False), ("select 1 from hidden", True), ("select 1 from t2", True)):
-        assert harness.ask(m.query(sql)) is harness.primary
+        assert await harness.ask(m.query(sql)) is harness.primary
         harness.reads._route = ReadRoute.AUTO
-        assert harness.ask(READ) is (harness.primary if writes else harness.standby)
+        assert await harness.ask(READ) is (harness.primary if writes else harness.standby)
         harness.sampled()
-        assert harness.ask(READ) is harness.standby
+        assert await harness.ask(READ) is harness.standby
         harness.reads._route = ReadRoute.PRIMARY
 
 
 async def test_read_that_failed_on_standby_counts_as_possible_write(harness: RoutedHarness) -> None:
-    assert harness.ask(m.query("select 1/0 from hidden")) is harness.primary
+    assert await harness.ask(m.query("select 1/0 from hidden")) is harness.primary
     assert harness.replica.reads_served == 0
-    assert harness.ask(READ) is harness.primary
+    assert await harness.ask(READ) is harness.primary
     harness.sampled()
-    assert harness.ask(READ) is harness.standby
+    assert await harness.ask(READ) is harness.standby
 
 
 async def test_read_whose_token_wait_failed_counts_as_possible_write(harness: RoutedHarness) -> None:
     harness.session.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:F/0'"
-    assert harness.ask(m.query("select 1 from hidden")) is None
+    assert await harness.ask(m.query("select 1 from hidden")) is None
     harness.sampled()
     del harness.session.state.proxy_settings["holdfast.wait_for"]
-    (waiting,) = [task for task in [harness.reads._wait_task] if task is not None]
+    (waiting,) = [task for task in [harness.session._wait_task] if task is not None]
     harness.standby.connection.abort("gone")
     harness.sampled()
     harness.endpoint.replicas._wake()
@@ -76,8 +69,8 @@ async def test_read_whose_token_wait_failed_counts_as_possible_write(harness: Ro
 
 async def test_read_quarantined_during_token_wait_goes_to_primary(harness: RoutedHarness) -> None:
     harness.session.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/C8'"
-    assert harness.ask(READ) is None
-    waiting = harness.reads._wait_task
+    assert await harness.ask(READ) is None
+    waiting = harness.session._wait_task
     assert waiting is not None
     harness.quarantine(b"select 1", QuarantineState.PROBATION)
     harness.sampled(200)
@@ -93,21 +86,21 @@ async def test_long_unanswered_read_is_retried_on_primary_unless_standby_is_down
 ) -> None:
     """The statement may have crashed the standby, although its own connection is still open."""
     harness.client.data_received(READ)
-    harness.reads._sent_s -= 60
+    harness.session.sent_s -= 60
     sampler = harness.replica.sampler
     sampler.failures, sampler.is_down = 2, is_down
     harness.endpoint.replicas.on_sample_failure(sampler)
     assert bytes(harness.primary.sink.written) == (b"" if is_down else READ)
-    assert (b"No data was changed" in harness.sink.written) is is_down
+    assert (b"was not committed" in harness.sink.written) is is_down
 
 
-async def test_unnamed_statement_survives_loss_of_standby(harness: RoutedHarness) -> None:
+async def test_lost_parse_drops_the_previous_unnamed_statement(harness: RoutedHarness) -> None:
+    await harness.ask(PARSE_UNNAMED + RUN_UNNAMED)
     harness.client.data_received(PARSE_UNNAMED + RUN_UNNAMED)
-    harness.reads._sent_s -= 60
+    harness.session.sent_s -= 60
     harness.standby.connection.abort("gone")
     assert not harness.primary.sink.written
-    assert harness.ask(RUN_UNNAMED) is harness.primary
-    assert harness.primary.sink.written.startswith(PARSE_UNNAMED)
+    assert b"" not in harness.session.state.prepared
 
 
 async def test_unanswered_read_goes_to_primary_when_standby_is_excluded(harness: RoutedHarness) -> None:
@@ -148,7 +141,7 @@ async def test_partly_forwarded_response_completes_when_standby_record_changes(h
     assert harness.standby.connection.is_open
     harness.answer(100)
     assert harness.sink.written.endswith(m.ready_for_query(m.IDLE))
-    assert b"lost connection to standby" not in harness.sink.written
+    assert b"connection lost" not in harness.sink.written
     assert not harness.standby.connection.is_open
 
 
@@ -170,57 +163,57 @@ async def test_partly_forwarded_response_is_abandoned_at_shutdown(harness: Route
 
 async def test_prepared_statement_is_classified_by_its_accepted_text(harness: RoutedHarness) -> None:
     """A later Parse under the same name, which the server rejected, does not count."""
-    assert harness.ask(parse(b"insert into t")) is harness.primary
+    assert await harness.ask(parse(b"insert into t")) is harness.primary
     harness.client.data_received(parse(b"select 1"))
     harness.primary._read_offset = len(harness.primary.sink.written)
     harness.primary.pending += m.error("42P05", "already exists").encode() + m.ready_for_query(m.IDLE)
     harness.answer(100)
     harness.sampled()
-    assert harness.ask(READ) is harness.standby
-    assert harness.ask(RUN) is harness.primary
-    assert harness.ask(READ) is harness.primary
+    assert await harness.ask(READ) is harness.standby
+    assert await harness.ask(RUN) is harness.primary
+    assert await harness.ask(READ) is harness.primary
 
 
 async def test_statement_from_sql_prepare_is_not_classified_by_an_earlier_parse(harness: RoutedHarness) -> None:
-    assert harness.ask(m.query("select 7")) is harness.standby
+    assert await harness.ask(m.query("select 7")) is harness.standby
     for data in (parse(b"select 7"), m.query("deallocate s1"), m.query("prepare s1 as insert into t")):
-        assert harness.ask(data) is harness.primary
+        assert await harness.ask(data) is harness.primary
     harness.sampled()
-    harness.ask(RUN)
-    assert harness.ask(READ) is harness.primary
+    await harness.ask(RUN)
+    assert await harness.ask(READ) is harness.primary
 
 
 async def test_read_only_prepared_statement_runs_on_standby(harness: RoutedHarness) -> None:
-    assert harness.ask(parse(b"select 7")) is harness.primary
+    assert await harness.ask(parse(b"select 7")) is harness.primary
     harness.sampled()
-    assert harness.ask(RUN) is harness.standby
+    assert await harness.ask(RUN) is harness.standby
     harness.reads._route = ReadRoute.PRIMARY
-    assert harness.ask(RUN) is harness.primary
+    assert await harness.ask(RUN) is harness.primary
     harness.reads._route = ReadRoute.AUTO
-    assert harness.ask(READ) is harness.standby
+    assert await harness.ask(READ) is harness.standby
 
 
 async def test_settings_rejected_by_standby_are_not_retried_immediately(harness: RoutedHarness) -> None:
     harness.session.state.settings["transaction_isolation"] = "set transaction_isolation = 1/0"
-    assert harness.ask(READ) is harness.primary
+    assert await harness.ask(READ) is harness.primary
     assert harness.standby.sink.written
     assert not harness.standby.connection.is_open  # its state is unknown
     harness.sampled()
     reader = harness.new_reader()
-    assert harness.ask(m.query("select 2")) is harness.primary
+    assert await harness.ask(m.query("select 2")) is harness.primary
     assert not reader.sink.written
     harness.session.state.settings.clear()
     harness.session.state._settings_key_cache = None
     harness.sampled()
-    assert harness.ask(READ) is reader
+    assert await harness.ask(READ) is reader
 
 
 async def test_read_does_not_wait_if_token_is_replayed(harness: RoutedHarness) -> None:
     """A read never waits for the session's own writes to be replayed."""
     harness.session.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/32'"
-    assert harness.ask(READ) is harness.standby
-    assert harness.ask(m.query("insert into t")) is harness.primary
-    assert harness.ask(READ) is harness.primary
+    assert await harness.ask(READ) is harness.standby
+    assert await harness.ask(m.query("insert into t")) is harness.primary
+    assert await harness.ask(READ) is harness.primary
     assert harness.endpoint.replicas.counters.waited == 0
 
 
@@ -228,11 +221,10 @@ async def test_canceled_read_is_not_retried_when_standby_is_lost(harness: Routed
     harness.client.data_received(PARSE_UNNAMED + RUN_UNNAMED)
     assert harness.session.cancel() is harness.standby.connection
     harness.standby.connection.abort("gone")
-    assert m.error("57014", "canceling statement due to user request").encode() in harness.sink.written
+    assert b"C57P01" in harness.sink.written
     assert harness.sink.written.endswith(m.ready_for_query(m.IDLE))
     assert not harness.primary.sink.written
-    assert harness.ask(RUN_UNNAMED) is harness.primary
-    assert harness.primary.sink.written.startswith(PARSE_UNNAMED)
+    assert b"" not in harness.session.state.prepared
 
 
 async def test_connection_with_unconfirmed_cancel_is_not_reused(harness: RoutedHarness) -> None:
@@ -246,37 +238,59 @@ async def test_connection_with_unconfirmed_cancel_is_not_reused(harness: RoutedH
 async def test_statement_evicted_before_a_failed_read_is_forgotten(harness: RoutedHarness) -> None:
     held = harness.standby.connection.backend_state
     held.prepared.update((b"holdfast_%d" % n, b"") for n in range(PREPARED_MAX))
-    assert harness.ask(parse(b"select 1/0")) is harness.primary
+    assert await harness.ask(parse(b"select 1/0")) is harness.primary
     harness.sampled()
-    assert harness.ask(RUN) is harness.primary
+    assert await harness.ask(RUN) is harness.primary
     assert b"holdfast_0" in harness.standby.sink.written
     assert harness.standby.connection.is_open
-    assert list(held.prepared) == [b"holdfast_%d" % n for n in range(1, PREPARED_MAX)]
+    assert list(held.prepared)[:-1] == [b"holdfast_%d" % n for n in range(1, PREPARED_MAX)]
 
 
-async def test_unnamed_statement_is_restored_on_primary_after_a_hold(harness: RoutedHarness) -> None:
-    """Restoring it during the hold would let the next statement through."""
-    assert harness.ask(PARSE_UNNAMED + RUN_UNNAMED) is harness.standby
+async def test_unnamed_statement_is_restored_on_primary_only_if_it_is_needed(harness: RoutedHarness) -> None:
+    write = m.query("insert into t")
+    assert await harness.ask(PARSE_UNNAMED + RUN_UNNAMED) is harness.standby
+    assert await harness.ask(write) is harness.primary
+    assert bytes(harness.primary.sink.written) == write
+    harness.sampled()
+    assert await harness.ask(PARSE_UNNAMED + RUN_UNNAMED) is harness.standby
     harness.reads._route = ReadRoute.PRIMARY
-    harness.primary.connection.on_hold = True
-    assert harness.ask(RUN_UNNAMED) is None
-    harness.client.data_received(READ)  # further input must not clear the pending restore
-    assert not harness.primary.sink.written
-    assert harness.session._wait_task is not None
-    harness.session._wait_task.cancel()
-    harness.primary.connection.on_hold = False
-    harness.session._resume_after_wait(harness.primary.connection)
-    assert bytes(harness.primary.sink.written) == PARSE_UNNAMED + RUN_UNNAMED + READ
     before = len(harness.sink.written)
-    harness.primary.listen()
-    harness.answer(100)
+    assert await harness.ask(RUN_UNNAMED) is harness.primary
+    assert bytes(harness.primary.sink.written) == write + PARSE_UNNAMED + m.SYNC_MESSAGE + RUN_UNNAMED
     assert harness.sink.written[before:].startswith(m.message(m.BIND_COMPLETE))
 
 
-async def test_unnamed_statement_is_restored_only_once_on_a_new_primary(harness: RoutedHarness) -> None:
-    assert harness.ask(PARSE_UNNAMED + RUN_UNNAMED) is harness.standby
-    harness.reads._route = ReadRoute.PRIMARY
-    harness.primary.connection.on_hold = True
-    assert harness.ask(RUN_UNNAMED) is None
-    harness.attach()
-    assert bytes(harness.backends[-1].sink.written) == RUN_UNNAMED  # the endpoint replays the session's state
+async def test_parked_connection_is_held_like_an_attached_one(harness: RoutedHarness) -> None:
+    assert await harness.ask(READ) is harness.standby
+    harness.set_lease_valid(False)
+    assert await harness.ask(m.query("insert into t")) is None
+    assert harness.primary.connection.is_open
+
+
+async def test_write_pipelined_behind_a_read_waits_for_it(harness: RoutedHarness) -> None:
+    write = m.query("insert into t")
+    harness.client.data_received(READ)
+    harness.client.data_received(write)
+    assert not harness.primary.sink.written
+    await harness.settle()
+    assert (bytes(harness.standby.sink.written), bytes(harness.primary.sink.written)) == (READ, write)
+    assert await harness.ask(READ) is harness.primary
+
+
+@pytest.mark.parametrize("percent", [1, 30, 100])
+async def test_rows_before_an_error_on_a_standby_are_not_delivered(harness: RoutedHarness, percent: int) -> None:
+    harness.client.data_received(READ)
+    harness.standby.pending += m.message(m.DATA_ROW, b"stale") + m.error("40001", "conflict").encode()
+    harness.standby.pending += m.ready_for_query(m.IDLE)
+    while harness.standby.pending:
+        harness.answer(percent)
+    assert (bytes(harness.sink.written), bytes(harness.primary.sink.written)) == (b"", READ)
+    assert harness.replica.pools.list_idle() == [harness.standby.connection]
+
+
+async def test_read_that_changes_a_parameter_on_a_standby_runs_on_primary(harness: RoutedHarness) -> None:
+    harness.standby.pending += m.parameter_status("x", "changed")
+    assert await harness.ask(READ) is harness.primary
+    assert b"changed" not in harness.sink.written
+    assert harness.session.reported_parameters["x"] == "y"
+    assert not harness.standby.connection.is_open

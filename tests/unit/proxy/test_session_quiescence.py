@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from holdfast.admission.limiter import Permit
 from holdfast.model.quarantine import QuarantineState
 from holdfast.pgwire import messages as m
-from holdfast.proxy.session.fast_path import SessionPhase
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from tests.support.proxy.session_harness import SessionHarness
 from tests.unit.proxy.test_fast_path import Event, sessions, steps
@@ -60,7 +59,7 @@ class ContendedHarness(SessionHarness):
     @property
     def _waits_for_server(self) -> bool:
         task = self.session._wait_task
-        return self.session._waiter is not None or (task is not None and "_acquire_server" in repr(task.get_coro()))
+        return self.session._waiter is not None or (task is not None and self.session.waits_for_server)
 
     def attach(self) -> None:
         """Provide a server to the waiting session, through the pool's queue if it waits there."""
@@ -149,7 +148,7 @@ async def _play(pooling: str, events: list[Event]) -> None:
             harness.observe()
             assert harness.orphans_hold_permits(), (name, arguments)
         await harness.settle()
-        if harness.session.phase is not SessionPhase.CLOSED and not harness.sink.is_closing():
+        if not harness.session.is_closed and not harness.sink.is_closing():
             kept = harness.kept()
             assert not kept["waits"]
             assert not kept["client is held back"]

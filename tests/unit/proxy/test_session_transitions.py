@@ -14,6 +14,7 @@ from holdfast.model.quarantine import QuarantineState
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.admin.session import AdminConsole, ConsoleSession
+from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.session_harness import SessionHarness
@@ -132,9 +133,7 @@ async def test_running_statement_keeps_permit_if_session_ends_while_next_one_is_
         if is_refused:
             harness.quarantine(SUSPECT, QuarantineState.REFUSED)
             await yield_to_loop()
-            assert b"VFATAL" in harness.sink.written
-        else:
-            harness.disconnect_client()
+        harness.disconnect_client()
         limiter = harness.endpoint.admission.limiter
         assert (limiter.in_flight, len(harness.endpoint.orphans)) == (1, 1)
         harness.observe()
@@ -163,6 +162,8 @@ async def test_batch_that_has_executed_a_statement_is_not_queued(is_executed: bo
         harness.send(parsed(b"s1", insert) + (executed(b"s1") if is_executed else b""), 0)
         harness.send(parsed(b"", SUSPECT), 0)
         assert (harness.session._wait_task is None) is is_executed
+        harness.observe()
+        harness.answer(100)
         assert (b"VFATAL" in harness.sink.written) is is_executed
 
 
@@ -261,14 +262,16 @@ async def test_oversized_pool_shrinks_back_to_its_limit() -> None:
 
 
 async def test_statement_pipelined_before_a_rejected_one_still_runs() -> None:
-    """The session ends without waiting for that statement's response."""
+    """The error follows that statement's response, because the client would take it for its outcome."""
     async with open_harness("session") as harness:
         harness.quarantine(SUSPECT, QuarantineState.REFUSED)
         insert = m.query("insert into t values (1)")
         harness.send(insert + QUERY, 0)
         assert count_sent(harness, insert) == 1
-        assert bytes(harness.backends[0].sink.written).endswith(insert + m.TERMINATE_MESSAGE)
-        assert b"C53400" in harness.sink.written
+        assert not harness.sink.written
+        harness.observe()
+        harness.answer(100)
+        assert b"C53400" in harness.sink.written.partition(b"INSERT 0 1\0" + READY)[2]
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
@@ -292,7 +295,7 @@ async def test_unexpected_exception_ends_the_session() -> None:
     errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context["exception"]))
     async with open_harness("transaction") as harness:
-        harness.session.start_wait_task(fail())
+        harness.session._start_wait(Wait(fail))
         await yield_to_loop()
         assert harness.sink.calls == ["close"]
     async with open_harness("transaction") as harness:

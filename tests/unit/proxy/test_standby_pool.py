@@ -148,7 +148,7 @@ async def test_unused_pools_expire(standby: Standby) -> None:
     standby.now_s += 601
     standby.readers.expire()
     assert server is not None
-    standby.readers.release(key(), server, is_reusable=False)
+    server.close()
     standby.end()
     standby.readers.expire()
     assert not standby.readers._pools

@@ -20,7 +20,6 @@ from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.replay_rules import check_sql
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
 from holdfast.proxy.session import transaction_replay
-from holdfast.proxy.session.transaction_replay import apply_replay_policy
 from tests.support.proxy.replay_harness import ReplayHarness
 from tests.unit.proxy.test_commit_tracking import executed, parsed, random_session
 
@@ -125,7 +124,7 @@ async def test_transaction_that_began_before_the_policy_change_is_not_replayed()
     async with ReplayHarness(entries=()) as harness:
         await harness.run("begin", INSERT)
         harness.endpoint.routing.policy = Policy(transaction_replay=("*",))
-        apply_replay_policy(harness.session)
+        harness.session.apply_replay_policy()
         await harness.run("begin", INSERT)
         await assert_not_replayed(harness, "session_state")
 
@@ -515,7 +514,7 @@ async def test_blocked_replay_is_rolled_back_and_canceled(monkeypatch: pytest.Mo
         await harness.run("begin", INSERT)
         await harness.crash()
         monkeypatch.setattr(transaction_replay, "ProxyTimeouts", lambda: ProxyTimeouts(max_replay_execution_ms=0))
-        monkeypatch.setattr(transaction_replay, "send_cancel", send_cancel)
+        monkeypatch.setattr(type(harness.endpoint), "cancel", send_cancel)
         harness.alter_output = lambda output: b""
         await harness.promote()
         assert canceled.is_set()

@@ -66,7 +66,7 @@ class AdminCommands:
             for pool in endpoint.pools:
                 pool.close_idle(matches)
         proxy.replicas.close_idle(matches)
-        return busy + sum(matches(server) for server, is_idle in proxy.replicas.iter_connections() if not is_idle)
+        return busy
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         self._work_pending.set()

@@ -96,7 +96,7 @@ class ProxyView:
             for pool in endpoint.pools:
                 yield from [ServerUsage(server, None, True) for server in pool.idle]
             yield from [ServerUsage(server, None, False) for server in endpoint.orphans.list_servers()]
-        yield from [ServerUsage(server, None, is_idle) for server, is_idle in self.replicas.iter_connections()]
+        yield from [ServerUsage(server, None, True) for server in self.replicas.list_idle()]
 
 
 def get_socket_info(transport: asyncio.Transport | None, client_address: str = "") -> SocketInfo:

@@ -24,8 +24,10 @@ cdef class PoolHandle:
     @cython.locals(backend_state=BackendState)
     cpdef bint has_session_state(self, SessionStateBase state, ServerConnectionBase server) except -1
 
-    @cython.locals(backend_state=BackendState)
     cpdef release(self, SessionStateBase state, ServerConnectionBase server, double now_s)
+
+    @cython.locals(backend_state=BackendState)
+    cpdef record_release(self, SessionStateBase state, ServerConnectionBase server)
 
     @cython.locals(backend_state=BackendState)
     cdef _record_backend_state(self, SessionStateBase state, ServerConnectionBase server)

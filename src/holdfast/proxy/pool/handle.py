@@ -78,6 +78,11 @@ class PoolHandle:
 
     def release(self, state: SessionState, server: ServerConnection, now_s: float) -> None:
         """Return the connection to the pool after a transaction. ``now_s`` is the monotonic time."""
+        self.record_release(state, server)
+        self.pool.put_at(server, now_s)
+
+    def record_release(self, state: SessionState, server: ServerConnection) -> None:
+        """Record the settings that the session leaves on the connection."""
         backend_state = server.backend_state
         if backend_state.settings or state.settings:
             self._record_backend_state(state, server)
@@ -85,7 +90,6 @@ class PoolHandle:
             backend_state.application_name = self._application_name
         if state.has_reset_application_name:
             backend_state.application_name, state.has_reset_application_name = None, False
-        self.pool.put_at(server, now_s)
 
     def _record_backend_state(self, state: SessionState, server: ServerConnection) -> None:
         backend_state = server.backend_state

@@ -372,6 +372,19 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         if self.parameters.get("in_hot_standby") == "on" or timelines != [[b"%d" % self.target.epoch]]:
             raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
 
+    def begin_rollback(self) -> None:
+        """Detach the handler, and roll back the open transaction, if any. `finish_rollback` reads the response."""
+        self.detach()
+        if self.status != m.IDLE:
+            self.write(m.query("ROLLBACK"))
+
+    async def finish_rollback(self) -> None:
+        """Wait for the result of `begin_rollback`. Raises `ServerUnavailableError`."""
+        if self.status != m.IDLE:
+            await self._read_result()
+        if self.status != m.IDLE:
+            raise ServerNotReadyError("could not roll back the transaction")
+
     async def replay(self, steps: Sequence[ReplayStep]) -> set[bytes]:
         """Restore a session's state. Return the stale prepared statements, which are replaced by placeholders.
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from holdfast.pgwire import messages as m
-from holdfast.proxy.protocol.commit_tracking import find_commit_token
+from holdfast.proxy.protocol.commit_tracking import StatementKind, classify_statement, find_commit_token
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue, ResponseState
 from holdfast.sql.lexer import CONTROLS_BY_TAG, TransactionControl, is_chained
 from holdfast.sql.script import analyze, classify_controls
@@ -62,6 +62,20 @@ class ConnectionLoss:
 def is_session_error(report: m.ErrorReport) -> bool:
     """Return whether a fatal error is meant for this session, such as a timeout, and is no failure of the server."""
     return report.severity == "FATAL" and not report.sqlstate.startswith(_SERVER_FAILURE_SQLSTATES)
+
+
+def is_rolled_back_by_termination(queue: ResponseQueue) -> bool:
+    """Return whether the server's fatal error 57P01 proves that a statement outside a block has not committed.
+
+    A backend checks for that interrupt neither during a commit nor between it and CommandComplete (postgres.c,
+    exec_simple_query), and sends nothing more if it is terminated while it waits for standbys (syncrep.c). Only
+    queries and data-modifying statements count, because others, such as CALL, can commit before they end.
+    """
+    if queue.status != m.IDLE or queue.has_executed or queue.batch_failed:
+        return False
+    executing = [response for response in queue.pending() if not response.is_hidden and _get_controls(response)]
+    kinds = [classify_statement(response.sql or b"") for response in executing]
+    return kinds in ([StatementKind.READ], [StatementKind.WRITE])
 
 
 def _get_controls(response: PendingResponse) -> list[TransactionControl]:

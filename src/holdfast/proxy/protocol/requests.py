@@ -14,6 +14,8 @@ from holdfast.sql.script import analyze
 _STATEMENT: Final = ord("S")
 _PARSE: Final = bytes((m.PARSE,))
 
+Portals = dict[bytes, tuple[bytes | None, tuple[bytes | None, ...]]]
+
 
 class RequestTracker:
     """Tracker of Parse, Bind and Execute messages, which determines the SQL text of each execution."""
@@ -25,7 +27,7 @@ class RequestTracker:
         """The `commit_settings` flags of all statements so far."""
         self.texts: dict[bytes, bytes] = {}
         """SQL by prepared statement name."""
-        self.portals: dict[bytes, tuple[bytes | None, tuple[bytes | None, ...]]] = {}
+        self.portals: Portals = {}
         """SQL and bound values by portal name. Values are kept only for `set_config()` calls."""
 
     def track(self, kind: int, buffer: bytes, start: int, end: int) -> PendingResponse | None:

@@ -15,6 +15,7 @@ cdef class ResponseTracker:
     cdef public ServerParameters reported_parameters
     cdef public object abandon_reason
     cdef public object fatal
+    cdef public object error
     cdef public bint is_commit_unconfirmed
     cdef public bint became_idle
     cdef public Py_ssize_t completed_count

@@ -47,6 +47,7 @@ class ResponseTracker:
         "abandon_reason",
         "became_idle",
         "completed_count",
+        "error",
         "fatal",
         "has_failed",
         "has_written",
@@ -71,6 +72,8 @@ class ResponseTracker:
         """True if the last `feed` left no pending response and no open transaction."""
         self.completed_count = 0
         """Number of client queries and batches that the last `feed` completed."""
+        self.error = b""
+        """The last ErrorResponse that the last `feed` returned, if any."""
         self.has_failed = False
         """True if the last completed batch contained an error."""
         self.has_written = False
@@ -95,6 +98,21 @@ class ResponseTracker:
     def is_between_messages(self) -> bool:
         return self._decoder.is_empty
 
+    @property
+    def sqlstate(self) -> str:
+        """The SQLSTATE of `error`; empty if there is none."""
+        return m.read_error_report(self.error[HEADER_BYTES:]).sqlstate if self.error else ""
+
+    def reset(self, status: int) -> None:
+        """Expect no response any more, and continue in the transaction ``status``."""
+        self.queue = ResponseQueue(status)
+        self.abandon_reason = None
+        self.fatal = None
+        self.is_commit_unconfirmed = False
+        self.has_written = False
+        if not self.is_between_messages:
+            self._decoder = FrameDecoder(STREAMABLE)
+
     def set_reported_parameters(self, parameters: dict[str, str]) -> None:
         self.reported_parameters = intern_parameters(parameters)
 
@@ -103,11 +121,9 @@ class ResponseTracker:
 
     def attach(self, status: int, parameters: ServerParameters, backend: BackendState) -> dict[str, str]:
         """Switch to another server connection, and return the parameters that must be reported to the client."""
-        self.queue = ResponseQueue(status)
-        self._parameters, self._backend = parameters, backend
-        self.abandon_reason, self.is_commit_unconfirmed = None, False
-        if not self.is_between_messages:
-            self._decoder = FrameDecoder(STREAMABLE)
+        self.reset(status)
+        self._parameters = parameters
+        self._backend = backend
         if parameters == self.reported_parameters:
             return {}
         changed = {name: value for name, value in parameters.items() if self.reported_parameters.get(name) != value}
@@ -122,7 +138,6 @@ class ResponseTracker:
         ) and not parameters.equals(reported):
             return False
         self._parameters, self._backend = parameters, backend
-        self.abandon_reason, self.is_commit_unconfirmed = None, False
         return True
 
     def buffer_partial(self, data: bytes) -> None:
@@ -155,6 +170,7 @@ class ResponseTracker:
         buffer, frames = self._decoder.feed(data)
         queue, names = self.queue, self._names
         self.became_idle, self.completed_count = False, 0
+        self.error = b""
         out = b""  # output that precedes a removed or replaced message
         previous, begin, end = CONTINUED, 0, 0
         for kind, start, end in frames:
@@ -184,8 +200,7 @@ class ResponseTracker:
                         self.token_row = buffer[start + 5 : end]
                 continue
             if kind == m.ERROR and head is not None:
-                self._on_error(head, buffer[start + 5 : end])
-                out += buffer[begin:start] + self._translate_error(head, buffer[start:end])
+                out += buffer[begin:start] + self._handle_error(head, buffer[start:end])
                 begin = end
             if step is ResponseStep.READY:
                 self.has_failed = failed = queue.batch_failed
@@ -238,6 +253,13 @@ class ResponseTracker:
                 self._backend.prepared[shared_name] = head.shape
         elif kind == m.ERROR and name is not None and is_result_type_changed(m.read_error_report(body)):
             self._state.shapes[name] = UNMATCHABLE
+
+    def _handle_error(self, head: PendingResponse, message: bytes) -> bytes:
+        """Track an ErrorResponse, and return it as the client must receive it."""
+        self._on_error(head, message[HEADER_BYTES:])
+        translated = self._translate_error(head, message)
+        self.error = translated or self.error
+        return translated
 
     def _on_error(self, head: PendingResponse, error: bytes) -> None:
         if head.is_token_statement:

@@ -223,15 +223,6 @@ class PreparedStatementMap:
         """Record a fast-path simple query, which drops the unnamed statement."""
         self._definitions.pop(_UNNAMED, None)
 
-    def record_external_batch(self, batch: FastBatch) -> None:
-        """Record a fast-path batch that did not run on the session's own connection, such as a standby read."""
-        if batch.parse_end:
-            self._definitions[batch.name] = _get_definition(batch.name, batch.parse)
-            self.has_prepared = True
-        elif batch.is_simple:
-            self._definitions.pop(_UNNAMED, None)
-        self._has_unnamed = False
-
     def on_deallocate(self, dropped: DroppedStatements, backend: BackendState) -> None:
         for name, parse in dropped.parses.items():
             definition = _get_definition(name, parse)

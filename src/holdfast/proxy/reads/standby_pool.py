@@ -98,13 +98,6 @@ class StandbyPools:
         """Return whether a connection is being opened, or only awaits the next sample."""
         return bool(self._open_tasks or self.get_pool(key).idle)
 
-    def release(self, key: PoolKey, server: ServerConnection, *, is_reusable: bool) -> None:
-        if not is_reusable:
-            server.detach()
-            server.close()
-        else:
-            self.get_pool(key).put(server)
-
     def get_pool(self, key: PoolKey) -> Pool:
         pool = self._pools.get(key)
         if pool is None:

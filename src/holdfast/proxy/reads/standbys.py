@@ -24,8 +24,9 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.model.session_options import build_parameters
 from holdfast.proxy.net.reactor import Reactor
+from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
-from holdfast.proxy.pool.pool import PoolKey, PoolLimits
+from holdfast.proxy.pool.pool import Pool, PoolLimits
 from holdfast.proxy.pool.server_connection import (
     ServerConnection,
     ServerRefusedError,
@@ -35,7 +36,6 @@ from holdfast.proxy.pool.server_connection import (
 )
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.session_state import SessionState
-from holdfast.proxy.protocol.standby_read import StandbyResponse
 from holdfast.proxy.reads import standby_selection
 from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
@@ -164,6 +164,46 @@ class _LsnSampler:
                 await self._sample_requested.wait()
 
 
+class RoutedWork:
+    """A single read or a read-only transaction of the read-write port, on a connection from a standby's ``pool``."""
+
+    __slots__ = (
+        *("catalog", "is_abandoned", "is_withheld", "pool", "replica", "reported_parameters", "server", "sqlstate"),
+        "text",
+    )
+
+    def __init__(
+        self, replica: ReadReplica, pool: Pool, server: ServerConnection, catalog: CatalogCache, text: bytes
+    ) -> None:
+        self.replica = replica
+        self.pool = pool
+        self.server = server
+        self.catalog = catalog
+        self.text = text
+        """The statement of a single read; empty for a transaction."""
+        self.is_withheld = bool(text)
+        """True while the client has received nothing, so that the primary can answer instead."""
+        self.is_abandoned = False
+        """True if the proxy has closed the connection to a standby that has not crashed."""
+        self.sqlstate = ""
+        self.reported_parameters: dict[str, str] = {}
+        """The parameters that the client had been sent when the work began."""
+        replica.active_reads[server] = self
+
+    def has_changed_parameters(self, reported: dict[str, str]) -> bool:
+        """Return whether a single read, which must change no setting, has made the standby report one."""
+        return bool(self.text) and reported is not self.reported_parameters
+
+    def end(self) -> None:
+        """Stop counting the work. The caller disposes of the connection."""
+        self.replica.active_reads.pop(self.server, None)
+
+    def give_back(self) -> None:
+        """Return the connection to its pool unused."""
+        self.end()
+        self.pool.put(self.server)
+
+
 class ReadReplica:
     """A standby with its lag state, connection pools and active reads."""
 
@@ -172,8 +212,7 @@ class ReadReplica:
         self.since_ms = _now_ms()
         self.lag_state = standby_selection.StandbyEligibility()
         self.sampler = _LsnSampler(replicas, target)
-        self.active_reads: dict[ServerConnection, StandbyResponse | None] = {}
-        """The response on each connection in use; None for a transaction."""
+        self.active_reads: dict[ServerConnection, RoutedWork] = {}
         self.reads_served = 0
         self.pools = StandbyPools(
             self.sampler,
@@ -183,33 +222,15 @@ class ReadReplica:
             lambda: None if replicas.contains(self) else _REMOVED_REASON,
         )
 
-    def acquire(self, key: PoolKey, application_name: str) -> ServerConnection | None:
-        """Return a connection to which the sampled position applies, or None if none is ready.
-
-        The caller must attach to it before awaiting, and must call `release`.
-        """
-        server = self.pools.acquire(key, application_name)
-        if server is not None:
-            self.active_reads[server] = None
-        return server
-
-    def release(self, key: PoolKey, server: ServerConnection, *, is_reusable: bool) -> None:
-        self.active_reads.pop(server, None)
-        self.pools.release(key, server, is_reusable=is_reusable)
-
     def abort_pending_reads(self, reason: str) -> None:
         """Abort the reads that have forwarded nothing, so that they are retried.
 
         Report a loss if the standby is down. A transaction cannot be retried, so it continues if the standby responds.
         """
-        for server, readback in list(self.active_reads.items()):
-            if (
-                self.sampler.failures >= _UNRESPONSIVE_FAILURES
-                if readback is None
-                else not readback.is_partly_forwarded
-            ):
-                if readback is not None and not self.sampler.is_down:
-                    readback.reject()
+        is_unresponsive = self.sampler.failures >= _UNRESPONSIVE_FAILURES
+        for server, work in list(self.active_reads.items()):
+            if work.is_withheld or (is_unresponsive and not work.text):
+                work.is_abandoned = work.is_withheld and not self.sampler.is_down
                 server.abort(reason)
 
     def retire(self) -> None:
@@ -241,7 +262,7 @@ class ReadReplicaSet:
     ticks: Iterator[int] = field(default_factory=lambda: itertools.count(1))
     """Logical clock that orders connections and samples."""
     parked: WeakSet[ServerConnection] = field(default_factory=WeakSet)
-    """Connections to the primary that sessions have set aside for a transaction on a standby. Some may be closed."""
+    """Dedicated connections that their sessions have set aside, mostly to use a standby. Some may be closed."""
     canary: CanaryTraffic | None = None
     _members: list[ReadReplica] = field(default_factory=list)
     _primary_sampler: _LsnSampler | None = None
@@ -307,8 +328,8 @@ class ReadReplicaSet:
         self._members += [ReadReplica(self, t) for t in standbys if not any(t.is_same(k) for k in known)]
 
     def park(self, server: ServerConnection, state: SessionState) -> None:
-        """Set aside an idle connection that has the session ``state``, until `Endpoint.resume`."""
-        server.detach()
+        """Set aside a connection that has the session ``state``, until `Endpoint.resume`. Roll back its transaction."""
+        server.begin_rollback()
         server.pause_reading(False)
         server.backend_state.settings, server.parked_statements = dict(state.settings), dict(state.prepared)
         self.parked.add(server)
@@ -496,12 +517,10 @@ class ReadReplicaSet:
     def _count_connections(self, target: ServerTarget) -> int:
         return sum(not server.has_ended for server in self._connections_by_node.get(target.node, ()))
 
-    def iter_connections(self) -> Iterator[tuple[ServerConnection, bool]]:
-        """Yield each connection of routed reads that is not attached to a session, and whether it is idle."""
-        yield from [(server, True) for server in self.parked if server.is_open]
-        for replica in self._members:
-            yield from [(server, False) for server, response in replica.active_reads.items() if response is not None]
-            yield from [(server, True) for server in replica.pools.list_idle()]
+    def list_idle(self) -> list[ServerConnection]:
+        """Return the parked connections, and those in the standbys' pools."""
+        pooled = [server for replica in self._members for server in replica.pools.list_idle()]
+        return [server for server in self.parked if server.is_open] + pooled
 
     def close_idle(self, should_close: Callable[[ServerConnection], bool]) -> None:
         for server in filter(should_close, list(self.parked)):

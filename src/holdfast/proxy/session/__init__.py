@@ -1,4 +1,5 @@
 """Client sessions after login: message forwarding, session state tracking and recovery from the loss of a server.
 
-`Session` extends the compiled `FastPath` and delegates each feature to a member object.
+A session is one object of three classes: `SessionBase` owns the server connection, `FastPath` forwards common batches,
+and `Session` runs the general path. The other modules receive a `SessionView` and return decisions.
 """

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
-from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.decisions import Decision, Reject, Wait
 from holdfast.proxy.session.throttling import SessionThrottling
+from holdfast.proxy.session.view import SessionView
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from holdfast.sql.session_effects import PinReason
 from holdfast.sql.traffic_class_hint import parse_traffic_class
 
-_EXECUTING_MESSAGES = frozenset((m.QUERY, m.EXECUTE))
 _DEADLOCK_FIELD = b"\0C40P01\0"
-
-
-AdmissionDecision = m.ErrorReport | AdmissionFuture | None
-"""A rejection, a future to wait for, or None if the statement may proceed."""
 
 
 class SessionAdmission:
@@ -28,7 +26,7 @@ class SessionAdmission:
 
     __slots__ = ("_session", "quarantine_permit", "throttling")
 
-    def __init__(self, session: FastPath) -> None:
+    def __init__(self, session: SessionView) -> None:
         self._session = session
         self.quarantine_permit = QuarantinePermit()
         self.throttling: SessionThrottling | None = None
@@ -50,48 +48,57 @@ class SessionAdmission:
             or any(response.state is ResponseState.EXECUTE for response in response_queue.pending())
         )
 
-    def check_quarantine(self, kind: int, buffer: bytes, start: int, end: int) -> AdmissionDecision:
-        """Check the statement against the quarantine. A session that may hold locks is never queued."""
+    def decide(self, request: Request) -> Decision:
+        """Pass a statement through query quarantine and the concurrency limit.
+
+        A session that may hold locks is never queued, because others may wait for it.
+        """
+        session = self._session
+        admission = session.endpoint.admission
+        result = self._check_quarantine(request) if session.endpoint.quarantine.is_enabled else None
+        needs_permit = result is None and not session.permit.is_admitted and session.routed is None
+        if needs_permit and not admission.try_admit(session.permit, force=self._has_locks):
+            result = admission.enqueue(session.permit)
+        if result is None:
+            return None
+        if isinstance(result, m.ErrorReport):
+            return self._shed(result)
+        return Wait(partial(self.wait_for, result), releases_server=True)
+
+    async def wait_for(self, future: AdmissionFuture) -> Reject | None:
+        """Wait in the queue of admission control or of a query on probation."""
+        session = self._session
+        report = await future
+        if session.server is None and session.pool_handle is None:  # a permit is of no use without a server
+            session.endpoint.admission.defer(session.permit)
+        return None if report is None else self._shed(report)
+
+    def _shed(self, report: m.ErrorReport) -> Reject:
+        self._session.endpoint.counters.record_shed(self._session.permit.traffic_class)
+        return Reject(report)
+
+    def _check_quarantine(self, request: Request) -> m.ErrorReport | AdmissionFuture | None:
         session = self._session
         if session.response_queue.status == m.IN_FAILED_TRANSACTION:
             return None  # the server executes nothing in a failed transaction
-        sql = session.requests.get_sql(kind, buffer, start, end)
-        may_wait, is_executed, is_first = (
-            not self._has_locks,
-            kind in _EXECUTING_MESSAGES,
-            session.response_queue.is_between_statements,
-        )
         return session.endpoint.quarantine.request_admission(
-            self.quarantine_permit, sql, session.permit, may_wait=may_wait, is_executed=is_executed, is_first=is_first
+            self.quarantine_permit,
+            request.sql,
+            session.permit,
+            may_wait=not self._has_locks,
+            is_executed=request.kind in EXECUTING_MESSAGES,
+            is_first=session.response_queue.is_between_statements,
         )
 
-    def classify(self, kind: int, buffer: bytes, start: int, end: int) -> None:
-        """Update the traffic class from the policy or a class comment, before a server or admission is requested."""
-        session = self._session
-        admission = session.endpoint.admission
-        text = session.requests.get_sql(kind, buffer, start, end) if admission.allows_class_comments else None
-        requested_class = parse_traffic_class(text) if text else ""
-        if requested_class or session.permit_version != admission.version:
-            session.renew_permit(requested_class)
+    def find_requested_class(self, request: Request) -> str:
+        """Return the traffic class that a comment in the statement names, if the policy allows such comments."""
+        text = request.sql if self._session.endpoint.admission.allows_class_comments else None
+        return parse_traffic_class(text) if text else ""
 
-    def request(self) -> AdmissionDecision:
-        """Request admission. A session that may hold locks is always admitted, because others may wait for it."""
+    def count_execution(self, request: Request) -> None:
         session = self._session
-        admission = session.endpoint.admission
-        if admission.try_admit(session.permit, force=self._has_locks):
-            return None
-        session.release_pooled_server()  # a queued session must not occupy a pooled connection
-        return admission.enqueue(session.permit)
-
-    def record_statement_start(self, kind: int, buffer: bytes, start: int, end: int) -> None:
-        """Count an execution, and restart the statement timer if a statement begins inside an open transaction."""
-        session = self._session
-        if session.endpoint.throttle.is_counting and kind in _EXECUTING_MESSAGES:
-            sql = session.requests.get_sql(kind, buffer, start, end) or b""
-            session.endpoint.throttle.count(session.permit, sql, 0, not self._has_locks)
-        if session.response_queue.status != m.IDLE and session.response_queue.is_between_statements:
-            session.statement_started_ms = time.monotonic() * 1000
-            session.permit.mark_active(session.statement_started_ms)
+        if session.endpoint.throttle.is_counting and request.kind in EXECUTING_MESSAGES:
+            session.endpoint.throttle.count(session.permit, request.sql or b"", 0, not self._has_locks)
 
     def record_statement_end(self, replies: ResponseTracker) -> None:
         """Count the completed statements, and release the permit if their transaction has ended."""

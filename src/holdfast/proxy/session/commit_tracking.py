@@ -5,15 +5,13 @@ Only the COMMIT of a block is tracked. See docs/client/outcomes.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Final
 
 from holdfast.model.lsn import Lsn
-from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.token_source import IssuedToken
-from holdfast.proxy.errors import build_loss_error, build_loss_response, build_pinned_session_error, make_fatal
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
     OutgoingMessages,
@@ -25,13 +23,10 @@ from holdfast.proxy.protocol.commit_tracking import (
     classify_statement,
     writes_at_commit,
 )
-from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
 from holdfast.proxy.protocol.stateful_objects import NOTIFIES, WRITES_REMOTELY
-from holdfast.proxy.session.fast_path import FastPath
-from holdfast.proxy.session.injected_messages import InjectedMessages, register_injected
-from holdfast.proxy.session.listen import list_fatal_pins
-from holdfast.proxy.session.survivable_errors import has_survivable_errors
+from holdfast.proxy.session.injected_messages import register_injected
+from holdfast.proxy.session.view import SessionView
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.script import classify_controls
 
@@ -55,17 +50,14 @@ class CommitTracking:
 
     __slots__ = ("_batch", "_sent_token", "_session")
 
-    def __init__(self, session: FastPath) -> None:
+    def __init__(self, session: SessionView) -> None:
         self._session = session
         self._batch = _ExecutedBatch()
         self._sent_token: IssuedToken | None = None
 
-    def on_server_lost(self) -> None:
-        self._batch = _ExecutedBatch()
-
     def track(
         self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: IssuedToken | None = None
-    ) -> InjectedMessages | None:
+    ) -> bytes:
         """Return the messages to inject if the client's message at ``start`` commits a transaction.
 
         ``token`` is the one that was already sent, if the batch comes from the fast path.
@@ -79,18 +71,16 @@ class CommitTracking:
         server = session.server
         if server is None or not server.backend_state.token_argument_count or session.state.pins:
             batch.has_transaction_end = True
-            return None
+            return b""
         self._sent_token = token
         if response is not None and kind == m.EXECUTE:
             return self._track_execute(server, response)
         if response is not None and kind in (m.QUERY, m.PARSE, m.BIND) and session.response_queue.is_between_statements:
             sql = session.requests.get_sql(kind, buffer, start, len(buffer)) if kind == m.BIND else response.sql
             return self._track_start(server, kind, response, sql or b"")
-        return None
+        return b""
 
-    def _track_start(
-        self, server: ServerConnection, kind: int, response: PendingResponse, sql: bytes
-    ) -> InjectedMessages | None:
+    def _track_start(self, server: ServerConnection, kind: int, response: PendingResponse, sql: bytes) -> bytes:
         """Handle the first message of a batch."""
         queue, statement_kind = self._session.response_queue, classify_statement(sql)
         is_commit = statement_kind is StatementKind.COMMIT and queue.status == m.IN_TRANSACTION
@@ -102,14 +92,14 @@ class CommitTracking:
                 response.token = token
             else:
                 self._batch.token = token
-            return self._inject(build_token_call(content, server.backend_state.token_argument_count), response)
+            return self._inject(build_token_call(content, server.backend_state.token_argument_count))
         if kind != m.QUERY:
-            return None
+            return b""
         if is_commit and queue.writes != Writes.NONE:
-            return self._inject([*self._attach_token(server, response), build_hidden_sync()], response)
-        return None
+            return self._inject([*self._attach_token(server, response), build_hidden_sync()])
+        return b""
 
-    def _track_execute(self, server: ServerConnection, response: PendingResponse) -> InjectedMessages | None:
+    def _track_execute(self, server: ServerConnection, response: PendingResponse) -> bytes:
         batch, queue = self._batch, self._session.response_queue
         statement_kind = classify_statement(response.sql or b"")
         is_first, batch.last = batch.last is None, response
@@ -117,18 +107,18 @@ class CommitTracking:
         if batch.commit is not None:  # two transactions in one batch: one token cannot resolve both
             batch.commit.token = None
         if statement_kind in (StatementKind.WRITE, StatementKind.READ):
-            return None
+            return b""
         if queue.status != m.IN_TRANSACTION or batch.has_transaction_end:
-            return None
+            return b""
         batch.has_transaction_end = not _TRANSACTION_ENDS.isdisjoint(classify_controls(response.sql or b""))
         if statement_kind is not StatementKind.COMMIT or not self._is_first_batch():
-            return None
+            return b""
         batch.commit = response
         if is_first and (batch.token is not None or queue.writes == Writes.NONE):
             response.token = batch.token
-            return None
+            return b""
         is_forced = batch.writes_at_commit or queue.writes == Writes.CERTAIN
-        return self._inject(self._attach_token(server, response, is_forced), response)
+        return self._inject(self._attach_token(server, response, is_forced))
 
     def _is_first_batch(self) -> bool:
         """Return whether no earlier batch is pending and nothing in the current batch has failed."""
@@ -141,8 +131,8 @@ class CommitTracking:
             if not response.is_token_statement
         )
 
-    def _inject(self, messages: OutgoingMessages, response: PendingResponse) -> InjectedMessages:
-        return InjectedMessages(register_injected(self._session.response_queue, messages), response)
+    def _inject(self, messages: OutgoingMessages) -> bytes:
+        return register_injected(self._session.response_queue, messages)
 
     def _attach_token(
         self, server: ServerConnection, response: PendingResponse, is_forced: bool = False
@@ -160,7 +150,7 @@ class CommitTracking:
         return token, session.build_token_content(text)
 
 
-def is_committing(session: FastPath) -> bool:
+def is_committing(session: SessionView) -> bool:
     """Return whether the next thing that the server executes is a commit, which must not be canceled."""
     for response in session.response_queue.pending():
         if response.is_simple or response.state in _EXECUTING_REPLIES:
@@ -168,66 +158,38 @@ def is_committing(session: FastPath) -> bool:
     return False
 
 
-def may_have_untracked_effects(session: FastPath) -> bool:
+def may_have_untracked_effects(session: SessionView) -> bool:
     """Return whether the open transaction can take effect even though the WAL has no commit with its token.
 
     A remote server commits before the local one, and a routine that only notifies leaves the transaction without an XID
     until its commit.
     """
-    objects, queue = session.catalog.hazards.untracked, session.response_queue
-    if objects is None:
-        return False
-    texts = session.activity.list_all_texts()
-    ratings = objects.risks.values() if texts is None else [objects.rate(text.lower(), text) for text in texts]
+    queue = session.response_queue
+    ratings = _rate_untracked(session)
     may_lack_xid = queue.status != m.IDLE and queue.writes != Writes.CERTAIN
     return WRITES_REMOTELY in ratings or (may_lack_xid and NOTIFIES in ratings)
 
 
-def apply_synthesized(session: FastPath, pending: Iterable[PendingResponse]) -> None:
+def may_write_remotely(session: SessionView) -> bool:
+    """Return whether the open transaction may have used dblink or a foreign table."""
+    return WRITES_REMOTELY in _rate_untracked(session)
+
+
+def _rate_untracked(session: SessionView) -> list[int]:
+    objects = session.catalog.hazards.untracked
+    if objects is None:
+        return []
+    texts = session.activity.list_all_texts()
+    return list(objects.risks.values()) if texts is None else [objects.rate(text.lower(), text) for text in texts]
+
+
+def apply_synthesized(session: SessionView, pending: Iterable[PendingResponse]) -> None:
     """Update the prepared statements as the responses of `build_committed_response` imply."""
     for response in pending:
         if response.state is ResponseState.PARSE and not response.is_hidden:
             session.requests.on_complete(session.state, m.PARSE_COMPLETE, response, b"", 0, 0)
         elif response.is_simple:
             session.state.remove_prepared(b"")
-
-
-def build_lost_state_error(session: FastPath, reason: str, loss: ConnectionLoss) -> m.ErrorReport | None:
-    """Return the error that ends the session if a resolved commit has created state that only the lost server had."""
-    pins = list_fatal_pins(session)
-    return build_pinned_session_error(replace(loss, is_outcome_unknown=False), reason, pins) if pins else None
-
-
-def send_outcome(
-    session: FastPath,
-    server: ServerConnection,
-    reason: str,
-    loss: ConnectionLoss,
-    outcome: TransactionOutcome,
-    success_response: bytes | None,
-    terminate: Callable[[m.ErrorReport], None],
-) -> bool:
-    """Report the outcome of an in-doubt commit; return whether client input must be discarded up to Sync.
-
-    ``success_response`` is the normal response to the commit, if it is known.
-    """
-    if outcome is TransactionOutcome.COMMITTED:
-        session.state.on_ready(m.IDLE, failed=False)
-    session.state.on_connection_lost()
-    if outcome is TransactionOutcome.COMMITTED and success_response is not None:
-        session.client.write(success_response)
-        return False
-    if outcome is not TransactionOutcome.COMMITTED:
-        reported_loss = replace(loss, is_outcome_unknown=False) if outcome is TransactionOutcome.ABORTED else loss
-        client, traffic_class = session.client.build_identity(session.login), session.permit.traffic_class
-        session.endpoint.record_server_loss(
-            client, traffic_class, server.target, reported_loss, idle_in_transaction=False
-        )
-    if not has_survivable_errors(session):
-        terminate(make_fatal(build_loss_error(loss, reason, outcome), session.replies.fatal))
-        return False
-    session.client.write(build_loss_response(loss, reason, outcome))
-    return loss.awaits_sync
 
 
 def _is_commit(sql: bytes | None) -> bool:

@@ -2,13 +2,13 @@
 
 cimport cython
 
-from holdfast.admission.limiter cimport Permit, DatabaseStats
+from holdfast.admission.limiter cimport Permit
 from holdfast.proxy.endpoint.token_source cimport TokenSource
 from holdfast.proxy.net cimport syscalls
 from holdfast.proxy.throttle.admission_base cimport AdmissionBase, StatementCounter
 from holdfast.proxy.routing.route_cache cimport RouteCache, OptionalFeature
 from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase
-from holdfast.proxy.pool.pool cimport Pool, QueuedSession, PoolWaiter
+from holdfast.proxy.pool.pool cimport Pool, PoolWaiter
 from holdfast.proxy.net.reactor cimport Socket
 from holdfast.proxy.pool.handle cimport PoolHandle
 from holdfast.pgwire cimport headers
@@ -17,9 +17,8 @@ from holdfast.proxy.protocol.fast_batch cimport FastBatch
 from holdfast.proxy.protocol.state_base cimport SessionStateBase
 from holdfast.proxy.protocol.response_queue cimport ResponseQueue
 from holdfast.proxy.protocol.responses cimport ResponseTracker
-from holdfast.proxy.protocol.request_timer cimport RequestTimer
-from holdfast.proxy.protocol.requests cimport RequestTracker
 from holdfast.proxy.protocol.transaction_record cimport TransactionRecord
+from holdfast.proxy.session.base cimport SessionBase
 
 
 cdef int _IDLE
@@ -31,12 +30,8 @@ cdef int _CERTAIN_WRITES
 cdef double _SLOW_COMMIT_S
 
 
-cdef class FastPath(QueuedSession):
-    cdef public ServerConnectionBase server
+cdef class FastPath(SessionBase):
     cdef public Socket socket
-    cdef public object endpoint
-    cdef public object client
-    cdef public object login
     cdef RouteCache _route_cache
     cdef AdmissionBase _admission
     cdef StatementCounter _throttle
@@ -44,29 +39,13 @@ cdef class FastPath(QueuedSession):
     cdef TokenSource _commit_tracker
     cdef bytes _token_suffix
     cdef OptionalFeature _stale_cache
-    cdef public PoolHandle pool_handle
-    cdef public RequestTracker requests
-    cdef public SessionStateBase state
-    cdef public UnverifiedStatements activity
-    cdef public CatalogCheckSchedule catalog
-    cdef public DatabaseStats _stats
-    cdef public ResponseTracker replies
-    cdef public object client_parser
-    cdef public RequestTimer timer
-    cdef public Permit permit
-    cdef public Py_ssize_t permit_version
-    cdef public bint is_client_backlogged
     cdef public bint _is_unused
     cdef public object read_router
-    cdef public bint is_fast_path_allowed
-    cdef public bint _is_fast_path_ready
     cdef public double statement_started_ms
     cdef public double sent_s
     cdef public object rejection
-    cdef public object phase
     cdef public object _result_recorder
     cdef public FastBatch fast_batch
-    cdef public bytes retryable_batch
     cdef public TransactionRecord record
     cdef public PoolWaiter _waiter
     cdef public PoolWaiter _reusable_waiter
@@ -95,7 +74,10 @@ cdef class FastPath(QueuedSession):
     @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double)
     cpdef bint resume_after_admission(self) except -1
 
-    cpdef record_for_replay(self, bytes data)
+    cpdef _record_for_replay(self, bytes data)
+
+    @cython.locals(batch=FastBatch, pool_handle=PoolHandle)
+    cpdef bint _try_send_routed(self, ServerConnectionBase server, bytes data) except -1
 
     cdef bint _needs_general_path(self) except -1
 
@@ -109,8 +91,6 @@ cdef class FastPath(QueuedSession):
     cdef bytes _add_token(self, ServerConnectionBase server, bytes data)
 
     cpdef bytes build_token_content(self, bytes token)
-
-    cdef _attach_server_fast(self, PoolHandle pool_handle, ServerConnectionBase server)
 
     @cython.locals(pool_handle=PoolHandle, replies=ResponseTracker, batch=FastBatch, is_ready=bint, data=bytes)
     cdef on_server_assigned(self, ServerConnectionBase server, PoolWaiter waiter, double now_s)

@@ -9,15 +9,12 @@ docs/internals/proxy.md.
 from __future__ import annotations
 
 import asyncio
-from enum import Enum, auto
 from itertools import filterfalse
 from typing import Protocol
 
-from holdfast.admission.limiter import Permit
 from holdfast.model.commit_token import TokenMessage
 from holdfast.pgwire import headers
 from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint
@@ -26,24 +23,18 @@ from holdfast.proxy.endpoint.token_source import IssuedToken, TokenSource
 from holdfast.proxy.net import syscalls
 from holdfast.proxy.net.reactor import Socket
 from holdfast.proxy.pool.handle import PoolHandle
-from holdfast.proxy.pool.pool import PoolWaiter, QueuedSession
+from holdfast.proxy.pool.pool import PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.fast_batch import FastBatch
-from holdfast.proxy.protocol.message_actions import STREAMED_CLIENT_MESSAGES
 from holdfast.proxy.protocol.prerequisites import is_lone_begin
-from holdfast.proxy.protocol.request_timer import HELD, QUEUED, RequestTimer
-from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue
-from holdfast.proxy.protocol.responses import ResponseTracker
-from holdfast.proxy.protocol.session_state import SessionState
-from holdfast.proxy.protocol.state_base import EMPTY_SET
+from holdfast.proxy.protocol.request_timer import HELD, QUEUED
+from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.routing.route_cache import OptionalFeature
+from holdfast.proxy.session.base import SessionBase
 from holdfast.proxy.session.client_connection import ClientConnection
-from holdfast.proxy.session.injected_messages import InjectedMessages
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.admission_base import AdmissionBase, StatementCounter
 from holdfast.sql.commit_settings import HIDES_WARNINGS
@@ -55,33 +46,18 @@ _HELD = HELD
 _QUEUED = QUEUED
 _NO_WRITES = int(Writes.NONE)
 _CERTAIN_WRITES = int(Writes.CERTAIN)
-SINGLE_USE_VERSION = -1
-"""A permit version that matches no policy, so that the next statement renews its permit."""
+_IDLE_READY = m.ready_for_query(m.IDLE)
 
 
-class SessionPhase(Enum):
-    """Mutually exclusive phases of a session.
-
-    A state check, a preflight stall, a withheld response and discarding up to Sync can each overlap with a wait in a
-    pipeline, and are therefore tracked separately.
-    """
-
-    READY = auto()
-    WAITING = auto()
-    """A task waits for a server or for admission. A cancel request ends the wait."""
-    RESOLVING_OUTCOME = auto()
-    """A task determines the outcome of an in-doubt commit. Cancel requests are ignored."""
-    CLOSED = auto()
+def _is_complete(response: bytes) -> bool:
+    """Return whether a standby's response has arrived in one piece. The general path withholds any other."""
+    return response.endswith(_IDLE_READY)
 
 
 class BatchRouter(Protocol):
-    """Router that may answer a client's batch without the session's own server."""
+    """The member of `ReadRouter` that the fast path uses."""
 
-    lost_batch: bytes
-
-    def try_handle(self, data: bytes) -> bool: ...
-
-    def on_primary_response(self) -> None: ...
+    def on_response(self) -> None: ...
 
 
 class TokenInjector(Protocol):
@@ -89,64 +65,36 @@ class TokenInjector(Protocol):
 
     def track(
         self, kind: int, response: PendingResponse | None, buffer: bytes, start: int, token: IssuedToken | None = None
-    ) -> InjectedMessages | None: ...
+    ) -> bytes: ...
 
 
-class FastPath(QueuedSession):
-    """Compiled base of `Session`: the fast path, and the state that it shares with the general path.
-
-    The session's member objects use the public attributes. All classes have slots, to keep idle connections small.
-    """
+class FastPath(SessionBase):
+    """The fast path of `Session`, which is compiled."""
 
     __slots__ = (
-        *("_admission", "_admission_future", "_commit_tracker", "_is_fast_path_ready", "_is_unused", "_quarantine"),
-        *("_result_recorder", "_reusable_waiter", "_route_cache", "_stale_cache", "_stats", "_throttle", "_waiter"),
-        *("activity", "catalog", "client", "client_parser", "endpoint", "fast_batch", "is_client_backlogged"),
-        *("is_fast_path_allowed", "login", "permit", "permit_version", "phase", "pool_handle", "read_router"),
-        *("rejection", "replies", "requests", "retryable_batch", "sent_s", "server", "socket", "state"),
-        *("_token_suffix", "record", "statement_started_ms", "timer"),
+        *("_admission", "_admission_future", "_commit_tracker", "_is_unused", "_quarantine", "_result_recorder"),
+        *("_reusable_waiter", "_route_cache", "_stale_cache", "_throttle", "_token_suffix", "_waiter", "fast_batch"),
+        *("read_router", "record", "rejection", "sent_s", "socket", "statement_started_ms"),
     )
 
     def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
-        self.server: ServerConnection | None = None
+        super().__init__(client, endpoint, login)
         self.socket: Socket | None = None
         """The client's socket, if the proxy's reactor serves it."""
-        self.client = client
-        self.endpoint = endpoint
-        self.login = login
-        self.phase = SessionPhase.READY
         self._route_cache = endpoint.route_cache
         self._admission: AdmissionBase = endpoint.admission
         self._quarantine: OptionalFeature = endpoint.quarantine
         self._throttle: StatementCounter = endpoint.throttle
         self._commit_tracker: TokenSource = endpoint.commit_tracker
         self._stale_cache: OptionalFeature = endpoint.stale_cache
-        self._stats = endpoint.databases.get(login.database).stats
-        self.timer = RequestTimer(self, endpoint.observer)
-        self.permit = self._create_permit()
-        self.permit_version = endpoint.admission.version
-        self.pool_handle: PoolHandle | None = endpoint.create_pool_handle(login, self.permit.traffic_class)
-        self.requests = RequestTracker()
-        self.state = SessionState()
-        self.catalog = endpoint.databases.get_catalog(login.database, endpoint.kind)
-        self.activity = UnverifiedStatements(self.catalog)
-        self.replies = ResponseTracker(
-            self.requests, self.state, self.pool_handle.names if self.pool_handle is not None else None
-        )
-        self.client_parser = FrameDecoder(STREAMED_CLIENT_MESSAGES)
         self.fast_batch = FastBatch()
         self.read_router: BatchRouter | None = None
         self.rejection: m.ErrorReport | None = None
         """The error with which to answer the next statement, whose wait has failed."""
-        self.retryable_batch = b""
-        """General path: a batch that was sent on its own, until the client receives any of its response."""
         self.record: TransactionRecord | None = None
         """The open transaction, if the policy enables replay for the session."""
-        self.is_client_backlogged = False
-        self.is_fast_path_allowed = True
         self.statement_started_ms = 0.0  # monotonic start of the last statement inside a transaction
         self.sent_s = 0.0  # monotonic time of the last request to a server with no pending response
-        self._is_fast_path_ready = False  # cached result of `_check_fast_path_ready`
         self._token_suffix = b""  # what follows the token in its WAL message
         self._is_unused = False  # no client input since `mark_unused`
         self._result_recorder: ResultRecorder | None = None
@@ -154,11 +102,16 @@ class FastPath(QueuedSession):
         self._reusable_waiter: PoolWaiter | None = None
         self._admission_future: AdmissionFuture | None = None  # set while the fast batch waits for admission
 
-    @property
-    def response_queue(self) -> ResponseQueue:
-        return self.replies.queue
-
     # Entry points of the general path. Compiled code cannot import `Session`, which overrides them.
+
+    @property
+    def is_fast_path_allowed(self) -> bool:
+        """False while every statement must pass through the stages of the general path."""
+        raise NotImplementedError
+
+    def _try_route(self, data: bytes) -> bool:
+        """Send ``data`` to a standby, or wait for one; return False if it is not a single read that a standby takes."""
+        raise NotImplementedError
 
     def is_unblocked(self) -> bool:
         """Return whether no wait, rejection, state check, withheld response or unreported loss is outstanding."""
@@ -197,28 +150,6 @@ class FastPath(QueuedSession):
     def _get_commit_tracking(self) -> TokenInjector:
         raise NotImplementedError
 
-    def _create_permit(self, requested_class: str = "") -> Permit:
-        permit = self.endpoint.admission.create_permit(self.login, requested_class)
-        permit.holder, permit.stats = self, self._stats
-        self.timer.histogram = self.endpoint.latency[permit.traffic_class]
-        return permit
-
-    def renew_permit(self, requested_class: str = "") -> None:
-        """Replace the permit with one of the class that the policy assigns now, or that a statement has requested."""
-        self.permit = self._create_permit(requested_class)
-        self.permit_version = SINGLE_USE_VERSION if requested_class else self.endpoint.admission.version
-        self._switch_to_class_pool()
-
-    def _switch_to_class_pool(self) -> None:
-        """Take the next pooled connection from the pool of the permit's traffic class."""
-        pool_handle, traffic_class = self.pool_handle, self.permit.traffic_class
-        if pool_handle is None or pool_handle.pool.traffic_class == traffic_class:
-            return
-        if self.server is None:
-            pool_handle.pool = self.endpoint.pools.get(pool_handle.pool.key, traffic_class)
-        else:  # the connection must return to its own pool first; the fast path checks only the version
-            self.permit_version = SINGLE_USE_VERSION
-
     def get_running_statement(self) -> tuple[bytes, float] | None:
         """Return the text of the running statement and its monotonic start time in milliseconds."""
         if self.fast_batch.data:
@@ -248,7 +179,7 @@ class FastPath(QueuedSession):
 
     def on_client_data(self, data: bytes) -> None:
         self._restart_timer(syscalls.monotonic())
-        if self.read_router is None or not self.read_router.try_handle(data):
+        if self.read_router is None or not self._try_route(data):
             self._dispatch_client_data(data, syscalls.monotonic())
 
     def _restart_timer(self, now_s: float) -> None:
@@ -257,10 +188,6 @@ class FastPath(QueuedSession):
             return
         if (self._is_fast_path_ready and not self.timer.request) or not self._is_client_waiting():
             self.timer.restart(now_s)
-
-    def forward_to_primary(self, data: bytes) -> None:
-        """Process client data that the read router has declined."""
-        self._dispatch_client_data(data, syscalls.monotonic())
 
     def on_server_data(self, data: bytes) -> None:
         self._dispatch_server_data(data)
@@ -283,7 +210,7 @@ class FastPath(QueuedSession):
         batch, now_s = self.fast_batch, syscalls.monotonic()
         if (
             batch.data
-            and self._route_cache.lease_deadline.is_valid_at(now_s)
+            and (self._route_cache.lease_deadline.is_valid_at(now_s) if self.routed is None else _is_complete(data))
             and not self._may_need_verification(now_s)
         ):
             response = batch.process_response(data)
@@ -314,13 +241,15 @@ class FastPath(QueuedSession):
                     self.timer.finish(batch.status, batch.data if batch.is_simple else batch.sql, now_s)
                     self._complete_batch(batch, now_s)
                     if self.read_router is not None:
-                        self.read_router.on_primary_response()
+                        self.read_router.on_response()
                 return
         self.fall_back()
         self._process_server_data(data)
 
     def _record_batch(self, server: ServerConnection, response: bytes, now_s: float) -> bool:
         """Record the completed batch; return False if the general path must check the session's state first."""
+        if self.routed is not None:  # the router has consulted the catalog beforehand
+            return True
         self.activity.add(self.fast_batch.text)
         if self.fast_batch.status != _IDLE:
             return True
@@ -391,7 +320,7 @@ class FastPath(QueuedSession):
                 return False
         elif server is None and pool_handle is not None and is_idle and not self.is_client_backlogged:
             if self.permit_version != self._admission.version and not self.permit.is_admitted:
-                self.renew_permit()
+                self._renew_permit()
             server = self._acquire_server_fast(pool_handle, now_s)
             is_acquired = server is not None
             if server is None and not self.permit.is_admitted:
@@ -415,11 +344,11 @@ class FastPath(QueuedSession):
         if server is not None and self._send(server, is_idle, now_s):
             return True
         if server is not None and pool_handle is not None and is_acquired:
-            self.server = None
+            self._detach_fast()
             if self._queue_for_admission():
                 pool_handle.pool.put_at(server, now_s)
                 return True
-            self.server = server
+            self._attach_fast(pool_handle, server)
         batch.reset()
         return False
 
@@ -513,7 +442,7 @@ class FastPath(QueuedSession):
         if not is_idle and self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES:
             data = self._add_token(server, data)
         if self.record is not None:
-            self.record_for_replay(batch.data)
+            self._record_for_replay(batch.data)
         batch.has_uncommitted_effects = not is_idle and self.state.has_uncommitted
         self._is_unused = False
         self._result_recorder = self._start_recording_result() if is_idle and self._stale_cache.is_enabled else None
@@ -523,7 +452,26 @@ class FastPath(QueuedSession):
             server.output.write(data)
         return True
 
-    def record_for_replay(self, data: bytes) -> None:
+    def _try_send_routed(self, server: ServerConnection, data: bytes) -> bool:
+        """Send a single read to the attached standby, without admission; return False if it cannot be translated."""
+        batch = self.fast_batch
+        pool_handle = self.pool_handle
+        if pool_handle is None or not batch.try_begin(data, self.requests.texts):
+            return False
+        translated: bytes | None = data
+        if not batch.is_simple:
+            settings_key = self.state.get_settings_key()
+            translated = pool_handle.names.translate_fast(batch, server.backend_state, settings_key, self.state.shapes)
+        if translated is None:
+            batch.reset()
+            return False
+        self.state.last_parse = None
+        self.sent_s = syscalls.monotonic()
+        self.timer.on_sent(server, self.sent_s)
+        server.output.write(translated)
+        return True
+
+    def _record_for_replay(self, data: bytes) -> None:
         """Add client messages that are being forwarded to the record, if there is one."""
         is_first = self.record is not None and self.record.add_request(data, self.replies.queue.status == _IDLE)
         if is_first and self.state.previous_prepared:
@@ -552,15 +500,8 @@ class FastPath(QueuedSession):
         if server is None or not self.replies.try_attach_fast(server.parameters, server.backend_state):
             return None
         pool_handle.pool.acquire_peeked()
-        self._attach_server_fast(pool_handle, server)
+        self._attach_fast(pool_handle, server)
         return server
-
-    def _attach_server_fast(self, pool_handle: PoolHandle, server: ServerConnection) -> None:
-        pool_handle.names.on_attach()
-        self.state.has_reset_application_name = False  # as in `PoolHandle.on_attached`
-        server.on_hold = False
-        self.server = server
-        server.attach_handler(self)
 
     def on_server_assigned(self, server: ServerConnection, waiter: PoolWaiter, now_s: float) -> None:
         """Continue with the connection that the pool has assigned to this queued session."""
@@ -577,13 +518,13 @@ class FastPath(QueuedSession):
             and replies.try_attach_fast(server.parameters, server.backend_state)
         )
         if pool_handle is not None and is_ready:
-            self._attach_server_fast(pool_handle, server)
+            self._attach_fast(pool_handle, server)
             if self.permit.is_admitted:
                 self.permit.restart_timer(now_s * 1000)
             if self._send(server, True, now_s):
                 self._reusable_waiter = waiter
                 return
-            self.server = None
+            self._detach_fast()
         server.detach()
         if pool_handle is not None and is_ready and self._queue_for_admission():
             self._reusable_waiter = waiter
@@ -675,6 +616,7 @@ class FastPath(QueuedSession):
         server = self.server
         if (
             server is None
+            or self.routed is not None
             or self.is_client_backlogged
             or server.pending_cancels
             or server.is_write_buffer_full
@@ -682,31 +624,9 @@ class FastPath(QueuedSession):
         ):
             self.release_pooled_server()
             return
-        self.server = None
+        self._detach_fast()
         server.status = _IDLE
         pool_handle.release(self.state, server, now_s)
-
-    def record_bypassed_batch(self, batch: FastBatch) -> None:
-        """Record the effect on the unnamed statement of a batch that the cache or a standby has answered."""
-        if batch.bind_end and not batch.parse_end:
-            return
-        if batch.parse_end:
-            self.requests.texts[batch.name] = batch.sql
-            self.state.add_prepared(batch.name, batch.data[: batch.parse_end])
-        else:
-            self.state.remove_prepared(b"")
-        if self.pool_handle is not None:
-            self.pool_handle.names.record_external_batch(batch)
-
-    def replace_prepared(self, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None:
-        """Replace the prepared statements (see `SessionState`). The session must have no server."""
-        state = self.state
-        state.prepared, state.shapes, state.last_parse = prepared, shapes, None
-        self.requests.texts = get_statement_texts(prepared)
-        state.prepared_by_sql = frozenset(prepared.keys() - self.requests.texts.keys()) or EMPTY_SET
-        if self.pool_handle is not None:
-            self.pool_handle.names.has_unconfirmed_changes = True
-            self.pool_handle.names.reconcile(prepared)
 
     def fall_back(self) -> None:
         """Hand the batch in progress, if any, over to the general path."""
@@ -727,7 +647,8 @@ class FastPath(QueuedSession):
             return
         self._result_recorder = None
         data, server, response_queue = batch.data, self.server, self.replies.queue
-        self.retryable_batch = data if batch.is_response_unsent else b""
+        self.attempt.sent = data if batch.is_response_unsent else None
+        self.attempt.blocks_input = self.routed is not None
         if not batch.is_done:
             self.activity.add(batch.text)
         messages, received, rest = batch.export_progress()
@@ -735,13 +656,13 @@ class FastPath(QueuedSession):
         batch.reset()
         for kind, start, end in messages:
             response = self.requests.track(kind, data, start, end)
-            injected = None if token is None else self._get_commit_tracking().track(kind, response, data, start, token)
+            if token is not None:
+                self._get_commit_tracking().track(kind, response, data, start, token)
             if self.pool_handle is not None and server is not None:
                 self.pool_handle.names.translate(
                     kind, response, data[start:end], server.backend_state, response_queue, self.state.settings_key
                 )
-            if injected is None or not injected.replaces_message:
-                response_queue.on_sent(kind, response if injected is None else injected.response)
+            response_queue.on_sent(kind, response)
         if received:
             self.replies.feed(received)
         if token is not None and self.replies.token_row is not None:  # `received` lacks the content of rows

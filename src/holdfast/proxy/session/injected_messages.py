@@ -2,19 +2,8 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue
-
-
-class InjectedMessages(NamedTuple):
-    """Messages to send before a client's message, or instead of it."""
-
-    data: bytes
-    response: PendingResponse | None
-    """The response to expect for the client's message."""
-    replaces_message: bool = False
+from holdfast.proxy.protocol.response_queue import ResponseQueue
 
 
 def register_injected(queue: ResponseQueue, messages: OutgoingMessages) -> bytes:

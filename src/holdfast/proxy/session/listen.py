@@ -9,7 +9,7 @@ from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.view import SessionView
 from holdfast.sql.session_effects import PinReason
 
 RESTORED_NOTICE: Final = m.ErrorReport(
@@ -21,7 +21,7 @@ RESTORED_NOTICE: Final = m.ErrorReport(
 ).encode(m.NOTICE)
 
 
-def list_fatal_pins(session: FastPath) -> list[str]:
+def list_fatal_pins(session: SessionView) -> list[str]:
     """Return the pins that end the session if its server is lost."""
     state, endpoint, login = session.state, session.endpoint, session.login
     is_restored = (

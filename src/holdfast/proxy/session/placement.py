@@ -9,61 +9,33 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
-from typing import Final
+from functools import partial
 
 from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.pgwire import messages as m
-from holdfast.proxy.endpoint.holds import ServerRequester
 from holdfast.proxy.errors import build_ambiguous_snapshot_error, build_foreign_token_error, build_replay_timeout_error
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.protocol.prerequisites import (
-    BEGIN_FOR_IMPORT,
-    Prerequisites,
-    begins_transaction,
-    is_preamble,
-    read_prerequisites,
-)
+from holdfast.proxy.protocol.prerequisites import Prerequisites, read_prerequisites
 from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
+from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.reads.standby_selection import EpochLsn
-from holdfast.proxy.routing.router import ServerTarget
-from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.decisions import Decision, Reject, Stall, Wait
+from holdfast.proxy.session.restart import plan_move
+from holdfast.proxy.session.view import SessionView
 
-_NO_PREAMBLE: Final[tuple[bytes, ...]] = ()
-
-
-def get_preamble(session: FastPath, implied: bytes = b"") -> tuple[bytes, ...] | None:
-    """Return the statements that repeat the open transaction on another server; None if it cannot move.
-
-    The fast path does not record a frequent BEGIN, nor frequent statements after it. ``implied`` replaces them.
-    """
-    response_queue, texts = session.response_queue, session.activity.texts
-    if (
-        session.state.pins
-        or not response_queue.is_between_statements
-        or response_queue.status == m.IN_FAILED_TRANSACTION
-    ):
-        return None
-    if response_queue.status == m.IDLE:
-        return _NO_PREAMBLE
-    if session.activity.usage is not None or not all(map(is_preamble, texts)):
-        return None
-    if texts and begins_transaction(texts[0]):
-        return tuple(texts)
-    return (implied, *texts) if implied else None
+_SearchResult = ServerConnection | Reject | None
+"""A connection to another server, an error, or None to keep the present server."""
 
 
 class Placement:
     """Server selection for the token or snapshot of a session on the read-only port."""
 
-    __slots__ = ("_is_placed", "_requester", "_session", "_snapshot", "_token", "preamble")
+    __slots__ = ("_is_placed", "_session", "_snapshot", "_token")
 
-    def __init__(self, session: FastPath, requester: ServerRequester) -> None:
+    def __init__(self, session: SessionView) -> None:
         self._session = session
-        self._requester = requester
         self._token: EpochLsn | None = None  # the highest that the session has set, or is setting
         self._snapshot = b""  # already located for this transaction
         self._is_placed = False  # the server of this transaction has been chosen
-        self.preamble = _NO_PREAMBLE  # of the transaction that is being moved
 
     @property
     def has_requirement(self) -> bool:
@@ -79,32 +51,27 @@ class Placement:
         session = self._session
         token = get_wait_for_token(session.state.proxy_settings, session.login.parameters)
         self._token = None if token is None else EpochLsn(*token)
-        self._snapshot, self._is_placed, session.is_fast_path_allowed = b"", False, token is None
+        self._snapshot = b""
+        self._is_placed = False
 
-    def find_unmet(self, server: ServerConnection, buffer: bytes, start: int) -> Prerequisites | None:
-        """Return the prerequisites of the message at ``start``, unless ``server`` can answer it."""
+    def decide(self, request: Request, server: ServerConnection) -> Decision:
+        """Hold the message unless ``server`` has the WAL position or snapshot that it needs."""
         session = self._session
         queue = session.response_queue
         if queue.is_skipping:
             return None
         prerequisites = read_prerequisites(
-            buffer, start, session.requests.texts, entire_batch=queue.is_between_statements
+            request.buffer, request.start, session.requests.texts, entire_batch=queue.is_between_statements
         )
         if prerequisites.token is not None:
             self._token = max(filter(None, (self._token, EpochLsn(*prerequisites.token))))
-            session.is_fast_path_allowed = False
-        is_unmet = prerequisites.snapshot not in (b"", self._snapshot) or self._must_wait(server, prerequisites)
-        return prerequisites if is_unmet else None
-
-    def claim_snapshot(self, prerequisites: Prerequisites) -> bytes:
-        """Return the ID from ``SET TRANSACTION SNAPSHOT`` if the server that exported it must still be found.
-
-        Each ID is returned once per transaction; otherwise the result is empty.
-        """
-        if prerequisites.snapshot in (b"", self._snapshot):
-            return b""
-        self._snapshot, self._session.is_fast_path_allowed = prerequisites.snapshot, False
-        return self._snapshot
+        snapshot = b"" if prerequisites.snapshot == self._snapshot else prerequisites.snapshot
+        if not (snapshot or self._must_wait(server, prerequisites)):
+            return None
+        if queue.head is not None:
+            return Stall()
+        self._snapshot = snapshot or self._snapshot
+        return Wait(partial(self._relocate, server, snapshot))
 
     def _must_wait(self, server: ServerConnection, prerequisites: Prerequisites) -> bool:
         session = self._session
@@ -122,66 +89,59 @@ class Placement:
             not target.is_same(server.target) for target in session.endpoint.find_caught_up_targets(self._token)[:1]
         )
 
-    async def relocate(self, server: ServerConnection, snapshot: bytes) -> ServerConnection | None:
-        """Find the server for ``snapshot``, or else for the token; return None to keep ``server``.
-
-        Sets the session's rejection if no server qualifies. Raises `ServerRefusedError`.
-        """
+    async def _relocate(self, server: ServerConnection, snapshot: bytes) -> _SearchResult:
+        """Find the server for ``snapshot``, or else for the token. Raises `ServerRefusedError`."""
         session = self._session
-        try:
-            new_server = await (self._find_snapshot(server, snapshot) if snapshot else self._find_position(server))
-        finally:
-            self.preamble = _NO_PREAMBLE
-        if new_server is not None and session.server is not server:  # the transaction was lost meanwhile
-            new_server.close()
-            new_server = None
-        if new_server is not None and session.pool_handle is not None:
-            session.pool_handle.pool.add_connection(new_server, replaces_existing=True)
-        self._is_placed = session.rejection is None and session.server is server
+        result = await (self._find_snapshot(server, snapshot) if snapshot else self._find_position(server))
+        if isinstance(result, ServerConnection) and session.server is not server:  # its pool slot is gone
+            result.close()
+            result = None
+        if isinstance(result, ServerConnection) and session.pool_handle is not None:
+            session.pool_handle.pool.add_connection(result, replaces_existing=True)
+        self._is_placed = session.server is server and not isinstance(result, Reject)
         if not self._is_placed:
             self._snapshot = b""
-        return new_server
+        return result
 
-    async def _find_snapshot(self, server: ServerConnection, snapshot: bytes) -> ServerConnection | None:
-        """Connect to the server that has the snapshot; return None to let the present one answer."""
-        preamble = get_preamble(self._session, BEGIN_FOR_IMPORT)
-        if preamble is None:
+    async def _find_snapshot(self, server: ServerConnection, snapshot: bytes) -> _SearchResult:
+        session = self._session
+        if plan_move(session) is None:
             return None
-        targets = await self._session.endpoint.find_snapshot_exporters(snapshot, self._session.login.parameters)
+        targets = await session.endpoint.find_snapshot_exporters(snapshot, session.login.parameters)
         if len(targets) > 1:  # identifiers are unique only within one server
-            self._session.rejection = build_ambiguous_snapshot_error(snapshot.decode())
-        if len(targets) != 1 or targets[0].is_same(server.target):
+            return Reject(build_ambiguous_snapshot_error(snapshot.decode()))
+        if not targets or targets[0].is_same(server.target):
             return None
-        return await self._connect(targets[0], preamble)
+        return await session.endpoint.connect(targets[0], session)
 
-    async def _find_position(self, server: ServerConnection) -> ServerConnection | None:
+    async def _find_position(self, server: ServerConnection) -> _SearchResult:
         """Wait for the present server, or connect to another that has the token: the primary only after the wait."""
-        endpoint, token, preamble = self._session.endpoint, self._token, get_preamble(self._session)
+        endpoint = self._session.endpoint
+        token = self._token
         assert token is not None
-        wait_ms, poll_ms = endpoint.routing.policy.read_wait_timeout_ms, ProxyTimeouts().fast_poll_window_ms
-        limit_ms = wait_ms if preamble is None else max(wait_ms, endpoint.settings.timeouts.hold_timeout_ms)
-        began_s, may_stay = time.monotonic(), endpoint.replicas.has_replayed(server.target, token, server.opened_tick)
+        can_move = plan_move(self._session) is not None
+        wait_ms = endpoint.routing.policy.read_wait_timeout_ms
+        poll_ms = ProxyTimeouts().fast_poll_window_ms
+        limit_ms = max(wait_ms, endpoint.settings.timeouts.hold_timeout_ms) if can_move else wait_ms
+        began_s = time.monotonic()
+        may_stay = endpoint.replicas.has_replayed(server.target, token, server.opened_tick)
         while self._session.server is server:
             waited_ms = (time.monotonic() - began_s) * 1000
             # A new connection only lacks a sample that was taken after it was opened; so would the next one.
             is_unproved = not may_stay and endpoint.replicas.has_replayed(server.target, token)
-            for target in () if preamble is None or is_unproved else endpoint.find_caught_up_targets(token):
+            for target in endpoint.find_caught_up_targets(token) if can_move and not is_unproved else ():
                 if target.is_same(server.target):
                     break
                 if waited_ms < (wait_ms if target.is_primary else min(wait_ms, poll_ms)) and not may_stay:
                     continue
-                if (new_server := await self._connect(target, preamble or _NO_PREAMBLE)) is not None:
+                if (new_server := await endpoint.connect(target, self._session)) is not None:
                     return new_server
             if may_stay:
                 break
             if waited_ms >= wait_ms and self._is_foreign(token):
-                self._session.rejection = build_foreign_token_error(str(token))
-                break
+                return Reject(build_foreign_token_error(str(token)))
             if waited_ms >= limit_ms:
-                self._session.rejection = build_replay_timeout_error(
-                    str(token), limit_ms, can_move=preamble is not None
-                )
-                break
+                return Reject(build_replay_timeout_error(str(token), limit_ms, can_move=can_move))
             with suppress(TimeoutError):
                 async with asyncio.timeout(poll_ms / 1000):
                     await endpoint.replicas.wait_for_sample()
@@ -194,7 +154,3 @@ class Placement:
         endpoint = self._session.endpoint
         is_current = endpoint.lease_deadline.is_valid() and not endpoint.routing.is_switchover_pending()
         return is_current and endpoint.routing.is_foreign_epoch(token.epoch)
-
-    async def _connect(self, target: ServerTarget, preamble: tuple[bytes, ...]) -> ServerConnection | None:
-        self.preamble = preamble
-        return await self._session.endpoint.connect(target, self._requester)

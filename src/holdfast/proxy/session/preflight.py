@@ -12,7 +12,7 @@ from typing import Final
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
+from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
 from holdfast.proxy.protocol.state_base import BackendState
 from holdfast.proxy.protocol.statement_descriptions import (
@@ -22,8 +22,8 @@ from holdfast.proxy.protocol.statement_descriptions import (
     has_fixed_shape,
     rate_shape_change,
 )
-from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import register_injected
+from holdfast.proxy.session.view import SessionView
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind
 from holdfast.sql.script import split_statements
 
@@ -32,7 +32,7 @@ _BIND: Final = bytes((m.BIND,))
 
 
 @dataclass(frozen=True, slots=True)
-class Stall:
+class StalledMessage:
     """A pause in forwarding, until the server has answered everything that is pending."""
 
     message: bytes
@@ -45,9 +45,9 @@ class Preflight:
 
     __slots__ = ("_next_describe", "_probe", "_session", "is_proxy_batch", "stall")
 
-    def __init__(self, session: FastPath) -> None:
+    def __init__(self, session: SessionView) -> None:
         self._session = session
-        self.stall: Stall | None = None
+        self.stall: StalledMessage | None = None
         self.is_proxy_batch = False  # the open batch has no message of the client yet
         self._probe: PendingResponse | None = None  # the Describe that the stalled message waits for
         self._next_describe: tuple[bytes | None, bytes | None] | None = None
@@ -55,10 +55,10 @@ class Preflight:
     def begin_stall(self, injected: OutgoingMessages, message: bytes) -> bytes:
         """Hold ``message`` until no response is pending; return the bytes to send to the server meanwhile."""
         self.is_proxy_batch |= not self._session.response_queue.in_batch
-        self.stall = Stall(message, was_in_batch=not self.is_proxy_batch)
+        self.stall = StalledMessage(message, was_in_batch=not self.is_proxy_batch)
         return register_injected(self._session.response_queue, injected) + m.message(m.FLUSH)
 
-    def end_stall(self, stall: Stall) -> None:
+    def end_stall(self, stall: StalledMessage) -> None:
         self.stall, message = None, stall.message
         if self._session.response_queue.is_skipping:
             self._probe = None
@@ -67,14 +67,14 @@ class Preflight:
         if message:
             self._session.client_parser.push_back(message)
 
-    def abandon_stall(self, stall: Stall) -> None:
+    def abandon_stall(self, stall: StalledMessage) -> None:
         """Disregard the proxy's own messages to a lost server: the stalled message was never sent."""
         self.end_stall(stall)
         self._probe, response_queue = None, self._session.response_queue
         if not response_queue.is_skipping:
             response_queue.in_batch = stall.was_in_batch
             if not response_queue.in_batch and all(response.is_hidden for response in response_queue.pending()):
-                self._session.replies.queue = ResponseQueue(response_queue.status)
+                self._session.replies.reset(response_queue.status)
 
     def record_shape(self, response: PendingResponse, buffer: bytes, end: int) -> bytes:
         """Return a Describe to send after a forwarded Parse; nothing if the client's next message is one."""
@@ -104,7 +104,7 @@ class Preflight:
                 (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
             ]
         if injected and session.server is not None:
-            self.stall = Stall(b"", was_in_batch=False)
+            self.stall = StalledMessage(b"", was_in_batch=False)
             session.server.write(register_injected(session.response_queue, injected))
 
     def verify_shape(

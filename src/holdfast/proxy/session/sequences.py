@@ -12,13 +12,13 @@ from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.commit_tracking import build_hidden_command
 from holdfast.proxy.protocol.prerequisites import runs_no_user_code
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
-from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.injected_messages import register_injected
+from holdfast.proxy.session.view import SessionView
 
 _DISCARD_SQL: Final = b"DISCARD SEQUENCES"
 
 
-def must_discard_sequences(session: FastPath, kind: int, buffer: bytes, start: int, end: int) -> bool:
+def must_discard_sequences(session: SessionView, kind: int, buffer: bytes, start: int, end: int) -> bool:
     """Return whether the message at ``start`` may read sequence values, which can only be those of other clients."""
     pool_handle, response_queue, activity = session.pool_handle, session.response_queue, session.activity
     if pool_handle is None or kind == m.EXECUTE or not pool_handle.may_release(session.state):
@@ -34,7 +34,7 @@ def must_discard_sequences(session: FastPath, kind: int, buffer: bytes, start: i
     return texts is not None and _DISCARD_SQL not in texts and all(map(runs_no_user_code, texts))
 
 
-def discard_sequences(session: FastPath) -> bytes:
+def discard_sequences(session: SessionView) -> bytes:
     """Register a hidden ``DISCARD SEQUENCES``, and return the bytes that the caller must send."""
     messages = build_hidden_command(_DISCARD_SQL)
     if not session.response_queue.in_batch:  # otherwise the Sync would end the client's batch

@@ -1,17 +1,24 @@
-"""The general path of a session: tracking of every message in both directions.
+"""The general path of a session, on which every message in both directions is tracked (docs/internals/proxy.md).
 
-Messages are processed one by one, so the pending responses are always known. While there is no server, or during a
-switchover, the first message of a statement is held and later input is buffered behind it.
+A client message passes through the stages hold, place, admit and prepare. Each sees the session through a `SessionView`
+and returns a `Decision`, which the session carries out. The message is then sent, and its response is confirmed and
+delivered. These invariants hold:
+
+- Input that has not been sent is in `client_parser`, in order. A message that must wait is put back there.
+- Work is sent a second time only as `resend_rules` decides.
+- Either a failure is hidden completely, or the client learns the known outcome. Unless the session has opted in to
+  survivable errors, it then ends, so that no later statement runs in the belief that the earlier ones did.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
+from typing import Final
 
 import structlog
 
@@ -19,56 +26,71 @@ from holdfast.admission.deadlines import SessionWait
 from holdfast.config.policy import ReadRoute
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.node_report import ProxyContactResult
+from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import CONTINUED
+from holdfast.pgwire.frames import CONTINUED, HEADER_BYTES, format_message_type
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
+from holdfast.proxy.endpoint.replay_tracker import ReplayResult
 from holdfast.proxy.errors import (
+    build_loss_error,
+    build_loss_response,
+    build_outcome_unknown_error,
     build_pinned_session_error,
+    build_standby_state_error,
     build_transaction_lost_error,
     make_fatal,
 )
 from holdfast.proxy.net.limits import HELD_BYTES_MAX
-from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
-from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
-from holdfast.proxy.protocol.connection_loss import classify_connection_loss
+from holdfast.proxy.protocol.commit_tracking import (
+    build_committed_response,
+    build_extended_query,
+    build_read_only_messages,
+)
+from holdfast.proxy.protocol.connection_loss import classify_connection_loss, is_session_error
 from holdfast.proxy.protocol.inspection import Inspection
-from holdfast.proxy.protocol.message_actions import (
+from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
+from holdfast.proxy.protocol.rejected_batch import RejectedBatch
+from holdfast.proxy.protocol.replay_rules import IneligibleReason
+from holdfast.proxy.protocol.request import (
+    BATCH_ENDING_MESSAGES,
+    EXECUTING_MESSAGES,
     IGNORED_WHEN_IDLE,
     SELF_CONTAINED_MESSAGES,
     WORK_STARTING_MESSAGES,
-    MessageAction,
+    Request,
 )
-from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
-from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.request_timer import HELD, QUEUED
-from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
+from holdfast.proxy.protocol.resend_rules import Action, Fact
+from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import ReplayStep
+from holdfast.proxy.protocol.stale_result_options import READY_BYTES
+from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.reads.stale_cache import ResultRecorder
-from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
+from holdfast.proxy.reads.standbys import RoutedWork
+from holdfast.proxy.session.admission import SessionAdmission
+from holdfast.proxy.session.base import DetachReason
 from holdfast.proxy.session.client_connection import ClientConnection
-from holdfast.proxy.session.commit_tracking import (
-    CommitTracking,
-)
-from holdfast.proxy.session.fast_path import FastPath, SessionPhase
-from holdfast.proxy.session.listen import RESTORED_NOTICE
-from holdfast.proxy.session.loss_recovery import LossRecovery
+from holdfast.proxy.session.commit_tracking import CommitTracking, apply_synthesized
+from holdfast.proxy.session.decisions import Decision, Reject, Restart, Stall, Wait, WaitResult
+from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.injected_messages import register_injected
+from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
-from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction, Relocation
-from holdfast.proxy.session.read_retry import record_request, record_response
 from holdfast.proxy.session.read_routing import ReadRouter
+from holdfast.proxy.session.restart import Interruption, describe_loss, find_preamble, plan_fallback, plan_requeue
 from holdfast.proxy.session.sequences import discard_sequences, must_discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
-from holdfast.proxy.session.throttling import SessionThrottling
-from holdfast.proxy.session.transaction_replay import TransactionReplay, apply_replay_policy
+from holdfast.proxy.session.throttling import DEADLOCK_ERROR, SessionThrottling, ThrottleCancellation
+from holdfast.proxy.session.transaction_replay import TransactionReplay
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.sql.exclusive_database_access import find_exclusive_database
@@ -78,18 +100,22 @@ from holdfast.sql.script import classify_controls
 
 log = structlog.get_logger(__name__)
 
+_WITHHELD_READ_BYTES_MAX: Final = 64 * 1024
+"""A larger response from a standby is streamed, after which the primary can no longer answer instead."""
+_CANCEL_ERROR: Final = m.error("57014", "canceling statement due to user request")
+_ROLLBACK_RESPONSE: Final = m.message(m.COMMAND_COMPLETE, b"ROLLBACK\0") + m.ready_for_query(m.IDLE)
+_READ_ONLY_VIOLATION: Final = "25006"
+_RECOVERY_CONFLICT: Final = "40001"
+_IDLE_SESSION_TIMEOUT: Final = "57P05"
+
 
 class Session(FastPath):
-    """An authenticated client's session, which outlives its server connections.
-
-    Member objects hold the state of each feature and return decisions; the session acts on them.
-    """
+    """An authenticated client's session, which outlives its server connections."""
 
     __slots__ = (
-        *("_admission_control", "_commit_tracking", "_placement", "_preflight", "_recovery", "_stale_results"),
-        *("_state_check", "_fatal_error", "_is_forwarding", "_withheld_s"),
-        *("_replacement_bytes", "_verifying_server", "_wait_started_s", "_wait_task", "_withheld_data"),
-        *("cancel_key", "is_discarding", "process_id", "replay"),
+        *("_admission_control", "_commit_tracking", "_interruption", "_placement", "_preflight", "_rejected_batch"),
+        *("_stale_results", "_state_check", "_unreported_loss", "_verifying_server", "_wait_started_s", "_wait_task"),
+        *("_withheld_data", "_withheld_s", "cancel_key", "cancellation", "is_closed", "process_id", "replay"),
     )
 
     read_router: ReadRouter | None
@@ -100,32 +126,53 @@ class Session(FastPath):
         super().__init__(client, endpoint, login)
         self.process_id = self.replies.process_id = process_id
         self.cancel_key = secret
+        self.is_closed = False
+        self.replay: TransactionReplay | None = None
+        self.cancellation: ThrottleCancellation | None = None
         self._admission_control = SessionAdmission(self)
         self._state_check = StateCheck(self)
         self._preflight = Preflight(self)
-        self._placement = Placement(self, self) if endpoint.kind is EndpointKind.READ else None
+        self._placement = Placement(self) if endpoint.kind is EndpointKind.READ else None
         self._commit_tracking: CommitTracking | None = None
         self._stale_results: StaleResults | None = None
-        self._recovery = LossRecovery(self, self, self._admission_control)
-        self.replay: TransactionReplay | None = None
         self._wait_task: asyncio.Task[None] | None = None
         self._wait_started_s = 0.0
-        self.is_discarding = False  # after an error, client messages are ignored up to Sync
-        self._is_forwarding = False  # the rest of a partly received message goes to the server
-        self._replacement_bytes = b""  # sent instead of the current client message
+        self._interruption: Interruption | None = None  # set while the wait task establishes facts about it
+        self._rejected_batch: RejectedBatch | None = None  # set while client messages are discarded up to Sync
+        self._unreported_loss: str | None = None  # why an idle transaction was lost, until the client has been told
         self._withheld_data = b""  # from a server that may no longer be the primary
         self._withheld_s = 0.0  # monotonic time at which it arrived
         self._verifying_server: ServerConnection | None = None  # its response is withheld until its commit is verified
-        self._fatal_error: m.ErrorReport | None = None  # sent on `MessageAction.END`
+
+    # State, as the stages and the rest of the proxy see it
+
+    @property
+    def _is_input_blocked(self) -> bool:
+        return (
+            self.is_closed
+            or self._wait_task is not None
+            or self._state_check.inspection is not None
+            or self._preflight.stall is not None
+            or self.attempt.blocks_input
+            or self.cancellation is not None
+            or (self.replay is not None and self.replay.failure is not None)
+        )
 
     def is_unblocked(self) -> bool:
-        return (
-            self.phase is SessionPhase.READY
-            and self.rejection is None
-            and self._state_check.inspection is None
-            and self._recovery.unreported_loss is None
-            and not (self.is_discarding or self._withheld_data or self.replay)
+        return not (
+            self._is_input_blocked
+            or self.rejection
+            or self._rejected_batch
+            or self._unreported_loss
+            or self._withheld_data
+            or self.replay
         )
+
+    @property
+    def is_fast_path_allowed(self) -> bool:
+        is_followed = self.read_router is not None and self.read_router.transaction.is_open
+        has_requirement = self._placement is not None and self._placement.has_requirement
+        return not (self.is_held or is_followed or has_requirement)
 
     def _is_client_waiting(self) -> bool:
         queue = self.replies.queue
@@ -133,21 +180,21 @@ class Session(FastPath):
             return False
         if not self.timer.request:  # only a pipelined request can be in progress
             return queue.head is not None and self.replay is None and not all(r.is_hidden for r in queue.pending())
-        return bool(
-            queue.head
-            or self._wait_task
-            or self.replay
-            or self._state_check.inspection
-            or (self.read_router is not None and self.read_router.is_active)
-        )
+        return bool(queue.head or self._wait_task or self.replay or self._state_check.inspection)
 
-    def _begin_wait(self, phase: int) -> None:
-        if self.response_queue.head is None:  # otherwise the timer belongs to a running request
-            self.timer.enter(phase, time.monotonic())
+    @property
+    def _routed_read(self) -> RoutedWork | None:
+        """The single read that runs on a standby, as opposed to a read-only transaction."""
+        return self.routed if self.routed is not None and self.routed.text else None
 
     @property
     def server_parameters(self) -> dict[str, str]:
         return self.login.parameters
+
+    @property
+    def reported_parameters(self) -> Mapping[str, str]:
+        """The server parameters as last reported to the client."""
+        return self.replies.reported_parameters
 
     @property
     def pool(self) -> Pool | None:
@@ -159,93 +206,10 @@ class Session(FastPath):
         return self.permit.traffic_class
 
     @property
-    def is_waiting(self) -> bool:
-        """True while a task waits on behalf of a statement."""
-        return self._wait_task is not None
-
-    @property
-    def standby_transaction(self) -> ReadOnlyTransaction | None:
-        """The read-only transaction, while it runs on a standby for the read-write port."""
-        router = self.read_router
-        return router.transaction if router is not None and router.transaction.is_on_standby else None
-
-    def get_throttling(self) -> SessionThrottling:
-        control = self._admission_control
-        control.throttling = control.throttling or SessionThrottling(self, self._resume)
-        return control.throttling
-
-    def mark_stale(self, names: set[bytes]) -> None:
-        """Record the prepared statements that the new server could not prepare with their original shape."""
-        self.state.mark_stale(names)
-
-    @property
     def is_held(self) -> bool:
         """True if a command has asked the proxies to hold the session's new transactions."""
         holds = self.endpoint.databases.holds
         return bool(holds.requests) and self.endpoint.kind is EndpointKind.WRITE and holds.is_held(self.login)
-
-    def apply_holds(self) -> None:
-        """Follow a change in `ActiveHolds`. Only the general path can hold a statement."""
-        if self.endpoint.kind is EndpointKind.WRITE:
-            is_followed = self.read_router is not None and self.read_router.transaction.is_open
-            self.is_fast_path_allowed = not (self.is_held or is_followed)
-            if self.is_held:
-                self.fall_back()
-        self._mark_outdated()
-
-    def _mark_outdated(self) -> None:
-        holds = self.endpoint.databases.holds
-        if holds.result_changes and holds.may_change_results(self.login.database):
-            self.state.mark_outdated()
-
-    def has_open_transaction(self) -> bool:
-        """Return whether the session may hold locks on the primary, or may yet commit."""
-        if self.phase is SessionPhase.CLOSED or self.standby_transaction or self._recovery.unreported_loss:
-            return False
-        is_recovering = self.replay is not None or self.phase is SessionPhase.RESOLVING_OUTCOME
-        return is_recovering or not self.response_queue.is_idle or self._state_check.inspection is not None
-
-    def _hold_transaction(self, message: bytes) -> MessageAction:
-        """Hold ``message`` if it begins a transaction. In a pipeline, only the pending responses can tell."""
-        queue = self.response_queue
-        if queue.head is not None and not queue.in_batch:
-            return self._stall_for([], message)
-        if not queue.is_idle:
-            return MessageAction.FORWARD
-        self.release_pooled_server()  # the command's own session may need the connection and the permit
-        action = self._relocate(self._wait_released)
-        self.on_hold_started()
-        return action
-
-    async def _wait_released(self) -> ServerConnection | None:
-        await self.endpoint.databases.holds.wait_released(self.login)
-        return self.server
-
-    def on_hold_started(self) -> None:
-        """Give up the admission permit, which is useless without a server and which other clients may need."""
-        self._begin_wait(HELD)
-        self.endpoint.admission.defer(self.permit)
-
-    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
-        """Return the steps that restore the session on ``server``, including the start of a transaction that moves."""
-        preamble = self._placement.preamble if self._placement is not None else ()
-        if self.read_router is not None and self.response_queue.status == m.IN_TRANSACTION:
-            preamble = self.read_router.transaction.preamble
-        if (throttling := self._admission_control.throttling) is not None and throttling.preamble:
-            preamble = throttling.preamble
-        status = m.IDLE if preamble else self.response_queue.status
-        if self.pool_handle is not None:
-            steps = self.pool_handle.get_replay_steps(self.state, server, status)
-        elif server.parked_statements is not None:
-            steps = self.state.build_resume(status, server.backend_state, server.parked_statements)
-        else:
-            steps = self.state.build_replay(status)
-        return [*steps, *(ReplayStep(m.query(sql)) for sql in preamble)]
-
-    @property
-    def reported_parameters(self) -> Mapping[str, str]:
-        """The server parameters as last reported to the client."""
-        return self.replies.reported_parameters
 
     @property
     def last_statement_at_s(self) -> float:
@@ -261,389 +225,42 @@ class Session(FastPath):
             return self.permit.since_ms / 1000
         return self._wait_started_s if self._wait_task is not None else None
 
+    def has_open_transaction(self) -> bool:
+        """Return whether the session may hold locks on the primary, or may yet commit."""
+        if self.replay is not None or self._interruption is not None:
+            return not self.is_closed
+        if self.server is None or self.routed is not None:
+            return bool(self.attempt.preamble) and not self.is_closed
+        return not self.response_queue.is_idle or self._state_check.inspection is not None
+
     def get_server_wait(self) -> SessionWait | None:
         """Return the running statement or idle transaction; None if the proxy or a slow client causes the delay."""
-        if self.is_client_backlogged:
+        if self.is_client_backlogged or self.server is None or self._withheld_data:
             return None
-        if self.read_router is not None and (wait := self.read_router.get_server_wait()) is not None:
-            return wait
-        if self.server is None or self._withheld_data:
-            return None
-        response_queue, start_times = self.response_queue, (self.permit.since_ms, self.statement_started_ms)
-        if self.fast_batch.data or response_queue.head is not None or self._state_check.deferred_response:
-            batch = takewhile(lambda response: response.state is not ResponseState.SYNC, response_queue.pending())
+        if (read := self._routed_read) is not None:
+            return SessionWait(read, 1, read.text)
+        queue = self.response_queue
+        start_times = self.permit.since_ms, self.statement_started_ms
+        if self.fast_batch.data or queue.head is not None or self._state_check.deferred_response:
+            batch = takewhile(lambda response: response.state is not ResponseState.SYNC, queue.pending())
             statements = max(1, sum(response.state is ResponseState.EXECUTE for response in batch))
             text, _ = self.get_running_statement() or (b"", 0.0)
-            return SessionWait((start_times, response_queue.head), statements, text)
-        is_idle = response_queue.is_between_statements and self._wait_task is None
-        return SessionWait(start_times, 0) if is_idle and response_queue.status != m.IDLE else None
-
-    def enable_read_routing(self, route: ReadRoute) -> None:
-        """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
-        self.read_router = ReadRouter(self, route, self._must_reacquire_server)
-        self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
-        if self.socket is not None:
-            self.attach_socket(self.socket)
-
-    def apply_route_setting(self) -> None:
-        """Enable read routing if the session has set ``holdfast.route`` to ``auto``."""
-        is_eligible = self.read_router is None and self.endpoint.kind is EndpointKind.WRITE
-        if is_eligible and get_proxy_setting(self.state.proxy_settings, ROUTE) == AUTO:
-            self.enable_read_routing(ReadRoute.PRIMARY)
+            return SessionWait((start_times, queue.head), statements, text)
+        is_idle = queue.is_between_statements and self._wait_task is None
+        return SessionWait(start_times, 0) if is_idle and queue.status != m.IDLE else None
 
     def is_transferable(self) -> bool:
         """Return whether the session is idle and all of its state can be restored on another server."""
-        if self.read_router is not None and self.read_router.is_active:
-            return False
         replies = self.replies
         is_active = self.fast_batch.data or self.is_client_backlogged or not self.is_unblocked()
         is_between = replies.is_between_messages and self.client_parser.is_empty
         is_idle = replies.queue.is_settled and replies.queue.status == m.IDLE
         return is_idle and is_between and not (is_active or self.state.pins)
 
-    def take_held_input(self) -> bytes | None:
-        """Return the input that no server has received, and end the session; return None if it is not idle.
-
-        Unlike `is_transferable`, this accepts a session whose next statement is waiting, and ignores pins.
-        """
-        self.fall_back()
-        is_reading = self.read_router is not None and (self.read_router.is_active or self.standby_transaction)
-        is_unfinished = (
-            self.is_discarding or self._recovery.unreported_loss or self._recovery.retry or self._preflight.stall
-        )
-        is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
-        if is_reading or is_unfinished or is_partial or self.replay or self.rejection or self.is_client_backlogged:
-            return None
-        if self.phase not in (SessionPhase.READY, SessionPhase.WAITING) or not self.response_queue.is_idle:
-            return None
-        if not self.release_idle_server():
-            return None
-        data, self.timer.request = self.client_parser.take(), b""  # the request has not failed
-        self.on_client_lost()
-        return data
-
-    def start(self, server: ServerConnection | None, parameters: dict[str, str]) -> None:
-        """Begin the session after the login response, in which the client received ``parameters``."""
-        self.replies.set_reported_parameters(parameters)
-        startup = ";".join(map("=".join, self.login.parameters.items())).replace("-", "_")
-        self.requests.commit_flags |= scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT
-        self.report_opt_out()
-        apply_replay_policy(self)
-        self._reset_placement()
-        if self.endpoint.databases.holds.requests or self.endpoint.databases.holds.result_changes:
-            self.apply_holds()
-        if server is not None:
-            self._attach_server(server)
-            self.release_pooled_server()
-
-    def report_opt_out(self) -> None:
-        """Tell the endpoint if this session has ever lowered synchronous_commit."""
-        if self.requests.commit_flags & SKIPS_WAIT:
-            self.endpoint.opt_outs.add(self.login, self.endpoint.routing.epoch)
-
-    def on_client_lost(self) -> None:
-        """End the session. A statement that was already sent keeps running as an orphan, as on a direct connection.
-
-        Idempotent, because Terminate and the closing of the socket both lead here.
-        """
-        if not (self.fast_batch.data or self._is_client_waiting()):
-            self.timer.restart(time.monotonic())
-        if self.read_router is not None:
-            self.read_router.abandon()
-        if self.phase is SessionPhase.CLOSED:
-            return
-        self.fall_back()
-        self.phase = SessionPhase.CLOSED
-        if self.replay is not None:
-            self.replay.interrupt()
-        if self.record is not None:
-            self.record.clear()
-        self._state_check.end()
-        self.timer.close(time.monotonic())
-        if self._wait_task is not None:
-            self._cancel_wait(self._wait_task)
-            self._wait_task = None
-        server, self.server = self.server, None
-        if server is not None and self._has_sent_partial_message:
-            server.drop()  # the server would wait for the rest of the message
-        elif (
-            server is not None
-            and server is not self._verifying_server
-            and self.permit.is_admitted
-            and self.response_queue.head is not None
-        ):
-            if self.response_queue.in_batch:  # without a Flush, its silent end would look like a server crash
-                server.write(m.message(m.FLUSH))
-            is_between = self.replies.is_between_messages
-            self.endpoint.orphans.adopt(
-                server, self.permit, self._admission_control.release_query_permits, is_between_messages=is_between
-            )
-            return
-        self.endpoint.admission.release_unused(self.permit)
-        self._admission_control.release_query_permits()
-        if server is not None:
-            server.close()
-
-    def terminate(self, report: m.ErrorReport | None) -> None:
-        """Close both connections, sending ``report`` to the client first."""
-        if report is not None:
-            self.timer.fail(report.sqlstate)
-        self.on_client_lost()
-        self.client.close(report)
-
-    def on_client_backpressure(self, is_backlogged: bool) -> None:
-        self.is_client_backlogged = is_backlogged
-        if not is_backlogged and self.timer.request:
-            self.timer.restart(time.monotonic())
-        if self.server is not None:
-            self.server.pause_reading(is_backlogged)
-        if self.read_router is not None:
-            self.read_router.on_client_backpressure(is_backlogged)
-
-    def on_server_backpressure(self, is_backlogged: bool) -> None:
-        self.client.pause_reading(is_backlogged)
-        if not is_backlogged:
-            self.release_pooled_server()
-
-    def _process_client_data(self, data: bytes) -> None:
-        if self.phase is SessionPhase.CLOSED or (self.replay is not None and self.replay.intercept(data)):
-            return
-        self._is_unused = False
-        if self.response_queue.head is None:
-            self.sent_s = time.monotonic()
-        if data:
-            record_request(self, data)
-        if self._wait_task is not None or self._state_check.inspection is not None or self._preflight.stall is not None:
-            self.client_parser.append(data)
-            if self.client_parser.buffered_bytes > HELD_BYTES_MAX:
-                self.client.pause_reading(True)
-            return
-        try:
-            self._forward_client_messages(data)
-        except ProtocolViolationError as violation:
-            log.info("client.malformed", port=self.endpoint.kind, reason=str(violation))
-            self.terminate(m.fatal("08P01", str(violation)))
-        self._restore_listen()
-
-    def _restore_listen(self) -> None:
-        """Acquire a server for an idle listener that has lost its own, because the client may send nothing."""
-        if self.server is None and self.state.channels and self.response_queue.is_idle and self.is_unblocked():
-            self.wait_for_server()
-
-    def _forward_client_messages(self, data: bytes) -> None:
-        buffer, frames = rewrite_messages(*self.client_parser.feed(data))
-        begin = end = 0
-        for kind, start, end in frames:
-            try:
-                action = self._decide_action(kind, buffer, start, end)
-            except ProtocolViolationError:
-                self._send_to_server(buffer[begin:start])  # earlier messages run, as on a direct connection
-                raise
-            if action is MessageAction.FORWARD:
-                if self._replacement_bytes:
-                    self._send_to_server(buffer[begin:start] + self._replacement_bytes)
-                    self._replacement_bytes, begin = b"", end
-                continue
-            if begin < start:
-                self._send_to_server(buffer[begin:start])
-            begin = end
-            if action is MessageAction.END:
-                self.terminate(self._fatal_error)
-                return
-            if action is MessageAction.STALL:
-                outgoing, self._replacement_bytes = self._replacement_bytes, b""
-                self.client_parser.push_back(buffer[end : frames[-1][2]])
-                self._send_to_server(outgoing)
-                return
-            if action is MessageAction.WAIT or action is MessageAction.QUEUE:
-                self.client_parser.push_back(buffer[start : frames[-1][2]])
-                if action is MessageAction.WAIT:
-                    if self.pool_handle is None or not self.endpoint.can_serve():
-                        self.endpoint.admission.defer(self.permit)  # a permit is of no use without a server
-                    self.start_wait_task(self._acquire_server())
-                return
-        if begin < end:
-            self._send_to_server(buffer[begin:end])
-
-    def _send_to_server(self, data: bytes) -> None:
-        if self.server is not None:
-            self.server.write(data)
-
-    def _decide_action(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        if kind == CONTINUED:
-            return MessageAction.FORWARD if self._is_forwarding and self.server is not None else MessageAction.DROP
-        self._is_forwarding = False
-        if self.phase is SessionPhase.CLOSED:
-            return MessageAction.DROP
-        if kind == m.TERMINATE:
-            return MessageAction.END
-        if self.is_discarding:
-            return self._discard(kind, buffer, start, end)
-        if kind in WORK_STARTING_MESSAGES and not (self.timer.request or self.replay or self.response_queue.head):
-            self.timer.request = buffer[start:]
-        if self.rejection is not None and kind in WORK_STARTING_MESSAGES:
-            refusal, self.rejection = self.rejection, None
-            if self.response_queue.head is None:
-                self.endpoint.admission.release_unused(self.permit)
-            return self._reject_statement(kind, refusal, buffer[start:])
-        if kind == m.SYNC and self.response_queue.is_between_statements:
-            self.client.write(m.ready_for_query(self.response_queue.status))
-            return MessageAction.DROP
-        if kind in WORK_STARTING_MESSAGES:
-            action = MessageAction.FORWARD
-            if self._recovery.unreported_loss is not None:
-                action = self._handle_lost_transaction(self._recovery.unreported_loss, kind, buffer, start, end)
-            elif self.is_held and self.replay is None:
-                action = self._hold_transaction(buffer[start:end])
-            if action is not MessageAction.FORWARD:
-                return action
-        if self.read_router is not None and self.read_router.transaction.is_open and kind in WORK_STARTING_MESSAGES:
-            step = self.read_router.transaction.plan(kind, buffer, start, end)
-            if step is not None:
-                return self._stall_for(step, buffer[start:end]) if isinstance(step, list) else self._relocate(step)
-        server = self.server
-        if kind in WORK_STARTING_MESSAGES and not self.permit.is_admitted:
-            self._admission_control.classify(kind, buffer, start, end)
-        if self.endpoint.throttle.is_enforcing and self.get_throttling().must_wait(kind, buffer, start):
-            self.start_wait_task(self._await_throttling())
-            return MessageAction.QUEUE
-        if server is None and self.pool_handle is not None and kind in WORK_STARTING_MESSAGES:
-            server = self._try_acquire_pooled(self.pool_handle)
-        if server is None or self._must_reacquire_server(server):
-            action = self._handle_without_server(kind)
-            if action is not MessageAction.FORWARD:
-                return action
-        if kind in WORK_STARTING_MESSAGES:
-            return self._start_work(server, kind, buffer, start, end)
-        return self._forward(kind, buffer, start, end)
-
-    def _start_work(
-        self, server: ServerConnection | None, kind: int, buffer: bytes, start: int, end: int
-    ) -> MessageAction:
-        """Forward a message once it has the right server, is admitted, and its prepared statement is verified."""
-        action = MessageAction.FORWARD if server is None else self._check_placement(server, buffer, start, end)
-        if action is MessageAction.FORWARD:
-            action = self._admit(kind, buffer, start, end)
-        if action is not MessageAction.FORWARD:
-            return action
-        self._admission_control.record_statement_start(kind, buffer, start, end)
-        if must_discard_sequences(self, kind, buffer, start, end):
-            if self.response_queue.head is not None:  # earlier messages are not sent yet, and may fail
-                return self._stall_for([], buffer[start:end])
-            self._send_to_server(discard_sequences(self))
-        if self.server is not None and (self.pool_handle is not None or self.state.stale) and kind != m.EXECUTE:
-            probes = self._preflight.verify_shape(buffer[start:end], self.server.backend_state, buffer, end)
-            if probes is not None:
-                return self._stall_for(probes, buffer[start:end])
-        return self._forward(kind, buffer, start, end)
-
-    def _check_placement(self, server: ServerConnection, buffer: bytes, start: int, end: int) -> MessageAction:
-        """Hold the message at ``start`` unless ``server`` has the WAL position or snapshot that it needs."""
-        placement = self._placement
-        if placement is None or (unmet := placement.find_unmet(server, buffer, start)) is None:
-            return MessageAction.FORWARD
-        if self.response_queue.head is not None:
-            return self._stall_for([], buffer[start:end])
-        return self._relocate(partial(placement.relocate, server, placement.claim_snapshot(unmet)))
-
-    def _relocate(self, relocation: Relocation) -> MessageAction:
-        self.start_wait_task(self._await_relocation(relocation))
-        return MessageAction.QUEUE
-
-    def _reset_placement(self) -> None:
-        if (
-            self._placement is not None
-            and self.response_queue.is_idle
-            and not (self._preflight.stall or self._wait_task)
-        ):
-            self._placement.reset()
-
-    def _admit(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        """Pass a statement through query quarantine and admission control."""
-        decision: AdmissionDecision = None
-        if self.endpoint.quarantine.is_enabled:
-            decision = self._admission_control.check_quarantine(kind, buffer, start, end)
-        is_quarantined = decision is not None
-        if decision is None and not self.permit.is_admitted and self.standby_transaction is None:
-            decision = self._admission_control.request()
-        if decision is None:
-            return MessageAction.FORWARD
-        if isinstance(decision, m.ErrorReport):
-            self.endpoint.counters.record_shed(self.permit.traffic_class)
-            reject = self._reject_statement if is_quarantined else self._fail_statement
-            return reject(kind, decision, buffer[start:])
-        if is_quarantined:
-            self.release_pooled_server()
-        self.start_wait_task(self._await_admission(decision))
-        return MessageAction.QUEUE
-
-    def _stall_for(self, injected: OutgoingMessages, message: bytes) -> MessageAction:
-        self._replacement_bytes = self._preflight.begin_stall(injected, message)
-        return MessageAction.STALL
-
-    def _forward(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        self._preflight.is_proxy_batch = False
-        if self.timer.phase or self.timer.server is None:
-            self.timer.on_sent(self.server, time.monotonic())
-        self.record_for_replay(buffer[start:end])
-        if self.response_queue.is_idle:
-            self._result_recorder = None
-            if self.endpoint.stale_cache.is_enabled:
-                self._result_recorder = self._get_stale_results().start_recording_messages(buffer[start:])
-        injected = None
-        if self._recovery.retry is not None:
-            injected = self._recovery.retry.force_read_only(kind, buffer, start)
-            if self._recovery.retry.is_finished:
-                self._recovery.retry = None
-        response = self.requests.track(kind, buffer, start, end)
-        self._state_check.record_activity(kind, response, buffer, start)
-        if response is not None and response.sql is not None and self.pool_handle is not None:
-            database = find_exclusive_database(response.sql)
-            if database is not None:
-                self.endpoint.pools.close_idle_in_database(database)
-        if injected is None and self.endpoint.commit_tracker.is_enabled:
-            injected = self._get_commit_tracking().track(kind, response, buffer, start)
-        if self.pool_handle is not None and self.server is not None:
-            names, backend_state = self.pool_handle.names, self.server.backend_state
-            self._replacement_bytes = names.translate(
-                kind, response, buffer[start:end], backend_state, self.response_queue, self.state.settings_key
-            )
-        if injected is not None:
-            outgoing = b"" if injected.replaces_message else self._replacement_bytes or buffer[start:end]
-            self._replacement_bytes, response = injected.data + outgoing, injected.response
-        if injected is None or not injected.replaces_message:
-            self.response_queue.on_sent(kind, response)
-        if response is not None and kind in (m.PARSE, m.DESCRIBE):
-            describe = self._preflight.record_shape(response, buffer, end)
-            if describe:
-                self._replacement_bytes = (self._replacement_bytes or buffer[start:end]) + describe
-        self._is_forwarding = True
-        return MessageAction.FORWARD
-
-    @property
-    def _has_sent_partial_message(self) -> bool:
-        """True if the server has received the start of a message that the client has not finished."""
-        return self._is_forwarding and self.client_parser.inside_frame
-
-    def _must_reacquire_server(self, server: ServerConnection) -> bool:
-        """Return whether a new statement must wait, or move to another server, instead of using ``server``."""
-        if not self.response_queue.is_idle:
-            return False
-        if server.on_hold or self.endpoint.must_withhold(server) or (self.is_held and self.replay is None):
-            return True
-        is_bound = self.state.pins or (self._placement is not None and self._placement.is_bound)
-        return not is_bound and self.endpoint.has_better_target(server)
-
-    def _handle_without_server(self, kind: int) -> MessageAction:
-        """Decide on a message that has no usable server. No response is pending."""
-        if self.server is None and kind in IGNORED_WHEN_IDLE:
-            return MessageAction.DROP
-        if kind == m.SYNC or kind in IGNORED_WHEN_IDLE:
-            if self.server is not None:
-                return MessageAction.FORWARD
-            self.client.write(m.ready_for_query(self.response_queue.status))
-            return MessageAction.DROP
-        return MessageAction.WAIT
+    def get_throttling(self) -> SessionThrottling:
+        control = self._admission_control
+        control.throttling = control.throttling or SessionThrottling(self)
+        return control.throttling
 
     def _get_commit_tracking(self) -> CommitTracking:
         self._commit_tracking = self._commit_tracking or CommitTracking(self)
@@ -653,334 +270,95 @@ class Session(FastPath):
         self._stale_results = self._stale_results or StaleResults(self)
         return self._stale_results
 
-    def _start_recording_result(self) -> ResultRecorder | None:
-        return self._get_stale_results().start_recording(self.fast_batch)
+    # Life cycle, and events from the rest of the proxy
 
-    def _record_result(self, recorder: ResultRecorder, out: bytes) -> None:
-        if not recorder.add(out):
-            self._result_recorder = None
-        elif self.replies.became_idle:
-            self._result_recorder = None
-            if recorder.has_single_result():
-                recorder.finish()
-
-    def _try_serve_stale(self, data: bytes) -> bool:
-        return self._get_stale_results().try_serve(data)
-
-    def _reject_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
-        """Reject a statement.
-
-        Inside a transaction or batch the session is terminated, because the remainder could otherwise be committed
-        without the statement.
-        """
-        if self.replay or (
-            self.response_queue.is_between_statements and self.response_queue.status != m.IN_TRANSACTION
-        ):
-            return self._fail_statement(kind, report, batch)
-        self._fatal_error = make_fatal(report)
-        return MessageAction.END
-
-    def _fail_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
-        """Answer a statement with ``report``, or with a stale result for ``batch``."""
-        if self.replay is not None and self.replay.interrupt(is_rejection=True):
-            return MessageAction.QUEUE
-        self._recovery.unreported_loss = None  # any error tells the client that its transaction has failed
-        may_be_cached = batch and self.endpoint.stale_cache.is_enabled
-        stale_result = self._get_stale_results().find_fallback(report, batch) if may_be_cached else None
-        if self._recovery.retry is not None:
-            report, self._recovery.retry = self._recovery.retry.adjust_error(report), None
-        is_survivable = report.sqlstate in ("57014", "40P01") or has_survivable_errors(self)
-        if stale_result is None and not is_survivable:
-            self._fatal_error = make_fatal(report)
-            return MessageAction.END
-        if self.permit.is_admitted and self.response_queue.is_idle:
-            self.endpoint.admission.release_unused(self.permit)
-        self._admission_control.release_query_permits()  # the statement will not run
-        if self._placement is not None and self._placement.has_requirement:  # it may have waited on a pooled connection
+    def start(self, server: ServerConnection | None, parameters: dict[str, str]) -> None:
+        """Begin the session after the login response, in which the client received ``parameters``."""
+        self.replies.set_reported_parameters(parameters)
+        startup = ";".join(map("=".join, self.login.parameters.items())).replace("-", "_")
+        self.requests.commit_flags |= scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT
+        self.report_opt_out()
+        self.apply_replay_policy()
+        self._reset_placement()
+        self.apply_holds()
+        if server is not None:
+            self._continue_on(server)
             self.release_pooled_server()
-            self._reset_placement()
-        self.client.write(report.encode() if stale_result is None else stale_result)
-        if kind in SELF_CONTAINED_MESSAGES:
-            self.client.write(m.ready_for_query(self.response_queue.status))
-        else:
-            self.is_discarding = True
-        return MessageAction.DROP
 
-    def _handle_lost_transaction(self, reason: str, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        """Report the loss of an idle transaction to the client, unless the message is part of a ROLLBACK.
+    def set_cancel_key(self, process_id: int, secret: bytes) -> None:
+        """Replace the values for BackendKeyData, before the session is registered."""
+        self.process_id = process_id
+        self.replies.process_id = process_id
+        self.cancel_key = secret
 
-        The next server gets a failed transaction to roll back. The loss stays unreported until the ROLLBACK runs,
-        because the client may only prepare it, and a COMMIT would then roll back without an error.
-        """
-        sql = self.requests.get_sql(kind, buffer, start, end)
-        if kind == m.DESCRIBE:
-            sql = self.requests.get_described_sql(buffer, start)
-        control = next(iter(classify_controls(sql or b"")), TransactionControl.OTHER)
-        if control is TransactionControl.ROLLBACK or kind == m.CLOSE or self.response_queue.is_skipping:
-            if kind in (m.QUERY, m.EXECUTE):
-                self._recovery.unreported_loss = None
-            return MessageAction.FORWARD
-        if self.response_queue.head is not None:
-            return self._stall_for([], buffer[start:end])
-        if self.server is not None:  # the proxy answers the rest of the batch, which that server would not see
-            server, self.server = self.server, None
-            server.drop()
-            self.requests.clear_portals()
+    def on_client_lost(self) -> None:
+        """End the session. Idempotent, because Terminate and the closing of the socket both lead here."""
+        if not (self.fast_batch.data or self._is_client_waiting()):
+            self.timer.restart(time.monotonic())
+        if self.is_closed:
+            return
+        self.fall_back()
+        self.is_closed = True
+        if self.replay is not None:
+            self.replay.interrupt()
+        if self.record is not None:
+            self.record.clear()
+        self._end_state_check()
+        self.timer.close(time.monotonic())
+        self._cancel_wait()
+        if self._verifying_server is not None:  # the statement has ended, so it does not become an orphan
             self.endpoint.admission.release_unused(self.permit)
-        is_commit = kind == m.QUERY and control is TransactionControl.COMMIT
-        self.replies.queue = ResponseQueue(m.IDLE if is_commit else m.IN_FAILED_TRANSACTION)
-        action = self._fail_statement(kind, build_transaction_lost_error(reason))
-        if self.is_discarding:
-            self._discard(kind, buffer, start, end)
-        return action
+        self._detach(DetachReason.SESSION_ENDED)
 
-    def _discard(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        if kind == m.SYNC:
-            self.is_discarding = False
-            if self.response_queue.status == m.IDLE:
-                self.requests.clear_portals()
-            self.client.write(m.ready_for_query(self.response_queue.status))
-            return MessageAction.DROP
-        response = self.requests.track(kind, buffer, start, end)
-        sql = response.sql if response is not None and kind in (m.PARSE, m.EXECUTE) else None
-        if sql is not None and classify_controls(sql)[:1] in (
-            [TransactionControl.COMMIT],
-            [TransactionControl.ROLLBACK],
-        ):
-            self.response_queue.status = m.IDLE
-        return MessageAction.DROP
+    def terminate(self, report: m.ErrorReport | None) -> None:
+        """Close both connections, sending ``report`` to the client first."""
+        if report is not None:
+            self.timer.fail(report.sqlstate)
+        self.on_client_lost()
+        self.client.close(report)
 
-    def start_wait_task(self, wait: Coroutine[None, None, None], phase: SessionPhase = SessionPhase.WAITING) -> None:
-        if self.phase is not SessionPhase.CLOSED:
-            self.phase = phase
-        self._wait_started_s = time.monotonic()
-        self._begin_wait(HELD if phase is SessionPhase.RESOLVING_OUTCOME else QUEUED)
-        self._wait_task = asyncio.get_running_loop().create_task(wait)
-        self._wait_task.add_done_callback(self._on_wait_done)
+    def take_held_input(self) -> bytes | None:
+        """Return the input that no server has received, and end the session; return None if it is not idle.
 
-    def end_wait(self) -> None:
-        self._wait_task = None
-        if self.phase is not SessionPhase.CLOSED:
-            self.phase = SessionPhase.READY
-
-    def _on_wait_done(self, task: asyncio.Task[None]) -> None:
-        self._stats.wait_ms += (time.monotonic() - self._wait_started_s) * 1000
-        if not task.cancelled() and task.exception() is not None:
-            self.terminate(None)  # otherwise the client would wait forever
-            task.result()  # re-raise, so that the event loop logs it
-
-    def _cancel_wait(self, task: asyncio.Task[None]) -> None:
-        task.cancel()
-        if self.response_queue.head is None:  # otherwise the permit belongs to a running statement
-            self.endpoint.admission.withdraw(self.permit)
-        self._admission_control.release_query_permits()
-
-    def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
-        record_request(self, data)
-        self.client_parser.append(data)
-        self.start_wait_task(self._acquire_server(waiter))
-        self._begin_wait(HELD if waiter.is_held else QUEUED)
-        pool = self.pool
-        if self._wait_task is not None and pool is not None:
-            self._wait_task.add_done_callback(lambda task: self._abandon_waiter(waiter, pool))
-
-    def _abandon_waiter(self, waiter: PoolWaiter, pool: Pool) -> None:
-        release_hold(self.endpoint, waiter, self.traffic_class)
-        waiter.abandon(pool)
-
-    def _wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
-        record_request(self, data)
-        self.client_parser.append(data)
-        self.start_wait_task(self._await_admission(future))
-
-    async def _await_throttling(self) -> None:
-        await self._await_admission(self.get_throttling().wait())
-
-    async def _await_admission(self, decision: Awaitable[m.ErrorReport | None]) -> None:
-        self.rejection = await decision
-        if self.rejection is not None:
-            self.endpoint.counters.record_shed(self.permit.traffic_class)
-        if self.server is None and self.pool_handle is None:
-            self.endpoint.admission.defer(self.permit)
-        self._resume_after_wait(None)
-
-    async def _acquire_server(self, waiter: PoolWaiter | None = None) -> None:
-        server: ServerConnection | None = None
-        requested_s = time.time()
-        try:
-            if self.read_router is not None:
-                server = await self.read_router.transaction.resume_primary(self)
-            server = server or await self.endpoint.acquire(self, waiter=waiter)
-        except HoldFailedError as error:
-            if self.server is None and self.state.channels:  # a listener would not learn of the rejection
-                self._terminate_refused(error)
-                return
-            self.rejection = error.report
-            self._admission_control.release_query_permits()
-        except ServerRefusedError as error:
-            self._terminate_refused(error)
-            return
-        if server is not None and self.permit.is_admitted:
-            is_admitted = self.permit.restart_timer(time.monotonic() * 1000)
-            # Request admission again after a slow login, but not after a wait in the pool, which could repeat forever.
-            if not is_admitted and server.connected_at_s >= requested_s:
-                self.endpoint.admission.defer(self.permit)
-        self._resume_after_wait(server)
-
-    async def _await_relocation(self, relocation: Relocation) -> None:
-        try:
-            new_server = await relocation()
-        except ServerRefusedError as error:
-            self._terminate_refused(error)
-            return
-        self._resume_after_wait(new_server)
-
-    def _terminate_refused(self, error: ServerRefusedError | HoldFailedError) -> None:
-        self.end_wait()
-        self.terminate(replace(error.report, severity="FATAL"))
-
-    def _resume_after_wait(self, server: ServerConnection | None) -> None:
-        if server is not None and self.read_router is not None:
-            self.read_router.restore_unnamed_before_resume(server)
-        self.end_wait()
-        if server is not None and server is not self.server:
-            if self.server is not None and self.state.pins:
-                server.close()
-                self.terminate(
-                    build_pinned_session_error(
-                        classify_connection_loss(self.response_queue),
-                        "the session has to move to another server",
-                        sorted(self.state.pins),
-                    )
-                )
-                return
-            if self.server is not None:
-                self.server.close()
-            self._attach_server(server)
-        self._resume()
-
-    def _resume(self) -> None:
-        self.client.pause_reading(False)
-        self._process_client_data(b"")
-
-    def resume_input(self, server: ServerConnection | None = None) -> asyncio.Task[None] | None:
-        """Attach ``server`` and process the buffered input; return the task for which a statement then waits."""
-        if server is not None:
-            self._attach_server(server)
-        self._resume()
-        return self._wait_task
-
-    def abandon_exchange(self) -> None:
-        """End any wait, and forget the exchange in progress. The server connection must have been dropped."""
-        if self._wait_task is not None:
-            self._cancel_wait(self._wait_task)
-            self.end_wait()
-        self._admission_control.release_query_permits()
-        self._preflight, self._commit_tracking, self._state_check.inspection = Preflight(self), None, None
-        self._withheld_data = self._state_check.deferred_response = b""
-
-    def _attach_server(self, server: ServerConnection) -> None:
-        changed = self.replies.attach(server.status, server.parameters, server.backend_state)
-        if changed:
-            self.client.write(b"".join(m.parameter_status(name, value) for name, value in changed.items()))
-        self.server = server
-        server.attach(self)
-        if self._admission_control.throttling is not None:
-            self._admission_control.throttling.preamble = ()
-        if self.pool_handle is not None:
-            self.pool_handle.on_attached(self.state, server)
-        if self.is_client_backlogged:
-            server.pause_reading(True)
-        self.reroute()
-        if self.state.channels and server is self.server:
-            self.client.write(RESTORED_NOTICE)
-            if notifications := server.take_unread():
-                self._process_server_data(notifications)
-
-    def _try_acquire_pooled(self, pool_handle: PoolHandle) -> ServerConnection | None:
-        """Attach a pooled connection if one is usable without waiting."""
-        server = pool_handle.try_acquire(self.state, self.response_queue.status)
-        if server is not None:
-            self._attach_server(server)
-        return server
-
-    def release_pooled_server(self) -> None:
-        server, pool_handle = self.server, self.pool_handle
-        if server is None or pool_handle is None or self.fast_batch.data or self._state_check.inspection is not None:
-            return
-        if (transaction := self.standby_transaction) is not None:
-            transaction.release_if_ended(self.terminate)
-            return
-        if not self.response_queue.is_idle or self._withheld_data or not server.is_settled:
-            return
-        if not (self.replies.is_between_messages and pool_handle.may_release(self.state)):
-            return
-        # A COPY may fail in the middle of a message, or before it has read all that was sent.
-        must_drop = (
-            self._has_sent_partial_message or self.response_queue.has_ignored_syncs or server.has_unconfirmed_cancel
-        )
-        self.server, self._is_forwarding = None, False
-        self.requests.clear_portals()
-        if must_drop:
-            server.drop()
-        else:
-            server.status = m.IDLE
-            if self.is_client_backlogged:
-                server.pause_reading(False)
-            pool_handle.release(self.state, server, time.monotonic())
-        self._switch_to_class_pool()
-
-    def release_idle_server(self) -> bool:
-        """Close the server connection if it is idle, and return whether it was idle.
-
-        A statement that is still waiting to be sent does not count. A pinned session keeps its connection.
+        Unlike `is_transferable`, this accepts a session whose next statement is waiting, and ignores pins.
         """
-        server = self.server
-        if server is None:
-            return True
-        if (
-            self.fast_batch.data
-            or not self.response_queue.is_idle
-            or self._withheld_data
-            or self._state_check.inspection
-            or not server.is_settled
-        ):
-            return False
         self.fall_back()
-        if self.state.pins or self.replies.inside_frame:
-            return True
-        self.server, self._is_forwarding = None, False
-        self.requests.clear_portals()
-        server.close()
-        return True
+        is_recovering = self._interruption or self.replay or self.attempt.earlier_loss or self._unreported_loss
+        is_unfinished = self.routed or self.rejection or self._rejected_batch or self._preflight.stall
+        is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
+        if self.is_closed or is_recovering or is_unfinished or is_partial or self.is_client_backlogged:
+            return None
+        if not (self.response_queue.is_idle and self.release_idle_server()):
+            return None
+        data = self.client_parser.take()
+        self.timer.request = b""  # the request has not failed
+        self.on_client_lost()
+        return data
 
-    def mark_unused(self) -> None:
-        """Start observing whether the client uses its server connection."""
-        self._is_unused = self.server is not None
-
-    def close_unused_server(self) -> None:
-        """Close the server connection if the client has sent nothing since `mark_unused`.
-
-        The session must be outside a transaction and not pinned. Its next statement opens a new connection.
-        """
-        if self.server is None or self._state_check.inspection is not None:
-            return
+    def cancel(self) -> ServerConnection | None:
+        """Handle a cancel request: end a wait in the proxy, or return the server whose statement is running."""
+        self.timer.is_cancelled = True
         self.fall_back()
-        server = self.server
-        is_busy = (
-            self._wait_task is not None or not self.response_queue.is_idle or self.state.pins or self._withheld_data
-        )
-        if server is None or not self._is_unused or is_busy or self.replies.inside_frame or not server.is_settled:
-            return
-        self.server = None
-        self.requests.clear_portals()
-        self._is_forwarding = False
-        self.endpoint.counters.idle_servers_closed += 1
-        server.close()
+        self.attempt.sent = None
+        if self._interruption is not None:
+            self._interruption.cancel()
+            return None
+        if self.replay is not None and not self.replay.is_client_waiting:
+            return None
+        if self.replay is not None and self.replay.interrupt():
+            return self.server
+        if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
+            if self.record is not None:
+                self.record.discard(IneligibleReason.CANCELED)
+            return self.server
+        if self._wait_task is not None and not self.client_parser.is_empty:
+            self._cancel_wait()
+            self._resume_after_wait(Reject(_CANCEL_ERROR))
+        return None
 
     def reroute(self) -> None:
         """Apply a routing change: drop a server that must not be used, and hold or release statements and responses."""
-        if self.server is None:  # the common case; a session in a wait queue keeps its position
+        if self.server is None or self._routed_read is not None:  # a session in a wait queue keeps its position
             return
         self.fall_back()
         server = self.server
@@ -992,58 +370,627 @@ class Session(FastPath):
             return
         server.on_hold = self.endpoint.must_hold(server)
         if self._withheld_data and not self.endpoint.must_withhold(server):
-            withheld, self._withheld_data = self._withheld_data, b""
-            server.pause_reading(self.is_client_backlogged)
-            self._process_server_data(withheld)
+            self._release_withheld(server, is_verified=False)
 
-    def set_cancel_key(self, process_id: int, secret: bytes) -> None:
-        """Replace the values for BackendKeyData, before the session is registered."""
-        self.process_id = process_id
-        self.replies.process_id = process_id
-        self.cancel_key = secret
+    def apply_holds(self) -> None:
+        """Follow a change in `ActiveHolds`. Only the general path can hold a statement."""
+        if self.is_held:
+            self.fall_back()
+        self._mark_outdated()
 
-    def cancel(self) -> ServerConnection | None:
-        """Handle a cancel request: end a wait in the proxy, or return the server whose statement is running."""
-        self.timer.is_cancelled = True
-        if self.read_router is not None and self.read_router.is_active:
-            return self.read_router.cancel()
-        self.fall_back()
-        self.retryable_batch = b""
-        if self.replay is not None and self.replay.cancel():
-            return self.server
-        if self.replay is not None:  # the client has no statement to cancel, or its outcome is being resolved
+    def _mark_outdated(self) -> None:
+        holds = self.endpoint.databases.holds
+        if holds.result_changes and holds.may_change_results(self.login.database):
+            self.state.mark_outdated()
+
+    def apply_replay_policy(self) -> None:
+        """Start or stop recording the session's transactions. One that is in progress is not recorded."""
+        endpoint = self.endpoint
+        is_enabled = endpoint.routing.policy.allows_replay(self.login.user, self.login.database)
+        if is_enabled and self.record is None and endpoint.kind is EndpointKind.WRITE:
+            self.record = TransactionRecord(endpoint.replays.memory)
+            self.state.previous_prepared = {}
+            if self.fast_batch.data or not self.response_queue.is_idle:
+                self.record.discard(IneligibleReason.SESSION_STATE)
+        elif not is_enabled and self.record is not None:
+            self.record.clear()
+            self.record = None
+            self.state.previous_prepared = None
+
+    def enable_read_routing(self, route: ReadRoute) -> None:
+        """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
+        self.read_router = ReadRouter(self, route)
+        self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
+        if self.socket is not None:
+            self.attach_socket(self.socket)
+
+    def apply_route_setting(self) -> None:
+        """Enable read routing if the session has set ``holdfast.route`` to ``auto``."""
+        is_eligible = self.read_router is None and self.endpoint.kind is EndpointKind.WRITE
+        if is_eligible and get_proxy_setting(self.state.proxy_settings, ROUTE) == AUTO:
+            self.enable_read_routing(ReadRoute.PRIMARY)
+
+    def report_opt_out(self) -> None:
+        """Tell the endpoint if this session has ever lowered synchronous_commit."""
+        if self.requests.commit_flags & SKIPS_WAIT:
+            self.endpoint.opt_outs.add(self.login, self.endpoint.routing.epoch)
+
+    def on_client_backpressure(self, is_backlogged: bool) -> None:
+        self.is_client_backlogged = is_backlogged
+        if not is_backlogged and self.timer.request:
+            self.timer.restart(time.monotonic())
+        if self.server is not None:
+            self.server.pause_reading(is_backlogged)
+
+    def on_server_backpressure(self, is_backlogged: bool) -> None:
+        self.client.pause_reading(is_backlogged)
+        if not is_backlogged:
+            self.release_pooled_server()
+
+    # Describe
+
+    def _try_route(self, data: bytes) -> bool:
+        router = self.read_router
+        assert router is not None
+        result = router.route(data)
+        if result is None:
+            if router.transaction.is_open:
+                self.fall_back()
+            return False
+        self._stats.received_bytes += len(data)
+        self.timer.request = data
+        if isinstance(result, Wait):
+            self.client_parser.append(data)
+            self._start_wait(result)
+            return True
+        self._attach(result.server, result)
+        if not self._try_send_routed(result.server, data):
+            self._process_client_data(data)
+        return True
+
+    def _process_client_data(self, data: bytes) -> None:
+        if self.is_closed:
+            return
+        self._is_unused = False
+        if data and self.replay is not None:
+            self.replay.held_input += data
+            self._limit_input(len(self.replay.held_input))
+            return
+        if self._is_input_blocked:
+            self.client_parser.append(data)
+            self._limit_input(self.client_parser.buffered_bytes)
+            return
+        if self.response_queue.head is None:
+            self.sent_s = time.monotonic()
+        try:
+            self._process_messages(data)
+        except ProtocolViolationError as violation:
+            log.info("client.malformed", port=self.endpoint.kind, reason=str(violation))
+            self.terminate(m.fatal("08P01", str(violation)))
+        if self.state.channels and self.server is None and self.response_queue.is_idle and self.is_unblocked():
+            self._start_wait(Wait(self._acquire_server))  # an idle listener may never send a statement
+
+    def _limit_input(self, buffered_bytes: int) -> None:
+        if buffered_bytes > HELD_BYTES_MAX:
+            self.client.pause_reading(True)
+
+    def _resume(self) -> None:
+        self.client.pause_reading(False)
+        self._process_client_data(b"")
+
+    def _process_messages(self, data: bytes) -> None:
+        """Pass each message through the stages, until one must wait. Those that continue are sent in one write."""
+        buffer, frames = rewrite_messages(*self.client_parser.feed(data))
+        outgoing: list[bytes] = []
+        try:
+            for kind, start, end in frames:
+                request = Request(kind, buffer, start, end, self.requests)
+                decision = self._process_message(request, outgoing)
+                if decision is not None:
+                    self._flush(outgoing)
+                if isinstance(decision, Reject):
+                    decision = self._reject(request, decision.report)
+                if decision is not None:
+                    self.client_parser.push_back(buffer[end : frames[-1][2]])
+                    self._carry_out(decision, request.message)
+                    return
+                if kind != m.COPY_DATA and end < frames[-1][2] and self._is_input_blocked:
+                    self.client_parser.push_back(buffer[end : frames[-1][2]])
+                    return
+        finally:
+            self._flush(outgoing)  # messages before a malformed one run, as on a direct connection
+
+    def _flush(self, outgoing: list[bytes]) -> None:
+        if outgoing and self.server is not None:
+            self.server.write(b"".join(outgoing))
+        outgoing.clear()
+
+    def _process_message(self, request: Request, outgoing: list[bytes]) -> Decision:
+        """Answer the message, or add it to ``outgoing``, or else return the decision that prevents both."""
+        kind = request.kind
+        queue = self.response_queue
+        if kind == CONTINUED:
+            if self._is_forwarding:
+                outgoing.append(request.message)
             return None
-        if self.record is not None and self.response_queue.head is not None:
-            self.record.discard(IneligibleReason.CANCELED)
-        if self.phase is SessionPhase.RESOLVING_OUTCOME:
-            return None
-        if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
-            return self.server
-        if self._wait_task is not None and not (self.state.channels and self.client_parser.is_empty):
-            self._cancel_wait(self._wait_task)
-            self.rejection = m.error("57014", "canceling statement due to user request")
-            self._resume_after_wait(None)
+        self._is_forwarding = False
+        if kind == m.TERMINATE:
+            self._flush(outgoing)
+            self.terminate(None)
+        elif self._rejected_batch is not None:
+            self._discard(self._rejected_batch, request)
+        elif kind == m.SYNC and queue.is_between_statements:
+            self._deliver(m.ready_for_query(queue.status))
+        elif kind in WORK_STARTING_MESSAGES:
+            return self._run_stages(request, outgoing)
+        elif self.server is not None:
+            outgoing.append(self._send_message(request, self.server))
+        elif kind not in IGNORED_WHEN_IDLE:
+            raise ProtocolViolationError(f"invalid frontend message type {format_message_type(kind)}")
         return None
 
+    def _run_stages(self, request: Request, outgoing: list[bytes]) -> Decision:
+        queue = self.response_queue
+        if not (self.timer.request or self.replay or queue.head):
+            self.timer.request = request.with_following
+        if self.rejection is not None:
+            return Reject(self.rejection)
+        if self.server is None and self._try_roll_back(request):
+            return None
+        if self._routed_read is None:  # a single read has its server, and does not load the primary
+            decision = self._hold(request) or self._place(request) or self._admit(request)
+            if decision is not None:
+                return decision
+        server = self.server
+        assert server is not None
+        if self.response_queue.is_settled:
+            self.attempt.sent = b""
+        if (stall := self._prepare(request, server, outgoing)) is not None:
+            return stall
+        outgoing.append(self._send_message(request, server))
+        return None
+
+    def _carry_out(self, decision: Wait | Stall | Restart, message: bytes = b"") -> None:
+        """Act on a decision, after which ``message`` passes through the stages again."""
+        match decision:
+            case Wait():
+                self.client_parser.push_back(message)
+                self._start_wait(decision)
+            case Stall():
+                self._flush([self._preflight.begin_stall(decision.messages, message)])
+            case Restart():
+                self.client_parser.push_back(message)
+                self._detach(DetachReason.RELEASED)
+                self._resend(decision)
+
+    # Hold
+
+    def _hold(self, request: Request) -> Decision:
+        """Stop a statement whose transaction has been lost, or that begins one while a command holds the clients."""
+        if self._unreported_loss is not None:
+            return self._report_lost_transaction(request, self._unreported_loss)
+        if not self.is_held or self.replay is not None:
+            return None
+        queue = self.response_queue
+        if queue.head is not None and not queue.in_batch:
+            return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
+        if not queue.is_idle:
+            return None
+        return Wait(self._wait_released, releases_server=True)  # the command's own session may need the connection
+
+    async def _wait_released(self) -> None:
+        self.on_hold_started()
+        await self.endpoint.databases.holds.wait_released(self.login)
+
+    def on_hold_started(self) -> None:
+        """Give up the admission permit, which is useless without a server and which other clients may need."""
+        self._enter_phase(HELD)
+        self.endpoint.admission.defer(self.permit)
+
+    def _report_lost_transaction(self, request: Request, reason: str) -> Decision:
+        """Report the loss of an idle transaction, unless the message is part of a ROLLBACK.
+
+        The loss stays unreported until the ROLLBACK runs, because the client may only prepare it, and a COMMIT would
+        then roll back without an error.
+        """
+        sql = request.sql
+        if request.kind == m.DESCRIBE:
+            sql = self.requests.get_described_sql(request.buffer, request.start)
+        is_rollback = classify_controls(sql or b"")[:1] == [TransactionControl.ROLLBACK]
+        if not (is_rollback or request.kind == m.CLOSE or self.response_queue.is_skipping):
+            return Reject(build_transaction_lost_error(reason))
+        if request.kind in EXECUTING_MESSAGES:
+            self._unreported_loss = None
+        return None
+
+    def _try_roll_back(self, request: Request) -> bool:
+        """Answer the usual end of a failed block that no server has, instead of waiting for a connection."""
+        if self.response_queue.status != m.IN_FAILED_TRANSACTION or request.kind != m.QUERY:
+            return False
+        command = request.message[HEADER_BYTES:-1].strip(b"; \n").lower()
+        if command != b"rollback" and (command != b"commit" or self._unreported_loss):
+            return False
+        self._unreported_loss = None
+        self.state.remove_prepared(b"")  # as by any simple Query
+        self._abort_transaction(m.IDLE)
+        self._deliver(_ROLLBACK_RESPONSE)
+        return True
+
+    # Place
+
+    def _place(self, request: Request) -> Decision:
+        """Give the statement the right server. A throttled one waits first, so that it occupies no connection."""
+        router = self.read_router
+        if router is not None and router.transaction.is_open and (decision := router.transaction.decide(request)):
+            return decision
+        if not self.permit.is_admitted:  # the traffic class selects the pool
+            requested_class = self._admission_control.find_requested_class(request)
+            if requested_class or self.permit_version != self.endpoint.admission.version:
+                self._renew_permit(requested_class)
+        may_be_throttled = self.endpoint.throttle.is_enforcing or self._admission_control.throttling is not None
+        if may_be_throttled and (decision := self.get_throttling().decide(request)):
+            return decision
+        if self.server is None and (server := self._find_ready_server(request)) is not None:
+            server.on_hold = self.endpoint.must_hold(server)
+            self._attach(server)
+        if self.server is None or self._must_reacquire(self.server):
+            if self.pool_handle is None or not self.endpoint.can_serve():
+                self.endpoint.admission.defer(self.permit)  # a permit is of no use without a server
+            return Wait(self._acquire_server)
+        return None if self._placement is None else self._placement.decide(request, self.server)
+
+    def _find_ready_server(self, request: Request) -> ServerConnection | None:
+        """Take a pooled or parked connection that already has the session's state, if there is one."""
+        if self.pool_handle is not None:
+            return self.pool_handle.try_acquire(self.state, self.response_queue.status)
+        parked = self._parked
+        if parked is None or not parked.is_open or parked.status != m.IDLE:
+            return None
+        if request.uses_fresh_unnamed:
+            self._skip_unnamed_on_resume()
+        if self.endpoint.get_drop_reason(parked) is not None or self.get_replay_steps(parked):
+            return None
+        self.endpoint.replicas.parked.discard(parked)
+        return self._take_parked()
+
+    def _must_reacquire(self, server: ServerConnection) -> bool:
+        """Return whether a new transaction must wait, or move to another server, instead of using ``server``."""
+        if self.routed is not None or not self.response_queue.is_idle:
+            return False
+        if server.on_hold or self.endpoint.must_withhold(server):
+            return True
+        is_bound = self.state.pins or (self._placement is not None and self._placement.is_bound)
+        return not is_bound and self.endpoint.has_better_target(server)
+
+    async def _acquire_server(self, waiter: PoolWaiter | None = None) -> ServerConnection | Reject:
+        requested_s = time.time()
+        try:
+            server = await self._resume_parked() or await self.endpoint.acquire(self, waiter=waiter)
+        except HoldFailedError as error:
+            if self.server is None and self.state.channels:  # a listener would not learn of the rejection
+                raise ServerRefusedError(error.report) from None
+            return Reject(error.report)
+        if self.permit.is_admitted:
+            is_admitted = self.permit.restart_timer(time.monotonic() * 1000)
+            # Request admission again after a slow login, but not after a wait in the pool, which could repeat forever.
+            if not is_admitted and server.connected_at_s >= requested_s:
+                self.endpoint.admission.defer(self.permit)
+        return server
+
+    async def _resume_parked(self) -> ServerConnection | None:
+        parked = self._take_parked()
+        stale = self.state.stale
+        substituted = self.state.substituted
+        server = None if parked is None else await self.endpoint.resume(parked, self)
+        if server is not None:  # unlike a new connection, it still has their placeholders
+            self.state.stale |= stale
+            self.state.substituted |= substituted
+        return server
+
+    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
+        """Return the steps that restore the session on ``server``, including the start of a transaction that moves."""
+        preamble = find_preamble(self) or ()
+        status = m.IDLE if preamble else self.response_queue.status
+        if self.pool_handle is not None:
+            steps = self.pool_handle.get_replay_steps(self.state, server, status)
+        elif server.parked_statements is not None:
+            steps = self.state.build_resume(status, server.backend_state, server.parked_statements)
+        else:
+            steps = self.state.build_replay(status)
+        return [*steps, *(ReplayStep(m.query(sql)) for sql in preamble)]
+
+    def mark_stale(self, names: set[bytes]) -> None:
+        """Record the prepared statements that the new server could not prepare with their original shape."""
+        self.state.mark_stale(names)
+
+    def _continue_on(self, server: ServerConnection) -> None:
+        """Attach a connection for which the session has waited, during which time the routing may have changed."""
+        if self.server is not None and self.state.pins:
+            server.close()
+            loss = classify_connection_loss(self.response_queue)
+            reason = "the session has to move to another server"
+            self.terminate(build_pinned_session_error(loss, reason, sorted(self.state.pins)))
+            return
+        self._attach(server)
+        self.reroute()
+        if self.state.channels and server is self.server:
+            self.client.write(RESTORED_NOTICE)
+            if notifications := server.take_unread():
+                self._process_server_data(notifications)
+
+    def _reset_placement(self) -> None:
+        is_waiting = self._preflight.stall or self._wait_task
+        if self._placement is not None and self.response_queue.is_idle and not is_waiting:
+            self._placement.reset()
+
+    # Admit, prepare and send
+
+    def _admit(self, request: Request) -> Decision:
+        if (decision := self._admission_control.decide(request)) is not None:
+            return decision
+        self._admission_control.count_execution(request)
+        if self.response_queue.status != m.IDLE and self.response_queue.is_between_statements:
+            self.statement_started_ms = time.monotonic() * 1000
+            self.permit.mark_active(self.statement_started_ms)
+        return None
+
+    def _prepare(self, request: Request, server: ServerConnection, outgoing: list[bytes]) -> Stall | None:
+        """Make sure that the statement meets no other client's sequence values, and has the shape that it had."""
+        if must_discard_sequences(self, request.kind, request.buffer, request.start, request.end):
+            if self.response_queue.head is not None:  # earlier messages may fail
+                return Stall()
+            outgoing.append(discard_sequences(self))
+        if request.kind == m.EXECUTE or (self.pool_handle is None and not self.state.stale):
+            return None
+        probes = self._preflight.verify_shape(request.message, server.backend_state, request.buffer, request.end)
+        return None if probes is None else Stall(probes)
+
+    def _send_message(self, request: Request, server: ServerConnection) -> bytes:
+        """Track a message, and return it as ``server`` must receive it, with the proxy's own messages around it."""
+        kind = request.kind
+        queue = self.response_queue
+        before = b""
+        after = b""
+        if self.attempt.is_read_only and (self._preflight.is_proxy_batch or not queue.in_batch):
+            before = register_injected(queue, build_read_only_messages())
+        self._record_request(request)
+        response = self.requests.track(kind, request.buffer, request.start, request.end)
+        self._state_check.record_activity(kind, response, request.buffer, request.start)
+        if kind == m.QUERY and self.attempt.is_read_only:  # a Query cannot join the hidden SET's transaction
+            self.state.remove_prepared(b"")  # as by any simple Query
+            self._reconcile_names()
+            messages = build_extended_query(request.message[HEADER_BYTES:-1])
+            return before + register_injected(queue, [*messages, (m.SYNC_MESSAGE, None)])
+        if self.endpoint.commit_tracker.is_enabled:
+            before += self._get_commit_tracking().track(kind, response, request.buffer, request.start)
+        message = request.message
+        if self.pool_handle is not None:
+            if response is not None and (database := find_exclusive_database(response.sql or b"")) is not None:
+                self.endpoint.pools.close_idle_in_database(database)
+            names = self.pool_handle.names
+            message = names.translate(kind, response, message, server.backend_state, queue, self.state.settings_key)
+        queue.on_sent(kind, response)
+        if response is not None and kind in (m.PARSE, m.DESCRIBE):
+            after = self._preflight.record_shape(response, request.buffer, request.end)
+        return before + (message or request.message) + after
+
+    def _record_request(self, request: Request) -> None:
+        self._preflight.is_proxy_batch = False
+        self._is_forwarding = True
+        if self.timer.phase or self.timer.server is None:
+            self.timer.on_sent(self.server, time.monotonic())
+        self.attempt.record_request(request.message)
+        if request.kind in BATCH_ENDING_MESSAGES and (self.attempt.earlier_loss or self._routed_read):
+            self.attempt.blocks_input = True
+        self._record_for_replay(request.message)
+        if self.response_queue.is_idle:
+            self._result_recorder = None
+            if self.endpoint.stale_cache.is_enabled and self.routed is None:
+                self._result_recorder = self._get_stale_results().start_recording_messages(request.with_following)
+
+    # Waits
+
+    def _enter_phase(self, phase: int) -> None:
+        if self.response_queue.head is None:  # otherwise the timer belongs to a running request
+            self.timer.enter(phase, time.monotonic())
+
+    def _start_wait(self, wait: Wait) -> asyncio.Task[None]:
+        if wait.releases_server:
+            self.release_pooled_server()
+        return self._start_task(self._await_result(wait), QUEUED)
+
+    def _start_task(self, coroutine: Coroutine[None, None, None], phase: int) -> asyncio.Task[None]:
+        self._is_fast_path_ready = False
+        self._wait_started_s = time.monotonic()
+        self._enter_phase(phase)
+        self._wait_task = asyncio.get_running_loop().create_task(coroutine)
+        self._wait_task.add_done_callback(self._on_wait_done)
+        return self._wait_task
+
+    async def _await_result(self, wait: Wait) -> None:
+        try:
+            result = await wait.until()
+        except ServerRefusedError as error:
+            self._wait_task = None
+            self.terminate(make_fatal(self._adjust_for_retry(error.report)))
+        else:
+            self._resume_after_wait(result)
+
+    def _resume_after_wait(self, result: WaitResult) -> None:
+        self._wait_task = None
+        match result:
+            case Restart():
+                self._carry_out(result)
+                return
+            case Reject():
+                self.rejection = result.report
+            case RoutedWork():
+                self._attach(result.server, result)
+            case ServerConnection() if result is not self.server:
+                self._continue_on(result)
+        self._resume()
+
+    def _on_wait_done(self, task: asyncio.Task[None]) -> None:
+        self._stats.wait_ms += (time.monotonic() - self._wait_started_s) * 1000
+        if not task.cancelled() and task.exception() is not None:
+            self.terminate(None)  # otherwise the client would wait forever
+            task.result()  # re-raise, so that the event loop logs it
+
+    def _cancel_wait(self) -> None:
+        if self._wait_task is None:
+            return
+        self._wait_task.cancel()
+        self._wait_task = None
+        if self.response_queue.head is None or not self.permit.is_admitted:  # else it is a running statement's
+            self.endpoint.admission.withdraw(self.permit)
+        self._release_query_permits()
+
+    def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
+        self.client_parser.append(data)
+        task = self._start_wait(Wait(partial(self._acquire_server, waiter)))
+        self._enter_phase(HELD if waiter.is_held else QUEUED)
+        pool = self.pool
+        if pool is not None:
+            task.add_done_callback(lambda task: self._abandon_waiter(waiter, pool))
+
+    def _abandon_waiter(self, waiter: PoolWaiter, pool: Pool) -> None:
+        release_hold(self.endpoint, waiter, self.traffic_class)
+        waiter.abandon(pool)
+
+    def _wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
+        self.client_parser.append(data)
+        self._start_wait(Wait(partial(self._admission_control.wait_for, future)))
+
+    # Rejections
+
+    def _reject(self, request: Request, report: m.ErrorReport) -> Stall | None:
+        """Answer a message that is not sent with ``report``, or with a stale result."""
+        queue = self.response_queue
+        self.rejection = None
+        if self.replay is not None:
+            self.replay.interrupt(is_rejection=True)
+            return None
+        if queue.head is not None:  # the client would attribute the error to an earlier statement, which may commit
+            self.rejection = report
+            return Stall()
+        is_awaited_error = self._unreported_loss is not None
+        self._unreported_loss = None  # any error tells the client that its transaction has failed
+        response = self._find_fallback(report, request)
+        report = self._adjust_for_retry(report)
+        is_survivable = report is _CANCEL_ERROR or report is DEADLOCK_ERROR or has_survivable_errors(self)
+        self.attempt.end()
+        batch = RejectedBatch(report, queue.status, self.requests.texts, self.requests.portals)
+        batch.add(request)
+        can_end_batch = queue.is_between_statements or is_awaited_error
+        if response is None and not (is_survivable and can_end_batch and self._can_follow(batch)):
+            self.terminate(make_fatal(report))
+            return None
+        self._release_query_permits()
+        if queue.is_idle:
+            self.endpoint.admission.release_unused(self.permit)
+            self.release_pooled_server()
+        elif queue.status == m.IN_TRANSACTION or is_awaited_error or self.server is None:
+            self._abort_transaction(m.IN_FAILED_TRANSACTION)  # it must not commit without the statement
+        self._deliver(report.encode() if response is None else response)
+        if request.kind in SELF_CONTAINED_MESSAGES:
+            self._end_rejected_batch(batch)
+        else:
+            self._rejected_batch = batch
+        return None
+
+    def _adjust_for_retry(self, report: m.ErrorReport) -> m.ErrorReport:
+        """Replace an error that claims that nothing was executed, if an earlier attempt may have written."""
+        earlier = self.attempt.earlier_loss
+        if earlier is None or not earlier.may_have_written or report is _CANCEL_ERROR:
+            return report
+        return build_outcome_unknown_error(earlier.reason)
+
+    def _discard(self, batch: RejectedBatch, request: Request) -> None:
+        if request.kind != m.SYNC:
+            batch.add(request)
+        elif self._can_follow(batch):
+            self._end_rejected_batch(batch)
+        else:
+            self.terminate(make_fatal(batch.report))
+
+    def _can_follow(self, batch: RejectedBatch) -> bool:
+        """Return whether the session can be put into the state in which the client expects it after the error."""
+        must_detach = batch.status != self.response_queue.status or batch.replaces_unnamed
+        if must_detach and self.server is not None and (self.state.pins or self._may_have_unverified_state()):
+            return False
+        return batch.is_status_known
+
+    def _end_rejected_batch(self, batch: RejectedBatch) -> None:
+        self._rejected_batch = None
+        if batch.status != self.response_queue.status or batch.replaces_unnamed:
+            self._abort_transaction(batch.status)
+        if batch.replaces_unnamed:
+            self.state.remove_prepared(b"")
+            self._reconcile_names()
+        self._reset_placement()
+        self._deliver(m.ready_for_query(batch.status))
+
+    def _abort_transaction(self, status: int) -> None:
+        """Roll back whatever the server has open. The next connection is put into the transaction ``status``."""
+        self._detach(DetachReason.RELEASED, status)
+        self.endpoint.admission.release_unused(self.permit)
+        self._reconcile_names()
+        self.state.on_connection_lost()
+        self.activity.clear()
+        if self.record is not None:
+            self.record.clear()
+
+    def _try_serve_stale(self, data: bytes) -> bool:
+        stale_results = self._get_stale_results()
+        result = stale_results.find(data) if stale_results.is_needed() else None
+        if result is None:
+            return False
+        self._record_bypassed_batch(result.batch)
+        self.timer.request = data
+        self._deliver(result.response)
+        return True
+
+    def _find_fallback(self, report: m.ErrorReport, request: Request) -> bytes | None:
+        """Return a stale result, without ReadyForQuery, to send instead of ``report``."""
+        if not (self.endpoint.stale_cache.is_enabled and StaleResults.may_replace(report)):
+            return None
+        result = self._get_stale_results().find(request.with_following)
+        if result is None:
+            return None
+        self._record_bypassed_batch(result.batch)
+        return result.response[:-READY_BYTES]
+
+    # Confirm
+
     def _process_server_data(self, data: bytes, is_verified: bool = False) -> None:
-        """Forward server data, or withhold it until the server's role and the commit's durability are confirmed."""
+        """Track server data, or withhold it until the server's role and the commit's durability are confirmed."""
+        server = self.server
+        if server is None:
+            return
         if self._state_check.inspection is not None:
             self._continue_state_check(self._state_check.inspection, data)
             return
-        server = self.server
+        if self.cancellation is not None:
+            self.cancellation.feed(data)
+            self._continue_cancellation(self.cancellation, server)
+            return
         try:
-            if server is not None and (
-                self.endpoint.must_withhold(server) or (not is_verified and self._verify_commit(server, data))
-            ):
+            if self.endpoint.must_withhold(server) or (not is_verified and self._verify_commit(server, data)):
                 self._withheld_data += data
                 self._withheld_s = self._withheld_s or time.monotonic()
                 server.pause_reading(True)
                 return
-            self._forward_response(data)
+            self._track_response(data)
         except ProtocolViolationError as violation:
             log.error("server.malformed", port=self.endpoint.kind, reason=str(violation))
             if self.server is not None:
                 self.server.abort(f"protocol violation: {violation}")
+
+    def _release_withheld(self, server: ServerConnection, *, is_verified: bool) -> None:
+        withheld = self._withheld_data
+        self._withheld_data = b""
+        server.pause_reading(self.is_client_backlogged)
+        self._process_server_data(withheld, is_verified)
 
     def _choose_requirement(self) -> CommitRequirement | None:
         server = self.server
@@ -1083,12 +1030,10 @@ class Session(FastPath):
         if server is not self.server:
             return
         self._verifying_server = None
-        if not is_durable:
+        if is_durable:
+            self._release_withheld(server, is_verified=len(self._withheld_data) == verified_bytes)
+        else:
             self._handle_server_loss(UNCONFIRMED_REASON, commit_unconfirmed=True)
-            return
-        withheld, self._withheld_data = self._withheld_data, b""
-        server.pause_reading(self.is_client_backlogged)
-        self._process_server_data(withheld, is_verified=len(withheld) == verified_bytes)
 
     def verify_if_idle(self) -> bool:
         """Begin a verification without a statement from the client; return whether one has begun."""
@@ -1116,26 +1061,146 @@ class Session(FastPath):
     def _complete_state_check(self, inspection: Inspection) -> None:
         if self._state_check.deferred_response:
             self._admission_control.record_statement_end(self.replies)
-        self._state_check.end()
+        self._end_state_check()
         if inspection.client_data:
             self._process_server_data(bytes(inspection.client_data))
-        else:
-            self._forward_response(b"")
+        elif not self.is_closed:
+            self._track_response(b"")
         if not self.client_parser.is_empty:
-            self.client.pause_reading(False)
-            self._process_client_data(b"")
+            self._resume()
 
-    def _forward_response(self, data: bytes) -> None:
-        router = self.read_router
+    def _end_state_check(self) -> None:
+        """Deliver the deferred response, with an unknown-outcome error if its commit could not be verified."""
+        response, is_commit_unverified = self._state_check.end()
+        if is_commit_unverified:  # PostgreSQL also reports a failed commit just before ReadyForQuery
+            before, ready, after = response.rpartition(m.ready_for_query(m.IDLE))
+            response = self._insert_error(before, build_outcome_unknown_error(UNCONFIRMED_REASON), ready + after)
+        self._deliver(response)
+
+    def _insert_error(self, before: bytes, report: m.ErrorReport, after: bytes) -> bytes:
+        """Return a response with an error of the proxy in it, or end the session at that point and return nothing."""
+        if has_survivable_errors(self):
+            return before + report.encode() + after
+        self._deliver(before)
+        self.terminate(make_fatal(report))
+        return b""
+
+    def _confirm_routed_read(self, read: RoutedWork, output: bytes) -> bytes | Restart:
+        """Withhold a standby's response until it is complete or large. If it has failed by then, use the primary."""
+        replies = self.replies
+        read.sqlstate = read.sqlstate or replies.sqlstate
+        if not read.is_withheld:
+            return output
+        self.attempt.withheld += output
+        if not replies.completed_count and len(self.attempt.withheld) <= _WITHHELD_READ_BYTES_MAX:
+            return b""
+        has_error = read.sqlstate not in ("", _CANCEL_ERROR.sqlstate)
+        has_failed = has_error or read.has_changed_parameters(replies.reported_parameters)
+        if has_failed and (restart := plan_fallback(self)) is not None:
+            return restart
+        read.is_withheld = False
+        output = self.attempt.withheld
+        self.attempt.withheld = b""
+        return output
+
+    def _confirm_retried_read(self, output: bytes) -> bytes:
+        """Replace a read-only violation with an unknown-outcome error: the first attempt may have written."""
+        earlier = self.attempt.earlier_loss
+        if earlier is None or self.replies.sqlstate != _READ_ONLY_VIOLATION:
+            return output
+        before, _, after = output.rpartition(self.replies.error)
+        return self._insert_error(before, build_outcome_unknown_error(earlier.reason), after)
+
+    # Deliver
+
+    def _track_response(self, data: bytes) -> None:
+        replies = self.replies
+        is_pending = replies.queue.head is not None
         self._admission_control.detect_deadlock(data)
-        self._track_response(data)
-        if router is not None:
-            router.on_primary_response()
+        if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
+            self._identify_pipelined_request()
+        output = replies.feed(data)
+        if (read := self._routed_read) is not None:
+            confirmed = self._confirm_routed_read(read, output)
+            if isinstance(confirmed, Restart):
+                self._record_standby_failure(read)
+                self._detach(DetachReason.RELEASED)
+                self._resend(confirmed)
+                return
+            output = confirmed
+        elif self.attempt.is_read_only:
+            output = self._confirm_retried_read(output)
+        was_blocked = self.attempt.blocks_input
+        self._record_response(output, is_pending=is_pending)
+        may_have_state = replies.became_idle and replies.abandon_reason is None and read is None
+        is_deferred = may_have_state and self._state_check.begin(output, self.terminate)
+        if not is_deferred:
+            self._deliver(output)
+        if self.is_closed:
+            return
+        if replies.abandon_reason is not None:
+            self._handle_server_loss(
+                replies.abandon_reason, replies.fatal, commit_unconfirmed=replies.is_commit_unconfirmed
+            )
+            return
+        if (replies.became_idle or replies.completed_count) and not is_deferred and read is None:
+            self._admission_control.record_statement_end(replies)
+        self._release_after_response()
+        if self._preflight.stall is not None and self.response_queue.head is None:
+            self._preflight.end_stall(self._preflight.stall)
+            self._resume()
+        elif was_blocked and not self.attempt.blocks_input:
+            self._resume()
+        elif self.state.prepared_by_sql and self.response_queue.is_idle and self.is_unblocked():
+            self._preflight.record_sql_shapes()
+        if self.read_router is not None:
+            self.read_router.on_response()
+
+    def _deliver(self, output: bytes) -> None:
+        if output and self.replay is not None:
+            output = self.replay.compare(output)
+        if output:
+            self.client.write(output)
+
+    def _identify_pipelined_request(self) -> None:
+        if self._is_client_waiting() and (running := self.get_running_statement()) is not None:
+            self.timer.request = m.query(running[0])
+            self.timer.server = self.server
+
+    def _record_response(self, output: bytes, *, is_pending: bool) -> None:
+        """Record output that the client is about to receive."""
+        replies = self.replies
+        if replies.completed_count:
+            self.attempt.end()
+        self.attempt.record_response(output)
+        if self._result_recorder is not None:
+            self._record_result(self._result_recorder, output)
+        if self.record is not None and replies.became_idle:
+            self.record.clear()
+        elif self.record is not None and output and is_pending:
+            self.record.add_response(output, self.sent_s, time.monotonic())
+        if self.requests.commit_flags:
+            self.report_opt_out()
+        if replies.became_idle:  # the transaction's locks no longer keep the result types from changing
+            self._mark_outdated()
+        self._record_commit(replies)
+
+    def _start_recording_result(self) -> ResultRecorder | None:
+        return self._get_stale_results().start_recording(self.fast_batch)
+
+    def _record_result(self, recorder: ResultRecorder, output: bytes) -> None:
+        if not recorder.add(output):
+            self._result_recorder = None
+        elif self.replies.became_idle:
+            self._result_recorder = None
+            if recorder.has_single_result():
+                recorder.finish()
 
     def _record_commit(self, replies: ResponseTracker) -> None:
         """Record the commit token and the commit of a write, if the last response contained them."""
         tracker = self.endpoint.commit_tracker
-        withheld_s, self._withheld_s = self._withheld_s, 0.0
+        withheld_s = self._withheld_s
+        self._withheld_s = 0.0
         if replies.token_row is not None and self.server is not None:
             replies.has_written |= tracker.record_token_row(self.server.target.epoch, replies.token_row, self.sent_s)
         replies.token_row = None
@@ -1147,97 +1212,325 @@ class Session(FastPath):
                 tracker.first_commit_s = tracker.first_commit_s or now_s
                 tracker.record_commit(max(withheld_s or now_s, tracker.last_commit_s))
 
-    def _track_response(self, data: bytes) -> None:
-        replies, is_pending = self.replies, self.response_queue.head is not None
-        if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
-            self._identify_pipelined_request()
-        out = replies.feed(data)
-        if self._result_recorder is not None:
-            self._record_result(self._result_recorder, out)
-        if out:
-            if self.retryable_batch:
-                record_response(self, out)
-            if self._recovery.retry is not None:
-                out = self._recovery.retry.filter_response(out)
-                if self._recovery.retry.is_finished:
-                    self._recovery.retry = None
-        if self.record is not None and replies.became_idle:
-            self.record.clear()
-        elif self.record is not None and out and is_pending:
-            self.record.add_response(out, self.sent_s, time.monotonic())
-        is_deferred = (
-            replies.became_idle and replies.abandon_reason is None and self._state_check.begin(out, self.terminate)
-        )
-        if out and not is_deferred:
-            self.client.write(out)
-        if self.requests.commit_flags:
-            self.report_opt_out()
-        if replies.became_idle:  # the transaction's locks no longer keep the result types from changing
-            self._mark_outdated()
-        self._record_commit(replies)
-        if replies.abandon_reason is not None:
-            if not self._recovery.forward_fatal_error(replies.fatal):
-                self._handle_server_loss(replies.abandon_reason, commit_unconfirmed=replies.is_commit_unconfirmed)
-            return
-        if (replies.became_idle or replies.completed_count) and not is_deferred:
-            self._admission_control.record_statement_end(replies)
-        if (
-            self._admission_control.quarantine_permit.entry is not None
-            and self.response_queue.is_between_statements
-            and self._wait_task is None
-        ):
-            self.endpoint.quarantine.on_batch_end(self._admission_control.quarantine_permit, failed=replies.has_failed)
-        if self.pool_handle is not None and self.response_queue.is_between_statements:
-            self.pool_handle.names.reconcile(self.state.prepared)
-            self.release_pooled_server()
+    # Release of the connection
+
+    def _release_after_response(self) -> None:
+        quarantine_permit = self._admission_control.quarantine_permit
+        if self.response_queue.is_between_statements:
+            if quarantine_permit.entry is not None and self._wait_task is None:
+                self.endpoint.quarantine.on_batch_end(quarantine_permit, failed=self.replies.has_failed)
+            if self.pool_handle is not None:
+                self.pool_handle.names.reconcile(self.state.prepared)
+                self.release_pooled_server()
         if self.state.proxy_settings:
             self.apply_route_setting()
         self._reset_placement()
-        if self._preflight.stall is not None and self.response_queue.head is None:
-            self._preflight.end_stall(self._preflight.stall)
-            self._resume()
-        elif self.state.prepared_by_sql and self.response_queue.is_idle and self.is_unblocked():
-            self._preflight.record_sql_shapes()
 
-    def _identify_pipelined_request(self) -> None:
-        if self._is_client_waiting() and (running := self.get_running_statement()) is not None:
-            self.timer.request, self.timer.server = m.query(running[0]), self.server
+    def _is_server_idle(self, server: ServerConnection) -> bool:
+        is_busy = self.fast_batch.data or self._withheld_data or self._state_check.inspection
+        return not is_busy and self.response_queue.is_idle and server.is_settled
+
+    def release_pooled_server(self) -> None:
+        if self.routed is not None:
+            self._release_standby(self.routed)
+        elif (
+            self.server is not None
+            and self.pool_handle is not None
+            and self._is_server_idle(self.server)
+            and self.replies.is_between_messages
+            and self.pool_handle.may_release(self.state)
+        ):
+            self._detach(DetachReason.RELEASED)
+
+    def _release_standby(self, routed: RoutedWork) -> None:
+        """Leave the standby if its work has ended, and terminate the session if it has left state there."""
+        if self.response_queue.status == m.IN_FAILED_TRANSACTION:
+            self._record_standby_failure(routed)
+        if self.fast_batch.data or self._state_check.inspection or not self.response_queue.is_idle:
+            return
+        if routed.text and self.read_router is not None:
+            self.read_router.on_read_answered(routed)
+        self._detach(DetachReason.RELEASED)
+        if self.state.pins:
+            self.terminate(build_standby_state_error(sorted(self.state.pins)))
+
+    def _record_standby_failure(self, routed: RoutedWork) -> None:
+        assert self.read_router is not None
+        if routed.text:
+            self.read_router.on_read_failed(routed)
+        else:
+            self.read_router.transaction.record_failure()
+
+    def release_idle_server(self) -> bool:
+        """Close the server connection if it is idle, and return whether it was idle.
+
+        A statement that is still waiting to be sent does not count. A pinned session keeps its connection.
+        """
+        if self.server is None:
+            return True
+        if not self._is_server_idle(self.server):
+            return False
+        if not (self.state.pins or self.replies.inside_frame):
+            self._detach(DetachReason.REPLACED)
+        return True
+
+    def mark_unused(self) -> None:
+        """Start observing whether the client uses its server connection."""
+        self._is_unused = self.server is not None
+
+    def close_unused_server(self) -> None:
+        """Close an idle server connection if the client has sent nothing since `mark_unused`."""
+        if self.server is not None and self._is_unused and self._wait_task is None:
+            self.release_idle_server()
+            self.endpoint.counters.idle_servers_closed += self.server is None
+
+    def _release_query_permits(self) -> None:
+        self._admission_control.release_query_permits()
+
+    def _forget_exchange(self) -> None:
+        self.cancellation = None
+        self._commit_tracking = None
+        self._result_recorder = None
+        self._verifying_server = None
+        self._withheld_data = b""
+        self._withheld_s = 0.0
+
+    # Restart
+
+    def _resend(self, restart: Restart) -> None:
+        """Repeat work on the next connection, through all stages. The session has left the previous one."""
+        self.attempt.preamble = restart.preamble
+        if restart.earlier_loss is not None and not self.attempt.is_read_only:
+            self.attempt.earlier_loss = restart.earlier_loss
+        if restart.preamble:
+            self.activity.clear()
+            for sql in restart.preamble:
+                self.activity.add(sql)
+        if restart.batch:
+            self.timer.server = None
+            self.client_parser.push_back(restart.batch)
+        if restart.batch and self.record is not None:
+            self.record.clear()
+        if self.attempt.is_read_only:
+            # In a task, so that other connections to the same server are known to be lost by then.
+            self._start_wait(Wait(self._acquire_server))
+        self._resume()
+
+    def begin_cancellation(self, cancellation: ThrottleCancellation) -> Callable[[bool], None]:
+        """Withhold the response to a statement that the throttle cancels. See `RunningExecution.interrupt`."""
+        self.cancellation = cancellation
+        return partial(self._on_cancel_signalled, cancellation)
+
+    def _on_cancel_signalled(self, cancellation: ThrottleCancellation, is_certain: bool) -> None:
+        if cancellation is not self.cancellation or self.server is None:
+            return
+        cancellation.is_signalled = True
+        if is_certain:
+            self._continue_cancellation(cancellation, self.server)
+        else:
+            self.server.abort("the server did not confirm the cancellation of a throttled statement")
+
+    def _continue_cancellation(self, cancellation: ThrottleCancellation, server: ServerConnection) -> None:
+        """Once the statement has ended, queue it again, fail it, or deliver the server's response."""
+        server.pause_reading(not cancellation.is_signalled)
+        if not cancellation.is_signalled or cancellation.is_confirmed is None:
+            return
+        self.cancellation = None
+        action, restart = plan_requeue(self, is_canceled=cancellation.is_confirmed)
+        must_fail = cancellation.is_deadlock and cancellation.is_confirmed and bool(restart.batch)
+        if must_fail or action is Action.RESEND:
+            self._detach(DetachReason.ABANDONED)
+            self.activity.clear()
+            self.rejection = DEADLOCK_ERROR if must_fail else None
+            self._resend(restart)
+            return
+        server.pause_reading(self.is_client_backlogged)
+        self._process_server_data(bytes(cancellation.data))
+        self._resume()
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         if server is self.server:
             self.fall_back()
-            self.endpoint.report_outcome(server.target, ProxyContactResult.RESET)
+            if self._routed_read is None:  # the proxy also abandons the reads of a standby that only lags
+                self.endpoint.report_outcome(server.target, ProxyContactResult.RESET)
             self._handle_server_loss(reason)
 
-    def _handle_server_loss(self, reason: str, *, commit_unconfirmed: bool = False) -> None:
-        stall, retry = self._preflight.stall, self._recovery.retry
-        if stall is not None:
-            self._preflight.abandon_stall(stall)
-        self._recovery.recover(reason, commit_unconfirmed=commit_unconfirmed)
-        if stall is not None:
-            if retry is not None and not retry.is_sent:
-                self._recovery.retry = retry  # the retry must still be read-only
-            self._resume()
-        self._restore_listen()
+    def _is_meant_for_session(self, error: m.ErrorReport) -> bool:
+        """Return whether the client must receive the server's fatal error unchanged, such as that of a timeout."""
+        if error.sqlstate == _IDLE_SESSION_TIMEOUT and self.pool_handle is not None and not self.state.pins:
+            return False  # the connection had been idle in the pool
+        if error.sqlstate == _RECOVERY_CONFLICT:
+            return False  # a read may be retried
+        return is_session_error(error)
 
-    def detach_lost_server(self) -> ServerConnection | None:
-        """Drop the server connection and its withheld data, and return it; return None if there is none."""
-        server, self.server = self.server, None
-        self._withheld_data, self._withheld_s = b"", 0.0
-        self._result_recorder = None
+    def _handle_server_loss(
+        self, reason: str, server_error: m.ErrorReport | None = None, *, commit_unconfirmed: bool = False
+    ) -> None:
+        server = self.server
+        if server is None:
+            return
+        if server_error is not None and self._is_meant_for_session(server_error):
+            self._detach(DetachReason.ABANDONED)
+            self.terminate(server_error)
+            return
+        if self._preflight.stall is not None:
+            self._preflight.abandon_stall(self._preflight.stall)
+        self.timer.enter(HELD, time.monotonic())
+        self._state_check.on_server_lost(server)
+        self._end_state_check()
+        self.endpoint.record_lost_statement(server, self.permit)
+        self.endpoint.counters.servers_lost += 1
+        if self.routed is not None:
+            self._record_standby_failure(self.routed)
+        interruption = describe_loss(self, server, reason, server_error, commit_unconfirmed=commit_unconfirmed)
+        self.activity.clear()
+        if interruption.has_lost_work:  # the waiting message passes through the stages again
+            self.rejection = None
+            self._cancel_wait()
+        # The permits of a session that has lost nothing belong to its waiting statement.
+        self._detach(DetachReason.LOST if self._wait_task is None else DetachReason.REPLACED, interruption.loss.status)
+        if self.is_closed or (self.replay is not None and self.replay.interrupt()):
+            return
+        if self.record is not None:
+            self.record.clear()
+        if self._rejected_batch is not None:
+            interruption.cancel()
+        self._recover(interruption)
+
+    def _recover(self, interruption: Interruption) -> None:
+        """Carry out the action that the resend table gives for what is known now."""
+        action = interruption.next_action
+        if action in (Action.RESEND, Action.RESEND_READ_ONLY):
+            self.endpoint.counters.reads_retried += action is Action.RESEND_READ_ONLY
+            self.state.on_connection_lost()
+            self._resend(interruption.build_restart())
+        elif action in (Action.PROBE_SERVER, Action.RESOLVE_COMMIT):
+            self._interruption = interruption
+            self._start_task(self._establish_facts(interruption), HELD)
+        elif action is Action.AWAIT_PRIMARY:
+            self.replay = TransactionReplay(self, interruption, self.client_parser.take())
+            self._rewind(m.IDLE, *self.state.get_previous_prepared())
+            if self.record is not None:
+                self.record.discard(IneligibleReason.ALREADY_REPLAYED)
+        else:
+            if (reason := interruption.ineligible_reason) is not None:
+                self._count_replay(reason)
+            self._report_loss(interruption)
+
+    async def _establish_facts(self, interruption: Interruption) -> None:
+        if Fact.MAY_RESOLVE in interruption.facts:
+            await interruption.resolve_commit(self)
+        else:
+            await interruption.probe_server(self)
+        self._interruption = None
+        self._wait_task = None
+        self._recover(interruption)
+
+    def _report_loss(self, interruption: Interruption) -> None:
+        """Tell the client what has become of its work, if it had any, and continue if the session survives."""
+        loss = interruption.loss
+        outcome = interruption.outcome
+        success_response = None
+        if outcome is not TransactionOutcome.UNKNOWN:
+            loss = replace(loss, is_outcome_unknown=False)
+        if outcome is TransactionOutcome.COMMITTED:
+            success_response = build_committed_response(interruption.pending)
+            if success_response is not None:
+                apply_synthesized(self, interruption.pending)
+            self.state.on_ready(m.IDLE, failed=False)
+        else:
+            self.endpoint.record_server_loss(
+                self.client.build_identity(self.login),
+                self.traffic_class,
+                interruption.server.target,
+                loss,
+                idle_in_transaction=interruption.was_idle_in_transaction,
+            )
+        self.state.on_connection_lost()
+        self._deliver(success_response or b"")
+        if interruption.is_truncated:
+            log.warning("client.aborted", reason="the server was lost in the middle of a partly forwarded message")
+            self.on_client_lost()
+            self.client.abort()
+        elif (error := self._find_fatal_error(interruption, is_hidden=success_response is not None)) is not None:
+            self.terminate(error)
+        elif success_response is None and interruption.has_lost_work:
+            self._survive_loss(interruption)
+        self._resume()
+
+    def _survive_loss(self, interruption: Interruption) -> None:
+        """Answer the lost batches with errors, and leave the session as PostgreSQL would after those."""
+        loss = interruption.loss
+        if interruption.was_idle_in_transaction:
+            self._unreported_loss = interruption.reason
+        elif loss.responses:  # otherwise an earlier loss may still be unreported
+            self._unreported_loss = None
+        if loss.awaits_sync:
+            report = build_loss_error(loss, interruption.reason, interruption.outcome)
+            self._rejected_batch = RejectedBatch(report, loss.status, self.requests.texts, interruption.portals)
+        if any(response.state is ResponseState.PARSE and response.name == b"" for response in interruption.pending):
+            self.state.remove_prepared(b"")  # a later Bind must not run the previous text
+        self.replace_prepared(self.state.prepared, self.state.shapes)
+        self.attempt.end()
+        self._deliver(build_loss_response(loss, interruption.reason, interruption.outcome))
+
+    def _find_fatal_error(self, interruption: Interruption, *, is_hidden: bool) -> m.ErrorReport | None:
+        """Return the error that ends the session after a loss, or None if the session survives."""
+        loss = interruption.loss
+        server_error = interruption.server_error
+        is_survivable = has_survivable_errors(self)
+        is_conflict = server_error is not None and server_error.sqlstate == _RECOVERY_CONFLICT
+        if is_conflict and not (is_survivable and Fact.ROUTED in interruption.facts):
+            return server_error
+        pins = list_fatal_pins(self)
+        if pins and (is_hidden or interruption.outcome is TransactionOutcome.UNKNOWN):
+            loss = replace(loss, is_outcome_unknown=loss.is_outcome_unknown and not is_hidden)
+            return make_fatal(build_pinned_session_error(loss, interruption.reason, pins), server_error)
+        if pins or (interruption.has_lost_work and not (is_hidden or is_survivable)):
+            return make_fatal(build_loss_error(loss, interruption.reason, interruption.outcome), server_error)
+        return None
+
+    def resume_input(self, server: ServerConnection | None = None, data: bytes = b"") -> asyncio.Task[None] | None:
+        """Attach ``server``, and process the buffered input and ``data``; return the task for which they then wait."""
+        self.client_parser.append(data)
         if server is not None:
-            server.drop()
-        return server
+            self._continue_on(server)
+        self._resume()
+        return self._wait_task
 
-    def abandon_state_check(self, lost_server: ServerConnection) -> None:
-        if self._state_check.inspection is not None and not self.client_parser.is_empty:
-            asyncio.get_running_loop().call_soon(self._process_client_data, b"")
-        self._state_check.on_server_lost(lost_server)
+    def end_replay(self, replay: TransactionReplay) -> None:
+        """Give the session back to its client. After a failure, it is in the state that it had without a replay."""
+        self.replay = None
+        self._count_replay(replay.failure or ReplayResult.REPLAYED)
+        if self.is_closed:
+            return
+        if replay.failure is None:
+            self.client_parser.append(replay.unsent + replay.held_input)
+            asyncio.get_running_loop().call_soon(self._resume_after_replay)  # a response may be half processed
+            return
+        self._rewind(replay.interruption.loss.status, *replay.prepared_at_loss)
+        self.client_parser.take()
+        self.client_parser.append(replay.held_input)
+        self.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
+        self._report_loss(replay.interruption)
 
-    def forget_sent_messages(self) -> None:
-        if self._commit_tracking is not None:
-            self._commit_tracking.on_server_lost()
-        self._is_forwarding = False
+    def _resume_after_replay(self) -> None:
+        self.fall_back()
+        self._resume()
 
-    def wait_for_server(self) -> None:
-        self.start_wait_task(self._acquire_server())
+    def _rewind(self, status: int, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None:
+        """Drop the server connection, if any, and forget its transaction and whatever was waiting for it."""
+        self._cancel_wait()
+        self._detach(DetachReason.ABANDONED, status)
+        self._abort_transaction(status)
+        self._preflight = Preflight(self)
+        self._state_check.end()
+        self.rejection = None
+        self.attempt.end()
+        self.replace_prepared(prepared, shapes)
+
+    def _count_replay(self, result: ReplayResult | IneligibleReason) -> None:
+        self.endpoint.replays.results[result] += 1
+        if result is not ReplayResult.REPLAYED:
+            login = self.login
+            log.info("transaction.not_replayed", reason=result.value, user=login.user, database=login.database)

@@ -7,19 +7,26 @@ timeout. It is served only for a complete `FastBatch`, never inside a transactio
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
-from holdfast.proxy.protocol.stale_result_options import READY_BYTES, build_cache_key
+from holdfast.proxy.protocol.stale_result_options import build_cache_key
 from holdfast.proxy.reads.stale_cache import ResultRecorder
-from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.view import SessionView
 
 _UNAVAILABLE_SQLSTATES: Final = ("53", "57P03")
 """SQLSTATE prefixes of the rejections that a stale result may replace."""
+
+
+class StaleResult(NamedTuple):
+    """A batch and its cached response, which ends with ReadyForQuery."""
+
+    batch: FastBatch
+    response: bytes
 
 
 class StaleResults:
@@ -27,7 +34,7 @@ class StaleResults:
 
     __slots__ = ("_pool_key", "_session")
 
-    def __init__(self, session: FastPath) -> None:
+    def __init__(self, session: SessionView) -> None:
         self._session, login = session, session.login
         self._pool_key: PoolKey = make_pool_key(login.user, login.database, login.parameters.items())
 
@@ -53,27 +60,18 @@ class StaleResults:
         shape = session.state.shapes.get(batch.name) if batch.bind_end and not batch.parse_end else None
         return None if query_key is None else (self._pool_key, session.state.settings_key, query_key, shape)
 
-    def try_serve(self, data: bytes) -> bool:
-        """Answer ``data`` from the cache if no server is reachable; return whether it was answered."""
+    def is_needed(self) -> bool:
+        """Return whether the session is idle and no server is reachable."""
         session = self._session
         is_quiet = session.is_unblocked() and session.client_parser.is_empty and session.replies.is_between_messages
-        if not is_quiet or session.permit.is_admitted or not session.endpoint.is_unreachable():
-            return False
-        result = self._find_stale_result(data)
-        if result is None:
-            return False
-        session.timer.request = data
-        session.client.write(result)
-        return True
+        return is_quiet and not session.permit.is_admitted and session.endpoint.is_unreachable()
 
-    def find_fallback(self, report: m.ErrorReport, batch: bytes) -> bytes | None:
-        """Return a cached response to ``batch``, without ReadyForQuery, to send instead of ``report``."""
-        if not report.sqlstate.startswith(_UNAVAILABLE_SQLSTATES):
-            return None
-        result = self._find_stale_result(batch)
-        return None if result is None else result[:-READY_BYTES]
+    @staticmethod
+    def may_replace(report: m.ErrorReport) -> bool:
+        return report.sqlstate.startswith(_UNAVAILABLE_SQLSTATES)
 
-    def _find_stale_result(self, data: bytes) -> bytes | None:
+    def find(self, data: bytes) -> StaleResult | None:
+        """Return the cached result for the batch in ``data``, if the session may receive it."""
         session = self._session
         state, response_queue, batch = session.state, session.response_queue, FastBatch()
         if state.pins or response_queue.status != m.IDLE or not response_queue.is_between_statements:
@@ -87,6 +85,4 @@ class StaleResults:
         if max_age_s is None or cache_key is None:
             return None
         result = session.endpoint.stale_cache.find(cache_key, max_age_s)
-        if result is not None:
-            session.record_bypassed_batch(batch)
-        return result
+        return None if result is None else StaleResult(batch, result)

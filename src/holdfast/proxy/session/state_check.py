@@ -14,8 +14,6 @@ from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
-from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON
-from holdfast.proxy.errors import build_outcome_unknown_error, make_fatal
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.inspection import (
@@ -27,8 +25,7 @@ from holdfast.proxy.protocol.inspection import (
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk
-from holdfast.proxy.session.fast_path import FastPath
-from holdfast.proxy.session.survivable_errors import has_survivable_errors
+from holdfast.proxy.session.view import SessionView
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.sql.readonly import is_read_only
 from holdfast.sql.session_effects import PinReason, mentions_execute
@@ -53,7 +50,7 @@ class StateCheck:
         *("deferred_response", "inspection"),
     )
 
-    def __init__(self, session: FastPath) -> None:
+    def __init__(self, session: SessionView) -> None:
         self._session = session
         self.inspection: Inspection | None = None
         self.deferred_response = b""  # the end of the client's response
@@ -192,21 +189,13 @@ class StateCheck:
             server.pause_reading(self._session.is_client_backlogged)
             complete(inspection)
 
-    def end(self) -> None:
-        """Send the deferred response, with an unknown-outcome error if its commit could not be verified."""
-        response, self.deferred_response, self.inspection = self.deferred_response, b"", None
-        if self._is_commit_unverified:  # PostgreSQL also reports a failed commit just before ReadyForQuery
-            self._is_commit_unverified = False
-            before, ready, after = response.rpartition(m.ready_for_query(m.IDLE))
-            report = build_outcome_unknown_error(UNCONFIRMED_REASON)
-            if not has_survivable_errors(self._session):
-                self._session.client_parser.take()  # statements that were sent behind the commit must not run
-                self._session.client.write(before)
-                self._session.client.close(make_fatal(report))
-                return
-            response = before + report.encode() + ready + after
-        if response:
-            self._session.client.write(response)
+    def end(self) -> tuple[bytes, bool]:
+        """Return the deferred response, and whether it acknowledges a commit that could not be verified."""
+        result = self.deferred_response, self._is_commit_unverified
+        self.inspection = None
+        self.deferred_response = b""
+        self._is_commit_unverified = False
+        return result
 
     def _pin_unverified(self, server: ServerConnection, threshold: StateChangeRisk) -> None:
         """Pin the session if it may have state that the server cannot be asked about now."""
@@ -217,8 +206,6 @@ class StateCheck:
 
     def on_server_lost(self, server: ServerConnection) -> None:
         self._pin_unverified(server, StateChangeRisk.LIKELY if self.inspection is None else StateChangeRisk.POSSIBLE)
-        self.end()
-        self._session.activity.clear()
 
 
 def _substitute(sql: bytes, values: tuple[bytes | None, ...]) -> bytes:

@@ -15,7 +15,7 @@ from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_upcoming
 from holdfast.proxy.protocol.request_timer import RequestObserver, RequestTimer
 from holdfast.proxy.reads.canary import CanaryTraffic
-from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.view import SessionView
 from holdfast.sql.fingerprint import READ_BYTES_MAX, fingerprint
 from holdfast.sql.sqlcommenter import TraceParent, parse_traceparent
 from holdfast.system.log_limit import LogRateLimiter
@@ -94,7 +94,7 @@ def find_text(timer: RequestTimer) -> bytes:
 
 
 def _describe(timer: RequestTimer, sql: bytes) -> TimedStatement:
-    session: FastPath = timer.session
+    session: SessionView = timer.session
     client, server = session.client.build_identity(session.login), timer.server
     query_id, text = fingerprint(sql)
     if (end := sql.find(b"\\'", 0, READ_BYTES_MAX)) >= 0:

@@ -8,10 +8,10 @@ from holdfast.proxy.protocol.proxy_commands import (
     get_startup_setting,
     parse_boolean,
 )
-from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.view import SessionView
 
 
-def has_survivable_errors(session: FastPath) -> bool:
+def has_survivable_errors(session: SessionView) -> bool:
     """Return whether the session has opted in: with SET, else in its startup message, else through the policy.
 
     A value that is not a Boolean counts as off.

@@ -1,0 +1,47 @@
+"""The transaction status after a batch that the proxy answers with an error, without sending it to a server."""
+
+from __future__ import annotations
+
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
+from holdfast.proxy.protocol.requests import Portals, RequestTracker
+from holdfast.sql.lexer import TransactionControl
+from holdfast.sql.script import classify_controls
+
+
+class RejectedBatch:
+    """A batch whose messages are discarded up to Sync, as PostgreSQL does after an error.
+
+    A block that the batch would have opened or left open counts as failed. Otherwise the statements that the client
+    meant to run in it would commit one by one.
+    """
+
+    def __init__(self, report: m.ErrorReport, status: int, texts: dict[bytes, bytes], portals: Portals) -> None:
+        """Begin in the transaction ``status``. ``texts`` and ``portals`` are copied: no server sees these messages."""
+        self.report = report
+        self.status = m.IDLE if status == m.IDLE else m.IN_FAILED_TRANSACTION
+        self.is_status_known = True
+        self.replaces_unnamed = False
+        """True if the batch prepares the unnamed statement for a later one, which must not run the previous text."""
+        self._requests = RequestTracker()
+        self._requests.texts = dict(texts)
+        self._requests.portals = dict(portals)
+
+    def add(self, request: Request) -> None:
+        """Account for a discarded message. Raises `ProtocolViolationError`."""
+        kind = request.kind
+        sql = self._requests.get_sql(kind, request.buffer, request.start, request.end)
+        self._requests.track(kind, request.buffer, request.start, request.end)
+        if kind == m.PARSE and request.message[HEADER_BYTES] == 0:
+            self.replaces_unnamed = True
+        elif kind == m.EXECUTE:
+            self.replaces_unnamed = False
+        for control in classify_controls(sql or b""):
+            if control is TransactionControl.UNKNOWN:
+                self.is_status_known = False
+            elif control is TransactionControl.BEGIN:
+                self.status = m.IN_FAILED_TRANSACTION
+            elif kind in EXECUTING_MESSAGES and control in (TransactionControl.COMMIT, TransactionControl.ROLLBACK):
+                self.status = m.IDLE
+                self.is_status_known &= b"chain" not in (sql or b"").lower()

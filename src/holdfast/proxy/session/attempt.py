@@ -1,0 +1,64 @@
+"""The record of the work that a session has in progress, from which that work can be sent again."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from holdfast.proxy.protocol.fast_batch import BATCH_BYTES_MAX, iter_messages
+from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
+
+
+class EarlierLoss(NamedTuple):
+    """The loss of the server on which the current batch ran first."""
+
+    node: str
+    lost_at_s: float
+    """Unix time."""
+    reason: str
+    may_have_written: bool
+    """True if the batch must now run read-only, and no error may claim that it was never executed."""
+
+
+class Attempt:
+    """The current batch and the start of its transaction. With the replay policy, `TransactionRecord` has the rest."""
+
+    __slots__ = ("blocks_input", "earlier_loss", "preamble", "sent", "withheld")
+
+    def __init__(self) -> None:
+        self.sent: bytes | None = None
+        """The client's messages since nothing was pending; None if they cannot be sent again."""
+        self.preamble: tuple[bytes, ...] = ()
+        """The statements that reopen the transaction, while it has no server connection."""
+        self.withheld = b""
+        """Output that the client has not received, so that another server can still answer instead."""
+        self.blocks_input = False
+        """True if the client's next batch must wait for the response to this one."""
+        self.earlier_loss: EarlierLoss | None = None
+
+    @property
+    def is_read_only(self) -> bool:
+        """True if the batch is a retry that must not write."""
+        return self.earlier_loss is not None and self.earlier_loss.may_have_written
+
+    def record_request(self, message: bytes) -> None:
+        if self.sent is not None and len(self.sent) + len(message) <= BATCH_BYTES_MAX:
+            self.sent += message
+        else:
+            self.sent = None
+
+    def record_response(self, output: bytes) -> None:
+        """Rule out a resend once the client receives anything but asynchronous messages."""
+        if self.sent is not None and any(kind not in ASYNC_MESSAGES for kind, _, _ in iter_messages(output)):
+            self.sent = None
+
+    def forget_connection(self) -> None:
+        """Discard what applies only to the server connection that the session has left."""
+        self.sent = None
+        self.withheld = b""
+        self.blocks_input = False
+
+    def end(self) -> None:
+        """Forget the batch, which has been answered."""
+        self.forget_connection()
+        self.preamble = ()
+        self.earlier_loss = None

@@ -1,0 +1,345 @@
+"""The facts about a session's work, from which `resend_rules` decides whether it is sent again."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, replace
+from typing import Final
+
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.outcome import TransactionOutcome
+from holdfast.pgwire import messages as m
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
+from holdfast.proxy.protocol.commit_tracking import has_parameters
+from holdfast.proxy.protocol.connection_loss import (
+    ADMIN_SHUTDOWN,
+    ConnectionLoss,
+    classify_connection_loss,
+    is_rolled_back_by_termination,
+)
+from holdfast.proxy.protocol.fast_batch import iter_messages
+from holdfast.proxy.protocol.prerequisites import begins_transaction, is_lone_begin, is_preamble, list_executed
+from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, plan_replay
+from holdfast.proxy.protocol.requests import Portals
+from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
+from holdfast.proxy.protocol.response_queue import EXTENDED_MESSAGES, PendingResponse
+from holdfast.proxy.session.attempt import EarlierLoss
+from holdfast.proxy.session.commit_tracking import may_have_untracked_effects, may_write_remotely
+from holdfast.proxy.session.decisions import Restart
+from holdfast.proxy.session.listen import list_fatal_pins
+from holdfast.proxy.session.survivable_errors import has_survivable_errors
+from holdfast.proxy.session.view import SessionView
+from holdfast.sql.commit_settings import SKIPS_WAIT
+from holdfast.sql.readonly import is_read_only
+
+_EMPTY_READ_ONLY_TRANSACTION: Final = (b"BEGIN READ ONLY",)
+
+
+def find_preamble(session: SessionView, *, is_running: bool = False) -> tuple[bytes, ...] | None:
+    """Return the statements that reopen the transaction; None if it may have done more than begin.
+
+    With ``is_running``, the last statement is left out.
+    """
+    status = session.response_queue.status
+    if status == m.IDLE or session.attempt.preamble:
+        return session.attempt.preamble
+    texts = [text for text in session.activity.list_all_texts() or () if text]
+    if is_running:
+        del texts[-1:]
+    elif not all(sql in texts for sql, _ in session.requests.portals.values()):
+        return None  # a portal has been bound but not executed
+    if status != m.IN_TRANSACTION or not texts or not begins_transaction(texts[0]):
+        return None
+    return tuple(texts) if all(map(is_preamble, texts)) else None
+
+
+def list_batch_statements(session: SessionView) -> list[bytes] | None:
+    """Return the texts that the recorded messages execute, or None unless they are exactly one batch."""
+    sent = session.attempt.sent or b""
+    kinds = [kind for kind, _, _ in iter_messages(sent) if kind != m.FLUSH]
+    is_extended = kinds[-1:] == [m.SYNC] and EXTENDED_MESSAGES.issuperset(kinds[:-1])
+    if kinds == [m.QUERY] or (is_extended and kinds.count(m.BIND) == kinds.count(m.EXECUTE)):
+        return list(list_executed(sent, 0, session.requests.texts))
+    return None
+
+
+def _describe_session(session: SessionView) -> Fact:
+    facts = Fact.NONE
+    if not session.state.pins:
+        facts |= Fact.RESTORABLE
+    if session.response_queue.is_between_statements:
+        facts |= Fact.BETWEEN_STATEMENTS
+    if session.routed is not None:
+        facts |= Fact.ROUTED
+    return facts
+
+
+def _describe_batch(session: SessionView) -> Fact:
+    if session.attempt.sent is None:
+        return Fact.NONE
+    if session.routed is not None and session.routed.text:  # the router has seen all of it, even if it is partly sent
+        return Fact.UNANSWERED | Fact.SINGLE_READ | Fact.OUTSIDE_BLOCK
+    texts = list_batch_statements(session)
+    if texts is None:
+        return Fact.NONE
+    facts = Fact.UNANSWERED
+    if session.response_queue.status == m.IDLE:
+        if len(texts) > 1 and is_lone_begin(texts[0]):  # some drivers send BEGIN with the first statement
+            del texts[0]
+        else:
+            facts |= Fact.OUTSIDE_BLOCK
+    # A Query is retried in the extended protocol, where a stray $1 would fail differently.
+    is_invalid = session.attempt.sent[0] == m.QUERY and any(map(has_parameters, texts))
+    if len(texts) <= 1 and all(map(is_read_only, texts)) and not is_invalid:
+        facts |= Fact.SINGLE_READ
+    return facts
+
+
+def plan_move(session: SessionView, *, ends_next: bool = False) -> Restart | None:
+    """Return the way to continue on another connection before the next statement, or None if the session cannot.
+
+    ``ends_next`` tells whether that statement ends the transaction.
+    """
+    facts = _describe_session(session)
+    preamble = find_preamble(session)
+    if preamble is not None:
+        facts |= Fact.ONLY_BEGUN
+    elif ends_next and not session.activity.summarize().rate(session.catalog.hazards):
+        if session.response_queue.status == m.IN_FAILED_TRANSACTION:
+            facts |= Fact.ENDS_NEXT
+        elif not session.state.has_uncommitted:
+            facts |= Fact.ENDS_NEXT
+            preamble = _EMPTY_READ_ONLY_TRANSACTION
+    return Restart(preamble or ()) if decide(Cause.MISPLACED, facts) is Action.RESEND else None
+
+
+def plan_fallback(session: SessionView) -> Restart | None:
+    """Return the way to run on the primary a read that has failed on a standby, or None if it is too late."""
+    action = decide(Cause.STANDBY_FAILED, _describe_session(session) | _describe_batch(session))
+    return Restart(batch=session.attempt.sent or b"") if action is Action.RESEND else None
+
+
+def plan_requeue(session: SessionView, *, is_canceled: bool) -> tuple[Action, Restart]:
+    """Return the next step for a running statement that exceeds its limit, and the way to send it again."""
+    facts = _describe_session(session) | _describe_batch(session)
+    preamble = find_preamble(session, is_running=True)
+    if preamble is not None:
+        facts |= Fact.ONLY_BEGUN
+    if is_canceled:
+        facts |= Fact.CANCELED
+    return decide(Cause.THROTTLED, facts), Restart(preamble or (), session.attempt.sent or b"")
+
+
+@dataclass(slots=True)
+class Interruption:
+    """The loss of a server connection, until its work has been sent again or the client has been told."""
+
+    server: ServerConnection
+    reason: str
+    server_error: m.ErrorReport | None
+    """The fatal error that the server has sent, if any."""
+    loss: ConnectionLoss
+    pending: tuple[PendingResponse, ...]
+    portals: Portals
+    batch: bytes
+    was_idle_in_transaction: bool
+    is_truncated: bool
+    """True if the client has received part of a message, so that no error can follow."""
+    is_abort_final: bool
+    """False if the transaction can take effect without a commit record in the WAL."""
+    lost_at_s: float
+    """Unix time."""
+    cause: Cause = Cause.SERVER_LOST
+    facts: Fact = Fact.NONE
+    outcome: TransactionOutcome = TransactionOutcome.UNKNOWN
+    """The result of `Action.RESOLVE_COMMIT`."""
+    plan: ReplayPlan | IneligibleReason | None = None
+    """None if replay does not apply."""
+
+    @property
+    def has_lost_work(self) -> bool:
+        return bool(self.loss.responses) or self.loss.status != m.IDLE
+
+    @property
+    def next_action(self) -> Action:
+        return decide(self.cause, self.facts)
+
+    @property
+    def ineligible_reason(self) -> IneligibleReason | None:
+        """The reason for which the table has refused a replay; None if there was nothing to replay."""
+        if self.plan is None or self.outcome is TransactionOutcome.COMMITTED:
+            return None
+        if Fact.NOT_COMMITTED not in self.facts:
+            return IneligibleReason.OUTCOME_UNKNOWN
+        if Fact.SYNCHRONOUS not in self.facts:
+            return IneligibleReason.DURABILITY
+        return self.plan if isinstance(self.plan, IneligibleReason) else IneligibleReason.NO_FAILOVER
+
+    def build_restart(self) -> Restart:
+        """Return the way to carry out `Action.RESEND` or `Action.RESEND_READ_ONLY`."""
+        if self.cause is Cause.STANDBY_FAILED:
+            return Restart(batch=self.batch)
+        may_have_written = self.next_action is Action.RESEND_READ_ONLY
+        loss = EarlierLoss(self.server.target.node, self.lost_at_s, self.reason, may_have_written)
+        return Restart(batch=self.batch, earlier_loss=loss)
+
+    def cancel(self) -> None:
+        """Record a cancel request. The outcome is still resolved, but nothing is sent again."""
+        self.facts &= ~(Fact.UNANSWERED | Fact.RECORDED)
+        if self.plan is not None:
+            self.plan = IneligibleReason.CANCELED
+
+    async def probe_server(self, session: SessionView) -> None:
+        """Carry out `Action.PROBE_SERVER`."""
+        if not await self._is_server_running(session):
+            self.facts |= Fact.ACCIDENTAL
+        self.facts &= ~Fact.MAY_PROBE
+
+    async def resolve_commit(self, session: SessionView) -> None:
+        """Carry out `Action.RESOLVE_COMMIT`."""
+        assert self.loss.token is not None
+        endpoint = session.endpoint
+        timeout_ms = endpoint.settings.timeouts.hold_timeout_ms
+        outcome = await endpoint.commit_tracker.resolve_outcome(self.loss.token, timeout_ms)
+        self.facts &= ~Fact.MAY_RESOLVE
+        if outcome is TransactionOutcome.COMMITTED:
+            self.outcome = outcome
+        elif outcome is TransactionOutcome.ABORTED and self.is_abort_final:
+            self.outcome = outcome
+            self.facts |= Fact.NOT_COMMITTED
+
+    async def await_primary(self, session: SessionView) -> ServerConnection | None:
+        """Carry out `Action.AWAIT_PRIMARY`, and return a connection to the primary of another epoch, if there is one.
+
+        Raises `HoldFailedError` or `ServerRefusedError`.
+        """
+        self.facts &= ~Fact.MAY_AWAIT
+        if await self._is_server_running(session):
+            return None
+        lost_target = self.server.target
+        while (server := await session.endpoint.acquire(session)).target.epoch == lost_target.epoch:
+            server.close()
+            if server.connected_at_s > self.lost_at_s:  # an older, pooled connection may be about to fail as well
+                return None
+        self.facts |= Fact.NEW_PRIMARY
+        if session.endpoint.routing.may_have_lost_commits(lost_target, server.target):
+            self.facts &= ~Fact.SYNCHRONOUS
+        return server
+
+    async def _is_server_running(self, session: SessionView) -> bool:
+        """Try a login. The server's error does not tell: a shutdown and pg_terminate_backend() both send 57P01."""
+        endpoint = session.endpoint
+        probe: ServerConnection | None
+        try:
+            if Fact.ROUTED in self.facts:
+                probe = await endpoint.replicas.connect(self.server.target, session.server_parameters)
+            else:
+                probe = await endpoint.connect(self.server.target, session)
+        except ServerRefusedError:
+            return True
+        except ServerUnavailableError:
+            return False
+        if probe is not None:
+            probe.close()
+        return probe is not None
+
+
+def describe_loss(
+    session: SessionView,
+    server: ServerConnection,
+    reason: str,
+    server_error: m.ErrorReport | None,
+    *,
+    commit_unconfirmed: bool,
+) -> Interruption:
+    """Collect what is known of the work on ``server``, which is lost but still attached."""
+    queue = session.response_queue
+    routed = session.routed
+    loss = classify_connection_loss(queue, commit_unconfirmed=commit_unconfirmed)
+    is_abort_final = not may_have_untracked_effects(session)
+    is_terminated = server_error is not None and server_error.sqlstate == ADMIN_SHUTDOWN
+    if session.attempt.is_read_only and loss.responses:
+        loss = replace(loss, is_outcome_unknown=True)  # that of the first attempt
+    elif routed is not None or (is_terminated and is_abort_final and is_rolled_back_by_termination(queue)):
+        loss = replace(loss, is_outcome_unknown=False, token=None)
+    interruption = Interruption(
+        server,
+        reason,
+        server_error,
+        loss,
+        pending=tuple(queue.pending()),
+        portals=dict(session.requests.portals),
+        batch=session.attempt.sent or b"",
+        was_idle_in_transaction=queue.is_between_statements and queue.status == m.IN_TRANSACTION,
+        is_truncated=session.replies.inside_frame and not session.attempt.withheld,
+        is_abort_final=is_abort_final,
+        lost_at_s=time.time(),
+    )
+    if interruption.is_truncated:
+        return interruption
+    if routed is not None and routed.is_abandoned:
+        interruption.cause = Cause.STANDBY_FAILED
+    interruption.plan = _plan_replay(session, server, loss)
+    is_known = {
+        Fact.RESTORABLE: not list_fatal_pins(session),
+        Fact.UNSUSPECTED: not _may_have_crashed(session, server),
+        Fact.ACCIDENTAL: not is_terminated or has_survivable_errors(session),
+        Fact.MAY_RESOLVE: loss.token is not None,
+        Fact.NOT_COMMITTED: not loss.is_outcome_unknown,
+        Fact.RECORDED: isinstance(interruption.plan, ReplayPlan),
+        Fact.SYNCHRONOUS: _is_synchronous(session, server),
+    }
+    interruption.facts = _describe_session(session) | Fact.MAY_PROBE | Fact.MAY_AWAIT
+    for fact in filter(is_known.get, is_known):
+        interruption.facts |= fact
+    if not commit_unconfirmed:  # otherwise the batch has written, whatever its text
+        interruption.facts |= _describe_batch(session)
+    return interruption
+
+
+def _may_have_crashed(session: SessionView, server: ServerConnection) -> bool:
+    """Return whether the batch may be the cause of the loss, and so could crash the next server as well."""
+    earlier = session.attempt.earlier_loss
+    # Other connections to the first lost node fail with it, whatever they are sent.
+    if earlier is not None and (server.target.node != earlier.node or server.connected_at_s >= earlier.lost_at_s):
+        return True
+    if (time.monotonic() - session.sent_s) * 1000 > ProxyTimeouts().max_retryable_read_ms:
+        return True
+    return any(map(session.endpoint.quarantine.is_quarantined, list_batch_statements(session) or ()))
+
+
+def _is_synchronous(session: SessionView, server: ServerConnection) -> bool:
+    routing = session.endpoint.routing
+    committed = routing.primary_state.committed if routing.primary_state is not None else None
+    if committed is None or committed.quorum.num_sync == 0:
+        return False
+    if committed.epoch != server.target.epoch and (routing.policy.allows_async_commit or server.target.is_remote):
+        return False  # the quorum of the lost epoch is not known
+    return not (session.requests.commit_flags | server.commit_flags) & SKIPS_WAIT
+
+
+def _plan_replay(
+    session: SessionView, server: ServerConnection, loss: ConnectionLoss
+) -> ReplayPlan | IneligibleReason | None:
+    record = session.record
+    queue = session.response_queue
+    if record is None or not server.target.is_primary:
+        return None
+    has_savepoint = any(b"SAVEPOINT\0" in part for part in record.responses)
+    can_continue = loss.status != m.IDLE and (queue.status == m.IN_TRANSACTION or has_savepoint)
+    if not (can_continue or any(response.needs_error for response in loss.responses)):
+        return None
+    if not queue.is_between_statements:
+        record.add_response(b"", session.sent_s, time.monotonic())
+    if record.discard_reason is not None:
+        return record.discard_reason
+    if session.state.pins or not record.requests:
+        return IneligibleReason.SESSION_STATE
+    if may_write_remotely(session):
+        return IneligibleReason.STATEMENT
+    if record.execution_s * 1000 > ProxyTimeouts().max_replay_execution_ms:
+        return IneligibleReason.DURATION
+    prepared, _ = session.state.get_previous_prepared()
+    return plan_replay(
+        b"".join(record.requests), b"".join(record.responses), prepared, is_committing=loss.token is not None
+    )
