@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+import psycopg
 import pytest
 
 from holdfast.proxy.pool import catalog as catalog_module
@@ -211,3 +212,67 @@ async def test_sweep_notices_changes_that_no_statement_names(
     await until(lambda: is_listed(True))
     shared_primary.query("drop function state.enter", "app")
     await until(lambda: is_listed(False))
+
+
+SEQUENCES = "create sequence s; create table plain (); create table numbered (id serial);"
+
+
+@with_oldest_and_newest
+@pytest.mark.parametrize("is_first_use", [True, False])
+async def test_transaction_reads_only_its_own_sequence_values(
+    pooled: Cluster, shared_primary: Server, connect: Connect, is_first_use: bool
+) -> None:
+    install(shared_primary, SEQUENCES)
+    client = await connect()
+    other = await connect()
+    numbered = "insert into numbered default values returning id"
+    for earlier, (sql, *values), is_own in (
+        ("select 1", ["select lastval()"], False),
+        ("insert into plain default values returning 1", ["select lastval()"], False),
+        ("table pg_sequences", ["select lastval()"], False),
+        (numbered, ["select currval('s')"], False),
+        (numbered, ["select currval(lower('S'))"], False),
+        (numbered, ["select currval(%s)", "s"], False),
+        (numbered, ["select lastval()"], True),
+        (numbered, ["select currval('numbered_id_seq'::regclass)"], True),
+        (numbered, ["select currval(%s)", "numbered_id_seq"], True),
+        (numbered, ["select currval(pg_get_serial_sequence('numbered', 'id'))"], True),
+    ):
+        await other.execute("select nextval('s')")
+        get_catalog(pooled).reads_sequences = not is_first_use
+        await client.execute("begin")
+        own = await fetch(client, earlier)
+        if is_own:
+            assert await fetch(client, sql, *values) == own, sql
+        else:
+            with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+                await fetch(client, sql, *values)
+        await client.execute("rollback")
+
+
+async def test_objects_and_pinned_sessions_read_only_their_own_sequence_values(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    readers = "create view v as select lastval(); create table t (a int default currval('s'));"
+    install(shared_primary, SEQUENCES + readers + define("perform lastval()"))
+    client = await connect()
+    other = await connect()
+    for sql in (b"select f()", b"table v", b"insert into t default values", b"do 'begin perform f(); end'"):
+        for earlier in (b"select 1", b"begin; table plain", b"listen news"):
+            await other.execute("select nextval('s')")
+            await client.execute(earlier)
+            with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+                await client.execute(sql)
+            await client.execute("rollback; unlisten *")
+        for own in (b"begin", b"select nextval('s')", sql, b"commit"):
+            await client.execute(own)
+
+
+async def test_cached_sequence_values_are_kept_while_nothing_reads_them(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, "create sequence s cache 100")
+    for expected in (1, 2):
+        client = await connect()
+        async with client.transaction():
+            assert await fetch(client, "select nextval('s')") == expected

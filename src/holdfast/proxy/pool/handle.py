@@ -90,6 +90,7 @@ class PoolHandle:
             backend_state.application_name = self._application_name
         if state.has_reset_application_name:
             backend_state.application_name, state.has_reset_application_name = None, False
+        backend_state.has_own_sequences = False
 
     def _record_backend_state(self, state: SessionState, server: ServerConnection) -> None:
         backend_state = server.backend_state

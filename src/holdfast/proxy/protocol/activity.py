@@ -12,6 +12,7 @@ from typing import Final
 
 from holdfast.pgwire import headers
 from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.proxy.protocol.prerequisites import begins_transaction
 from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, Hazards, ObjectUsage
 
 CHECKS_PER_S: Final = 20
@@ -54,6 +55,10 @@ class CatalogCheckSchedule:
         if now_s - self._halved_s >= _HALF_LIFE_S:
             self.counts = self.counts.translate(_HALVED)
             self._halved_s = now_s
+
+    def may_read_sequences(self, sql: bytes) -> bool:
+        """Return whether a statement, or the block that it begins, may use an object that reads sequence values."""
+        return begins_transaction(sql) or self.hazards.names_sequence_reader(sql)
 
     def postpone(self, texts: list[bytes], now_s: float) -> None:
         """Leave infrequent statements to the periodic check."""

@@ -10,6 +10,7 @@ cdef class BackendState:
     cdef public int token_argument_count
     cdef public dict settings
     cdef public dict prepared
+    cdef public bint has_own_sequences
     cdef public double unchecked_s
 
 

@@ -23,6 +23,8 @@ class BackendState:
         self.settings: dict[str, str] = {}
         self.prepared: dict[bytes, bytes] = {}
         """Shape (see `shapes`) by shared name, for the statements known to exist. In LRU order once there are many."""
+        self.has_own_sequences = False
+        """True if the sequence values were discarded since the connection last returned to its pool."""
         self.unchecked_s = 0.0
         """Monotonic time of the last transaction that was not followed by a catalog check; 0 if there was none."""
 

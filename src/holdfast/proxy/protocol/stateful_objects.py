@@ -302,6 +302,9 @@ class Hazards:
             return True
         return bool(self._symbols) and any(symbol in sql for symbol, _ in self._symbols)
 
+    def names_sequence_reader(self, sql: bytes) -> bool:
+        return self.sequence_readers is not None and self.sequence_readers.is_named_in(sql)
+
     def may_grow_with(self, ddl: bytes) -> bool:
         """Return whether DDL may add an object, because it names a known one or contains code with such an effect."""
         if any(each.is_named_in(b"alter " + ddl) for each in (self, self.untracked) if each is not None):

@@ -79,6 +79,7 @@ cdef class FastPath(SessionBase):
     @cython.locals(batch=FastBatch, pool_handle=PoolHandle)
     cpdef bint _try_send_routed(self, ServerConnectionBase server, bytes data) except -1
 
+    @cython.locals(is_guarded=bint)
     cdef bint _needs_general_path(self) except -1
 
     @cython.locals(batch=FastBatch, pool_handle=PoolHandle, permit=Permit, admission=AdmissionBase, data=bytes)

@@ -412,7 +412,10 @@ class FastPath(SessionBase):
         return self._route_cache.is_known_available(now_s) or self.endpoint.is_known_available()
 
     def _needs_general_path(self) -> bool:
-        """Return whether the fast batch is quarantined or may be throttled."""
+        """Return whether the fast batch is quarantined, may be throttled, or may read sequence values."""
+        is_guarded = self.catalog.reads_sequences and self.pool_handle is not None
+        if is_guarded and self.catalog.may_read_sequences(self.fast_batch.text):
+            return True
         if self._throttle.is_enforcing and (
             self.permit.is_throttled or self._throttle.may_throttle(self.permit, self.fast_batch.text, 0)
         ):

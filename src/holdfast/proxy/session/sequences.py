@@ -1,43 +1,96 @@
 """Removal of the values of ``currval()`` and ``lastval()`` that another client has left on a pooled connection.
 
-``DISCARD SEQUENCES`` also removes the client's own values, so it is sent only while the client cannot have called
-``nextval()`` in its transaction. It is not sent for every transaction, because it wastes cached sequence values.
+``DISCARD SEQUENCES`` also removes the client's own values, so it must begin a transaction. It wastes cached
+sequence values, and is therefore sent there only once the database is known to use these functions. The transaction
+that reveals this keeps the values if its locks prove that they are its own.
 """
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.commit_tracking import build_hidden_command
-from holdfast.proxy.protocol.prerequisites import runs_no_user_code
+from holdfast.proxy.protocol.prerequisites import begins_transaction, runs_no_user_code
+from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.view import SessionView
 
 _DISCARD_SQL: Final = b"DISCARD SEQUENCES"
+# nextval() locks its sequence until the end of the transaction, even in a savepoint that is rolled back.
+_DISCARD_UNLESS_LOCKED_SQL: Final = b"""DO $holdfast$ BEGIN
+  IF (SELECT pg_catalog.array_agg(relation) OPERATOR(pg_catalog.@>) ARRAY[%b]::pg_catalog.regclass[]::pg_catalog.oid[]
+      FROM pg_catalog.pg_lock_status() JOIN pg_catalog.pg_sequence ON seqrelid OPERATOR(pg_catalog.=) relation
+      WHERE pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() AND mode OPERATOR(pg_catalog.=) 'RowExclusiveLock'
+  ) IS NOT TRUE THEN DISCARD SEQUENCES; END IF;
+EXCEPTION WHEN OTHERS THEN DISCARD SEQUENCES; END $holdfast$"""
+_CALL: Final = re.compile(rb'\b(?:curr|last)val"?\s*+[(/-]|\.\s*+"?currval\b', re.IGNORECASE)
+_NAME: Final = rb"""\s*+'[\w."]++'\s*+"""
+_PLAIN_CALL: Final = re.compile(
+    rb"\blastval\s*+\(\s*+\)|\bcurrval\s*+\((%b|\s*+pg_get_serial_sequence\(%b,%b\))(?:::regclass)?\s*+\)"
+    % (_NAME, _NAME, _NAME),
+    re.IGNORECASE,
+)
+_LOCKS_WITHOUT_NEXTVAL: Final = re.compile(rb"setval|pg_sequence", re.IGNORECASE)
+_FUNCTIONS: Final = {1575: b"currval()", 2559: b"lastval()"}
 
 
-def must_discard_sequences(session: SessionView, kind: int, buffer: bytes, start: int, end: int) -> bool:
-    """Return whether the message at ``start`` may read sequence values, which can only be those of other clients."""
-    pool_handle, response_queue, activity = session.pool_handle, session.response_queue, session.activity
-    if pool_handle is None or kind == m.EXECUTE or not pool_handle.may_release(session.state):
-        return False
-    lowered = (session.requests.get_sql(kind, buffer, start, end) or b"").lower()
-    if b"currval" not in lowered and b"lastval" not in lowered:
-        return False
-    if response_queue.is_idle:
-        return True
-    if response_queue.is_skipping or response_queue.status == m.IN_FAILED_TRANSACTION:
-        return False
-    texts = activity.list_all_texts()
-    return texts is not None and _DISCARD_SQL not in texts and all(map(runs_no_user_code, texts))
+def choose_discard(session: SessionView, request: Request) -> bytes:
+    """Return the statement for `discard_sequences` that must precede ``request``; empty if none."""
+    server = session.server
+    kind = request.kind
+    if session.pool_handle is None or server is None or kind == m.EXECUTE:
+        return b""
+    if server.backend_state.has_own_sequences or not server.target.is_primary:
+        return b""
+    catalog = session.catalog
+    sql = request.sql or b""
+    if kind == m.FUNCTION_CALL:
+        oid = int.from_bytes(request.message[HEADER_BYTES : HEADER_BYTES + 4], "big")
+        sql = _FUNCTIONS.get(oid, b"holdfast_call_%d()" % oid)
+    is_reading = _has_call(sql) or catalog.hazards.names_sequence_reader(sql)
+    catalog.reads_sequences |= is_reading
+    if session.response_queue.is_idle:
+        may_read_later = catalog.reads_sequences and (kind != m.QUERY or begins_transaction(sql))
+        is_pinned = not session.pool_handle.may_release(session.state)
+        return _DISCARD_SQL if is_reading or may_read_later or is_pinned else b""
+    if not is_reading or kind == m.PARSE:
+        return b""
+    if kind == m.BIND and b"($1)" in sql:  # as PDO's lastInsertId() does
+        values = m.read_bind(request.message[HEADER_BYTES:]).values
+        if values and values[0] is not None:
+            sql = sql.replace(b"($1)", b"('%b')" % values[0].replace(b"'", b"''"))
+    return _choose_in_transaction(session, sql)
 
 
-def discard_sequences(session: SessionView) -> bytes:
-    """Register a hidden ``DISCARD SEQUENCES``, and return the bytes that the caller must send."""
-    messages = build_hidden_command(_DISCARD_SQL)
+def _has_call(sql: bytes) -> bool:
+    lowered = sql.lower()
+    return (b"currval" in lowered or b"lastval" in lowered) and _CALL.search(sql) is not None
+
+
+def _choose_in_transaction(session: SessionView, sql: bytes) -> bytes:
+    queue = session.response_queue
+    has_failed = queue.status == m.IN_FAILED_TRANSACTION and not queue.is_status_outdated
+    if queue.is_skipping or (has_failed and queue.head is None):
+        return b""
+    texts = session.activity.list_all_texts()
+    if texts is not None and all(map(runs_no_user_code, texts)):
+        return _DISCARD_SQL
+    if any(map(_LOCKS_WITHOUT_NEXTVAL.search, session.activity.texts)):
+        return _DISCARD_SQL
+    if _has_call(_PLAIN_CALL.sub(b"", sql)) or session.catalog.hazards.names_sequence_reader(sql):
+        return _DISCARD_SQL  # it is unknown which sequences are read
+    return _DISCARD_UNLESS_LOCKED_SQL % b",".join(filter(None, _PLAIN_CALL.findall(sql)))
+
+
+def discard_sequences(session: SessionView, sql: bytes) -> bytes:
+    """Register the result of `choose_discard` as a hidden statement, and return the bytes that the caller must send."""
+    if session.server is not None:
+        session.server.backend_state.has_own_sequences = sql == _DISCARD_SQL
+    messages = build_hidden_command(sql)
     if not session.response_queue.in_batch:  # otherwise the Sync would end the client's batch
         messages.append((m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)))
-    session.activity.add(_DISCARD_SQL)
     return register_injected(session.response_queue, messages)

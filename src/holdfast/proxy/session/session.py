@@ -85,7 +85,7 @@ from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
 from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.restart import Interruption, describe_loss, find_preamble, plan_fallback, plan_requeue
-from holdfast.proxy.session.sequences import discard_sequences, must_discard_sequences
+from holdfast.proxy.session.sequences import choose_discard, discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
@@ -736,10 +736,10 @@ class Session(FastPath):
 
     def _prepare(self, request: Request, server: ServerConnection, outgoing: list[bytes]) -> Stall | None:
         """Make sure that the statement meets no other client's sequence values, and has the shape that it had."""
-        if must_discard_sequences(self, request.kind, request.buffer, request.start, request.end):
+        if discard_sql := choose_discard(self, request):
             if self.response_queue.head is not None:  # earlier messages may fail
                 return Stall()
-            outgoing.append(discard_sequences(self))
+            outgoing.append(discard_sequences(self, discard_sql))
         if request.kind == m.EXECUTE or (self.pool_handle is None and not self.state.stale):
             return None
         probes = self._preflight.verify_shape(request.message, server.backend_state, request.buffer, request.end)
