@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import socket
 import threading
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -23,6 +24,8 @@ from holdfast_client.rules import PRIMARY, Cause
 
 CANCEL_TIMEOUT_S = 1.0
 _DJANGO_SETTINGS = "holdfast_read_settings"
+_SURVIVABLE_ERRORS = "holdfast.survivable_errors"
+_opted_in: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 async def resolve(value: Any) -> Any:
@@ -98,6 +101,27 @@ class Connection:
                 self._was_autocommit = not value
             await resolve(self.raw.set_autocommit(value))
 
+    async def request_survivable_errors(self) -> None:
+        """Ask the proxy, once for each connection, to report a failure without ending the session.
+
+        A value in the connection string takes precedence. The process ID keeps the request from affecting other
+        clients of a pooler between the application and the proxy. PostgreSQL itself ignores the parameter.
+        """
+        if self.raw in _opted_in or _SURVIVABLE_ERRORS in self.raw.info.options:
+            return
+        if self.raw.pgconn.transaction_status != TransactionStatus.IDLE:
+            return
+        was_autocommit = self.raw.autocommit
+        await self.set_autocommit(True)
+        await self.execute(f"SET {_SURVIVABLE_ERRORS} = 'pid:{self.raw.info.backend_pid}'")
+        await self.set_autocommit(was_autocommit)
+        _opted_in.add(self.raw)
+
+    async def begin(self) -> Any:
+        """Begin a transaction, and return the object that the caller uses."""
+        await self.request_survivable_errors()
+        return await self._begin()
+
     async def begin_read(self, after: str | None) -> Any:
         """Route statements to a server that has replayed `after`, and return the object that the caller uses."""
         await self.set_autocommit(True)
@@ -106,6 +130,8 @@ class Connection:
             self._settings["route"] = route
         if after not in (None, PRIMARY):
             self._settings["wait_for"] = str(after)
+        if self._settings:  # SET needs the primary, which a read without settings must not wait for
+            await self.request_survivable_errors()
         for name, value in self._settings.items():
             await self.execute(f"SET holdfast.{name} = '{value}'")
         return self._get_handle()
@@ -150,11 +176,10 @@ class Connection:
     def end_thread(self) -> None:
         """Free what the driver keeps for the current thread."""
 
-    async def begin(self) -> Any:
-        """Begin a transaction, and return the object that the caller uses."""
+    async def commit(self) -> None:
         raise NotImplementedError
 
-    async def commit(self) -> None:
+    async def _begin(self) -> Any:
         raise NotImplementedError
 
     def _get_handle(self) -> Any:
@@ -201,7 +226,7 @@ class _PsycopgConnection(_BlockConnection):
     async def _check_out(self, timeout_s: float) -> None:
         self.raw = await resolve(self._source.getconn(min(timeout_s, self._source.timeout)))
 
-    async def begin(self) -> Any:
+    async def _begin(self) -> Any:
         await self._enter(self.raw.transaction())
         return self.raw
 
@@ -230,7 +255,7 @@ class _DjangoConnection(_BlockConnection):
         # All blocks of one thread share a connection, so an inner block must restore the outer block's settings.
         self._outer_settings = getattr(self._wrapper, _DJANGO_SETTINGS, {})
 
-    async def begin(self) -> Any:
+    async def _begin(self) -> Any:
         from django.db import transaction
 
         await self._enter(transaction.atomic(using=self._source))
@@ -280,7 +305,7 @@ class _SqlAlchemyConnection(Connection):
         self._connection = await resolve(self._source.kw["bind"].connect())
         self.raw = getattr(self._connection, "sync_connection", self._connection).connection.driver_connection
 
-    async def begin(self) -> Any:
+    async def _begin(self) -> Any:
         await self.set_autocommit(False)
         session = self._get_handle()
         await resolve(session.connection())

@@ -125,7 +125,7 @@ def classify(failure: Failure) -> Cause:
     if failure.is_connection_lost or state in ("08007", "40003"):
         if is_commit:
             return Cause.COMMIT_IN_DOUBT
-        if state not in ("0A000", "25P04") and not state.startswith(("28", "3D")):
+        if state not in ("0A000", "25P04", "55000") and not state.startswith(("28", "3D")):
             return Cause.OVERLOAD if state.startswith("53") else Cause.SERVER_LOST
     causes = {"57P01": Cause.SERVER_LOST, "40001": Cause.CONFLICT, "40P01": Cause.CONFLICT}
     return Cause.STALE_SESSION if state == "0A000" else causes.get(state, Cause.OTHER)

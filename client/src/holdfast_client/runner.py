@@ -135,6 +135,7 @@ class Runner:
 
         async def work(connection: Connection) -> Any:
             await connection.set_autocommit(True)
+            await connection.request_survivable_errors()
             return await connection.execute(sql, parameters)
 
         return await self.run(Call(deadline_s, is_internal=True), work)

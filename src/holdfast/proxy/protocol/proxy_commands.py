@@ -7,6 +7,7 @@ invalid SET is rewritten to a statement that raises an error, which therefore be
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
@@ -37,6 +38,7 @@ _TEXT_BYTES_MAX: Final = 256
 _MESSAGE_BYTES_MAX: Final = 2 * _TEXT_BYTES_MAX
 _SQL_MESSAGES: Final = frozenset((m.QUERY, m.PARSE))
 _LSN: Final = "lsn"
+_PROCESS_ID: Final = re.compile(r"pid:-?[0-9]+")
 _BOOLEANS: Final = {
     **dict.fromkeys(("on", "true", "yes", "1"), True),
     **dict.fromkeys(("off", "false", "no", "0"), False),
@@ -95,7 +97,7 @@ def _validate_setting(name: str, value: str | None, *, is_local: bool) -> tuple[
         return None
     if name == ROUTE and value not in ROUTES:
         return f'invalid value for parameter "{name}": "{value}"', f"Available values: {', '.join(ROUTES)}."
-    if name == SURVIVABLE_ERRORS and parse_boolean(value) is None:
+    if name == SURVIVABLE_ERRORS and parse_boolean(value) is None and not _PROCESS_ID.fullmatch(value):
         return f'parameter "{name}" requires a Boolean value', "Available values: on, off."
     if name == WAIT_FOR and value and parse_lsn_token(value) is None:
         return f'invalid value for parameter "{name}": "{value}"', "Use the result of SHOW holdfast.lsn, or ''."

@@ -14,7 +14,9 @@ from holdfast.proxy.session.view import SessionView
 def has_survivable_errors(session: SessionView) -> bool:
     """Return whether the session has opted in: with SET, else in its startup message, else through the policy.
 
-    A value that is not a Boolean counts as off.
+    The value ``pid:N`` is on only in the session whose BackendKeyData had that process ID. A pooler in front of the
+    proxy invents its own IDs, so its client cannot opt in a session that others share. Any other value that is not a
+    Boolean counts as off.
     """
     login = session.login
     value = get_proxy_setting(session.state.proxy_settings, SURVIVABLE_ERRORS)
@@ -22,4 +24,6 @@ def has_survivable_errors(session: SessionView) -> bool:
         value = get_startup_setting(login.parameters, SURVIVABLE_ERRORS)
     if not value:
         return session.endpoint.routing.policy.allows_survivable_errors(login.user, login.database)
+    if value == f"pid:{session.replies.process_id}":
+        return True
     return parse_boolean(value) is True
