@@ -136,9 +136,8 @@ async def test_retried_crashing_statement_is_quarantined_after_one_failover(smal
             while refused < 20:
                 try:
                     await killer.execute(KILL)
-                except psycopg.errors.ConfigurationLimitExceeded:
-                    refused += 1
-                except psycopg.OperationalError:
+                except psycopg.OperationalError as error:
+                    refused += isinstance(error, psycopg.errors.ConfigurationLimitExceeded)
                     await killer.close()
                     killer = await connect(cluster.write_dsn)
             await killer.close()

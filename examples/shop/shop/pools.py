@@ -48,10 +48,10 @@ def statistics() -> dict[str, int]:
 
 
 def connection_parameters(traffic_class: str = "normal", route: str = "primary") -> dict[str, Any]:
-    """Return the libpq parameters for a connection with the proxy's settings `holdfast.class` and `.route`."""
+    """Return the libpq parameters for a connection, including the proxy's settings."""
     parameters = {"application_name": settings.name, "connect_timeout": 3, **conninfo_to_dict(settings.database_url)}
     traffic_class = traffic_class if enabled("load_shedding") else "normal"
-    options = f"-c holdfast.class={traffic_class} -c holdfast.route={route}"
+    options = f"-c holdfast.class={traffic_class} -c holdfast.route={route} -c holdfast.survivable_errors=on"
     parameters["options"] = f"{parameters.get('options', '')} {options}"
     if not enabled("multiple_proxies"):
         parameters |= {name: str(parameters[name]).split(",")[0] for name in ("host", "port") if name in parameters}

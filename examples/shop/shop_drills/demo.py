@@ -95,14 +95,13 @@ class _Incident:
         await wait_for(has_arrived, "the shop to receive the higher traffic", 2 * _PHASE_S)
 
     async def _repeat_report(self) -> None:
-        async with await psycopg.AsyncConnection.connect(self._shop.dsn, autocommit=True) as session:
-            while True:
-                try:
-                    await session.execute(_REPORT)
-                except psycopg.Error:
-                    if session.closed:
-                        return
-                    await asyncio.sleep(0.5)
+        while True:
+            try:
+                async with await psycopg.AsyncConnection.connect(self._shop.dsn, autocommit=True) as session:
+                    while True:
+                        await session.execute(_REPORT)
+            except psycopg.Error:
+                await asyncio.sleep(0.5)
 
     async def saturate_primary(self) -> list[asyncio.Task[None]]:
         """Start the sessions of an expensive report, and return them once the proxy throttles it."""

@@ -45,14 +45,15 @@ async def _browse(trial: Trial, number: int, timeout_s: float = 30) -> Reply:
 async def _record_commits(trial: Trial, commits_s: list[float]) -> None:
     """Write through the second proxy without the shop, and append the time of each commit."""
     port = trial.shop.ports["proxy2"]
-    async with await psycopg.AsyncConnection.connect(trial.shop.cluster.write_dsn, port=port, autocommit=True) as probe:
-        while True:
-            try:
-                await probe.execute("UPDATE products SET name = name WHERE id = 1")
-                commits_s.append(time.monotonic())
-            except psycopg.Error:
-                if probe.closed:
-                    raise
+    dsn = trial.shop.cluster.write_dsn
+    while True:
+        try:
+            async with await psycopg.AsyncConnection.connect(dsn, port=port, autocommit=True) as probe:
+                while True:
+                    await probe.execute("UPDATE products SET name = name WHERE id = 1")
+                    commits_s.append(time.monotonic())
+                    await asyncio.sleep(0.05)
+        except psycopg.Error:
             await asyncio.sleep(0.05)
 
 

@@ -85,14 +85,11 @@ class OrderWriters:
         sent.reported_committed = ends_well
 
     async def _work(self) -> None:
-        async with await connect(self.dsn) as connection:
-            while True:
-                with contextlib.suppress(psycopg.Error):
-                    await self._write(connection)
-                    continue
-                if connection.closed:
-                    return
-                await connection.execute("ROLLBACK")
+        while True:
+            with contextlib.suppress(psycopg.Error):
+                async with await connect(self.dsn) as connection:
+                    while True:
+                        await self._write(connection)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:

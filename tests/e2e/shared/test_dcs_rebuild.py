@@ -52,12 +52,14 @@ async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(clu
     async def write() -> None:
         async with await connect(cluster.write_dsn) as connection:
             await connection.execute("CREATE TABLE IF NOT EXISTS recovered (id int)")
-            for number in itertools.count():
-                if stop.is_set():
-                    return
-                with contextlib.suppress(psycopg.Error):  # in-doubt writes do not count
-                    await connection.execute("INSERT INTO recovered VALUES (%s)", (number,))
-                    acknowledged.append(number)
+        numbers = itertools.count()
+        while not stop.is_set():
+            with contextlib.suppress(psycopg.Error):  # in-doubt writes do not count
+                async with await connect(cluster.write_dsn) as connection:
+                    while not stop.is_set():
+                        number = next(numbers)
+                        await connection.execute("INSERT INTO recovered VALUES (%s)", (number,))
+                        acknowledged.append(number)
 
     writing = asyncio.ensure_future(write())
     try:

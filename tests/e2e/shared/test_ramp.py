@@ -36,11 +36,12 @@ async def wait_for_admission(cluster: LocalCluster, wanted: Callable[[dict[str, 
 
 
 async def work(dsn: str) -> None:
-    """Run read queries continuously, ignoring those that the switchover interrupts."""
-    async with await connect(dsn) as connection:
-        while True:
-            with contextlib.suppress(psycopg.OperationalError):
-                await connection.execute("SELECT count(*), pg_sleep(0.1) FROM pg_attribute")
+    """Run read queries continuously, and reconnect if the switchover interrupts one."""
+    while True:
+        with contextlib.suppress(psycopg.OperationalError):
+            async with await connect(dsn) as connection:
+                while True:
+                    await connection.execute("SELECT count(*), pg_sleep(0.1) FROM pg_attribute")
 
 
 async def test_ramp_receives_and_shows_load_of_new_primary(cluster: LocalCluster) -> None:

@@ -157,7 +157,9 @@ def _classify_error(error: psycopg.Error, *, closed: bool, committing: bool) -> 
             return ReportedOutcome.UNKNOWN
         case "VC001":
             return ReportedOutcome.COMMITTED_NO_RESULT
-        case "57P01" | "57P03" | "53300" | "53400" | "25P02" if not closed:
+        case "57P03" | "53300" | "53400" | "25P02":
+            return ReportedOutcome.NOT_EXECUTED
+        case "57P01" if not closed or "was not committed" in str(error):  # a proxy that stops states no outcome
             return ReportedOutcome.NOT_EXECUTED
         case _:
             return ReportedOutcome.NOT_EXECUTED if not committing else ReportedOutcome.CONNECTION_LOST

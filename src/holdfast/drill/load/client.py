@@ -31,8 +31,8 @@ ABORTED_SQLSTATES = frozenset({"57014", "57P03"})
 IN_DOUBT_SQLSTATES = frozenset({"40002", "40003"})
 """Exceptions within class 40: statement_completion_unknown and, conservatively, deferred constraint violations."""
 
-REJECTED_FATAL_SQLSTATES = frozenset({"53300", "57P03"})
-"""FATAL errors that are raised before the statement reaches a server."""
+REJECTED_FATAL_SQLSTATES = frozenset({"40001", "53100", "53300", "53400", "55000", "57P03"})
+"""FATAL errors with which the proxy states that a statement was not executed, or was rolled back."""
 
 
 @dataclass(slots=True)
@@ -77,7 +77,9 @@ def classify_error(error: psycopg.Error) -> WriteOutcome:
     if sqlstate is None or sqlstate in IN_DOUBT_SQLSTATES:
         return WriteOutcome.UNKNOWN
     severity = error.diag.severity_nonlocalized or error.diag.severity
-    if severity in ("FATAL", "PANIC"):
+    if severity == "PANIC":
+        return WriteOutcome.UNKNOWN
+    if severity == "FATAL":
         return WriteOutcome.ERROR if sqlstate in REJECTED_FATAL_SQLSTATES else WriteOutcome.UNKNOWN
     is_aborted = sqlstate in ABORTED_SQLSTATES or sqlstate[:2] in ABORTED_SQLSTATE_CLASSES
     return WriteOutcome.ERROR if is_aborted else WriteOutcome.UNKNOWN

@@ -193,7 +193,7 @@ class Clients:
 async def _run_transaction(
     session: psycopg.AsyncConnection[Any], client: str, number: int, insert: bytes, update: bytes
 ) -> Attempt:
-    """Run one transaction, as JdbcClients.java does. The session remains in use after an error."""
+    """Run one transaction, as JdbcClients.java does."""
     start_ms, seen, sqlstate, has_sent_commit = time.time() * 1000, None, None, not update
     try:
         ((seen,),) = await (await session.execute(insert, (number,))).fetchall()
