@@ -292,8 +292,8 @@ async def test_wait_timeout_error_names_paused_database(harness: ConsoleHarness)
     with pytest.raises(psycopg.errors.CannotConnectNow, match='database "app" is paused') as refused:
         await client.execute("select 1")
     assert "RESUME in the admin console" in str(refused.value)
+    assert client.closed
     await harness.console.execute("resume app")
-    assert await fetch(client, "select 1") == 1
 
 
 async def _is_asleep(server: Server) -> bool:

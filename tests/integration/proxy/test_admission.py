@@ -23,7 +23,7 @@ from holdfast.ops.proxy_warnings import describe_restrictions
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.throttle.admission import Admission
-from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
 
 pytestmark = pytest.mark.live
@@ -53,8 +53,10 @@ async def set_policy(cluster: Cluster, *, long_ms: float = math.inf, **changes: 
 
 
 @asynccontextmanager
-async def connections(cluster: Cluster, count: int, application_name: str = "app") -> AsyncIterator[list[Connection]]:
-    made = [await cluster.connect(application_name=application_name) for _ in range(count)]
+async def connections(
+    cluster: Cluster, count: int, application_name: str = "app", options: str = ""
+) -> AsyncIterator[list[Connection]]:
+    made = [await cluster.connect(application_name=application_name, options=options) for _ in range(count)]
     try:
         yield made
     finally:
@@ -112,7 +114,7 @@ async def test_full_queue_and_queue_timeout_reject_with_retry_delay(running_clus
         max_concurrent_statements=1,
         classes={"normal": {"max_queue_length": 1, "queue_timeout_ms": 600_000}},
     )
-    async with connections(running_cluster, 3) as (first, second, third):
+    async with connections(running_cluster, 3, options=SURVIVABLE) as (first, second, third):
         await first.execute("begin")
         late = asyncio.create_task(second.execute("select 1"))
         await until(lambda: waiting(running_cluster) == 1)
@@ -246,7 +248,7 @@ def session_of(cluster: Cluster, connection: Connection) -> Session:
 
 async def test_rejection_does_not_overtake_earlier_response(running_cluster: Cluster) -> None:
     await set_policy(running_cluster, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
-    async with connections(running_cluster, 2) as (first, second):
+    async with connections(running_cluster, 2, options=SURVIVABLE) as (first, second):
         await first.execute("begin")
         with pytest.raises(psycopg.errors.TooManyConnections):
             await sync_and_execute(second)
@@ -276,7 +278,7 @@ async def test_rollback_of_lost_transaction_needs_no_slot(pair: Pair) -> None:
     await set_policy(
         cluster, max_concurrent_statements=1, ramp_start_percent=100, classes={"normal": {"max_queue_length": 0}}
     )
-    async with connections(cluster, 2) as (unlucky, other):
+    async with connections(cluster, 2, options=SURVIVABLE) as (unlucky, other):
         await unlucky.execute("begin")
         await unlucky.execute("select 1")
         await pair.fail_over()
@@ -346,6 +348,7 @@ async def load(connections: list[Connection], stop: asyncio.Event) -> int:
                 await connection.execute("select pg_sleep(0.02)")
                 done += 1
             except psycopg.OperationalError:
+                assert not connection.closed
                 continue  # in flight when the primary was killed
         return done
 
@@ -368,7 +371,7 @@ async def test_ramp_admits_backlog_gradually_after_failover(pair: Pair) -> None:
     await set_policy(
         cluster, long_ms=LONG_RUNNING_MS, ramp_window_s=4
     )  # the short window bounds the run time on a slow machine
-    async with connections(cluster, 60) as made:
+    async with connections(cluster, 60, options=SURVIVABLE) as made:
         loading = asyncio.create_task(load(made, stop))
         await until(lambda: admission(cluster).status()["baseline"] >= 40)
         await pair.fail_over()
@@ -409,7 +412,7 @@ async def test_server_counts_as_unavailable_until_primary_serves(cluster: Cluste
 async def test_operator_can_hold_and_end_ramp(pair: Pair) -> None:
     cluster, stop = pair.cluster, asyncio.Event()
     await set_policy(cluster, long_ms=LONG_RUNNING_MS, ramp_start_percent=1)  # many steps leave time for the request
-    async with connections(cluster, 60) as made:
+    async with connections(cluster, 60, options=SURVIVABLE) as made:
         loading = asyncio.create_task(load(made, stop))
         await until(lambda: admission(cluster).status()["baseline"] >= 40)
         await pair.fail_over()

@@ -118,7 +118,7 @@ async def test_pool_wait_uses_queue_timeout_of_class(small_pools: Cluster, begin
             assert time.monotonic() - began_s >= 1.0
             assert not waiting.done()
         await waiting
-        assert await fetch(other, "select 1") == 1
+        assert other.closed
 
 
 @pytest.mark.extended

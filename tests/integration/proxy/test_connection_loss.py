@@ -11,7 +11,7 @@ from psycopg.generators import execute
 from psycopg.pq import DiagnosticField, TransactionStatus
 
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from tests.support.proxy.cluster import Cluster, Pair, fetch, until, wait_until_active
+from tests.support.proxy.cluster import SURVIVABLE, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import Server
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.live
 
 async def test_loss_during_statement_reports_unknown_outcome(pair: Pair) -> None:
     query = "select pg_sleep(60)"
-    async with await pair.cluster.connect() as connection:
+    async with await pair.cluster.connect(options=SURVIVABLE) as connection:
         running = asyncio.create_task(connection.execute(query))
         await wait_until_active(pair.n1, query)
         await pair.lose_primary()
@@ -34,7 +34,7 @@ async def test_loss_during_statement_reports_unknown_outcome(pair: Pair) -> None
 
 async def test_loss_during_result_reports_error_after_received_rows(pair: Pair) -> None:
     query = b"select n, pg_sleep(case when n = 5000 then 60 else 0 end) from generate_series(1, 6000) n"
-    async with await pair.cluster.connect() as connection:
+    async with await pair.cluster.connect(options=SURVIVABLE) as connection:
         connection.pgconn.send_query(query)
         connection.pgconn.set_single_row_mode()
         results: list[psycopg.pq.abc.PGresult] = []
@@ -65,7 +65,7 @@ async def test_loss_during_result_reports_error_after_received_rows(pair: Pair) 
 
 
 async def test_open_transaction_is_lost(pair: Pair) -> None:
-    async with await pair.cluster.connect() as connection:
+    async with await pair.cluster.connect(options=SURVIVABLE) as connection:
         await connection.execute("begin")
         await connection.execute("update ledger set balance = 7")
         await pair.fail_over()
@@ -79,8 +79,8 @@ async def test_open_transaction_is_lost(pair: Pair) -> None:
 
 
 async def test_commit_of_lost_transaction_fails(pair: Pair) -> None:
-    simple, drivers = await pair.cluster.connect(), await pair.cluster.connect()
-    rolled_back = await pair.cluster.connect()
+    simple, drivers = await pair.cluster.connect(options=SURVIVABLE), await pair.cluster.connect(options=SURVIVABLE)
+    rolled_back = await pair.cluster.connect(options=SURVIVABLE)
     for connection in (simple, drivers, rolled_back):
         await connection.execute("begin")
         await connection.execute("select count(*) from ledger")
@@ -131,7 +131,7 @@ async def test_extended_rollback_of_lost_transaction_succeeds_but_commit_fails(
         ([prepare, ("send_query_params", b"commit", [])], b"57P01"),
         ([prepare, (), ("send_query", b"commit")], b"57P01"),  # () loses the second server too
     ]
-    async with await cluster.connect(application_name="lost") as connection:
+    async with await cluster.connect(application_name="lost", options=SURVIVABLE) as connection:
         assert await call("send_prepare", b"earlier", b"rollback") is None
         for steps, sqlstate in scenarios:
             await connection.execute("begin")
@@ -144,7 +144,7 @@ async def test_extended_rollback_of_lost_transaction_succeeds_but_commit_fails(
 
 async def test_loss_inside_transaction_reports_rollback(pair: Pair) -> None:
     query = "select pg_sleep(60)"
-    async with await pair.cluster.connect() as connection:
+    async with await pair.cluster.connect(options=SURVIVABLE) as connection:
         await connection.execute("begin")
         running = asyncio.create_task(connection.execute(query))
         await wait_until_active(pair.n1, query)
@@ -158,7 +158,7 @@ async def test_loss_inside_transaction_reports_rollback(pair: Pair) -> None:
 
 
 async def test_loss_during_pipeline_reports_unknown_outcome(pair: Pair) -> None:
-    async with await pair.cluster.connect() as connection:
+    async with await pair.cluster.connect(options=SURVIVABLE) as connection:
 
         async def run_pipeline() -> None:
             async with connection.pipeline() as pipeline:
@@ -177,7 +177,7 @@ async def test_loss_during_pipeline_reports_unknown_outcome(pair: Pair) -> None:
 
 
 async def test_loss_during_copy_in_reports_unknown_outcome(pair: Pair) -> None:
-    async with await pair.cluster.connect() as connection:
+    async with await pair.cluster.connect(options=SURVIVABLE) as connection:
         await connection.execute("create table t (n int)")
 
         async def run_copy() -> None:
@@ -211,7 +211,7 @@ async def test_canceled_synchronous_replication_wait_reports_unknown_outcome(pai
             with pytest.raises(psycopg.errors.TransactionResolutionUnknown) as caught:
                 await running
             assert "synchronous replication" in (caught.value.diag.message_detail or "")
-            assert await fetch(victim, "select 1") == 1
+            assert victim.closed
 
 
 @with_oldest_and_newest
@@ -253,7 +253,7 @@ async def test_failover_under_load_loses_no_acknowledged_write(pair: Pair) -> No
             if len(outcome) > 200:
                 goal.set()
 
-    connections = [await pair.cluster.connect() for _ in range(8)]
+    connections = [await pair.cluster.connect(options=SURVIVABLE) for _ in range(8)]
     await connections[0].execute("create table written (n int)")
     tasks = [asyncio.create_task(write(c, n, bool(n % 2))) for n, c in enumerate(connections)]
     await goal.wait()

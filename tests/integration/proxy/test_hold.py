@@ -13,7 +13,7 @@ import pytest
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.server_connection import log_in
 from holdfast.proxy.routing.router import ServerTarget
-from tests.support.proxy.cluster import Cluster, Pair, fetch, until
+from tests.support.proxy.cluster import SURVIVABLE, Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 
 pytestmark = pytest.mark.live
@@ -70,7 +70,7 @@ async def test_statement_is_held_before_cluster_state_changes(pair: Pair) -> Non
 async def test_hold_times_out_with_retry_hint(cluster: Cluster, shared_primary: Server) -> None:
     await cluster.serve(shared_primary, 1)
     await cluster.start(hold_timeout_ms=1500)  # also limits logins
-    async with await cluster.connect() as connection:
+    async with await cluster.connect(options=SURVIVABLE) as connection:
         await cluster.open_epoch()
         for _ in range(2):
             with pytest.raises(psycopg.errors.CannotConnectNow) as caught:

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from holdfast.config.policy import Policy
-from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 from tests.support.proxy.standby_reads import both_pool_modes, pair
 
@@ -59,7 +59,7 @@ async def test_listener_whose_transaction_was_lost_keeps_its_committed_channels(
 ) -> None:
     await opt_in(running_cluster, USER)
     assert running_cluster.proxy is not None
-    async with await running_cluster.connect() as listener:
+    async with await running_cluster.connect(options=SURVIVABLE) as listener:
         await listener.execute("listen jobs")
         (session,) = running_cluster.proxy._sessions.values()
         for end in ("rollback", "commit"):

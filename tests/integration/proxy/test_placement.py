@@ -12,7 +12,7 @@ import pytest
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.routing.router import ServerTarget
-from tests.support.proxy.cluster import until
+from tests.support.proxy.cluster import SURVIVABLE, until
 from tests.support.proxy.differential import (
     SYNC,
     RawClient,
@@ -122,7 +122,8 @@ async def test_new_connection_stays_on_its_standby_if_all_have_the_token(trio: T
 
 
 async def test_session_that_cannot_move_gets_an_error_instead_of_old_data(trio: ThreeNodeCluster) -> None:
-    pinned, reading = await connect_reader(trio), await connect_reader(trio)
+    pinned = await connect_reader(trio, options=SURVIVABLE)
+    reading = await connect_reader(trio)
     await pinned.send("select pg_advisory_lock(1)")
     await reading.send("begin", READ)
     with paused(*trio.servers[1:]):
@@ -169,7 +170,7 @@ async def test_import_is_refused_if_two_servers_have_the_identifier(
     importer = await connect_reader(trio)
     response = await importer.send(f"{BEGIN}; set transaction snapshot '00000003-00000002-1'")
     assert b"more than one server" in response[0][1]["M"]
-    assert values(await importer.send("select 1")) == ["1"]
+    assert response[0][1]["S"] == b"FATAL"
 
 
 async def test_parallel_dump_works_on_the_read_only_port(trio: ThreeNodeCluster, tmp_path: Path) -> None:

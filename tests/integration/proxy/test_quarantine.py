@@ -23,7 +23,7 @@ from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.sql.fingerprint import fingerprint
-from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
 from tests.support.proxy.standby_reads import AUTO, wait_for_standby_read
 
@@ -114,7 +114,7 @@ async def expect_connection_error(running: asyncio.Task[Any]) -> None:
 async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_are_not(pair: Pair) -> None:
     cluster = pair.cluster
     async with busy(cluster):
-        clients = [await cluster.connect() for _ in range(3)]
+        clients = [await cluster.connect(options=SURVIVABLE) for _ in range(3)]
         running = asyncio.create_task(clients[0].execute(CRASH_QUERY))
         pid = await find_backend(pair.n1, CRASH_QUERY)
         await pair.lose_primary()
@@ -129,7 +129,7 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
         await wait_until_active(pair.n2, CRASH_QUERY.replace("'", "''"))
         waiting = [asyncio.create_task(client.execute(QUICK)) for client in clients[1:]]
         await until(lambda: entries(cluster)[ID]["waiting"] == 2)
-        other = await cluster.connect()
+        other = await cluster.connect(options=SURVIVABLE)
         assert await fetch(other, "select 1") == 1
         await other.execute(NORMAL)
         assert entries(cluster)[ID]["in_flight"] == 1
@@ -157,7 +157,7 @@ async def until_recorded(cluster: Cluster) -> QuarantinedQuery:
 
 async def test_second_crash_during_probation_bans_query(pair: Pair) -> None:
     cluster = pair.cluster
-    client = await cluster.connect()
+    client = await cluster.connect(options=SURVIVABLE)
     await add_to_quarantine(cluster)
     running = asyncio.create_task(client.execute(CRASH_QUERY))
     await report_crash(cluster, pair.n1, await find_backend(pair.n1, CRASH_QUERY))  # the report may precede the loss
@@ -192,7 +192,7 @@ async def test_retry_after_termination_on_probation_waits_for_the_agents_evidenc
     await cluster.dcs.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
     await add_to_quarantine(cluster, memory_bytes=256 << 20)
-    async with await cluster.connect() as first, await cluster.connect() as second:
+    async with await cluster.connect(options=SURVIVABLE) as first, await cluster.connect(options=SURVIVABLE) as second:
         running = asyncio.create_task(first.execute(CRASH_QUERY))
         pid = await find_backend(shared_primary, CRASH_QUERY)
         await asyncio.to_thread(shared_primary.query, f"select pg_terminate_backend({pid})")
@@ -413,7 +413,7 @@ async def test_quarantine_applies_to_both_ports(pair: Pair) -> None:
     cluster = pair.cluster
     await cluster.dcs.put(KEYS.quarantined_query("x"), b"{}")  # a malformed record is ignored
     await add_to_quarantine(cluster)
-    writer, reader = await cluster.connect(options=AUTO), await cluster.connect(read=True)
+    writer, reader = await cluster.connect(options=AUTO), await cluster.connect(read=True, options=SURVIVABLE)
     await wait_for_standby_read(pair, writer)
     running = asyncio.create_task(writer.execute(CRASH_QUERY))
     await wait_until_active(pair.n1, CRASH_QUERY.replace("'", "''"))
@@ -447,7 +447,7 @@ async def test_quarantined_query_that_crashes_standby_is_not_retried(pair: Pair)
     """A retry would run it on the primary."""
     cluster = pair.cluster
     await add_to_quarantine(cluster, sql=LONG)
-    async with await cluster.connect(read=True) as reader:
+    async with await cluster.connect(read=True, options=SURVIVABLE) as reader:
         running = asyncio.create_task(reader.execute(LONG))
         pid = await find_backend(pair.n2, LONG)
         await asyncio.to_thread(pair.n2.kill)
@@ -466,7 +466,7 @@ async def test_quarantined_query_that_crashes_standby_is_not_retried(pair: Pair)
 async def test_stopped_or_excluded_standby_does_not_ban_query(pair: Pair, is_stopped: bool) -> None:
     cluster = pair.cluster
     await add_to_quarantine(cluster)
-    async with await cluster.connect(read=True) as reader:
+    async with await cluster.connect(read=True, options=SURVIVABLE) as reader:
         running = asyncio.create_task(reader.execute(CRASH_QUERY))
         await wait_until_active(pair.n2, CRASH_QUERY.replace("'", "''"))
         if is_stopped:

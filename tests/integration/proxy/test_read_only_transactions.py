@@ -13,7 +13,7 @@ from psycopg import errors
 
 from holdfast.config.policy import Policy
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from tests.support.proxy.cluster import KEYS, Pair, fetch, until, wait_until_active
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import PASSWORD, USER
 from tests.support.proxy.standby_reads import AUTO, Connection, both_pool_modes, get_replica, pair
 
@@ -225,7 +225,7 @@ async def test_pipelined_statements_after_the_transaction_run_on_the_primary(pai
 async def test_session_survives_cancellation_conflict_and_loss_of_the_standby(pair: Pair, pooling: str) -> None:
     await asyncio.to_thread(pair.n2.query, "alter system set max_standby_streaming_delay = 0")
     await asyncio.to_thread(pair.n2.query, "select pg_reload_conf()")
-    async with await pair.cluster.connect(options=AUTO) as connection:
+    async with await pair.cluster.connect(options=f"{AUTO} {SURVIVABLE}") as connection:
         await begin_on_standby(pair, connection)
         assert pair.proxy.endpoints[EndpointKind.WRITE].admission.limiter.in_flight == 0
         sleeping = asyncio.create_task(get_sqlstate(connection, "select pg_sleep(600)"))
@@ -253,7 +253,7 @@ async def test_session_survives_cancellation_conflict_and_loss_of_the_standby(pa
 
 
 async def test_transaction_outlives_the_primary_until_its_standby_is_promoted(pair: Pair) -> None:
-    async with await pair.cluster.connect(options=AUTO) as connection:
+    async with await pair.cluster.connect(options=f"{AUTO} {SURVIVABLE}") as connection:
         await begin_on_standby(pair, connection)
         await pair.lose_primary()
         assert await fetch(connection, IS_STANDBY) is True

@@ -172,7 +172,7 @@ async def test_long_read_is_not_retried_after_standby_crash(pair: Pair) -> None:
         with pytest.raises(psycopg.errors.AdminShutdown, match="lost connection to standby") as lost:
             await running
         assert "No data was changed" in str(lost.value.diag.message_hint)
-        assert await fetch(connection, READ) == 42
+        assert connection.closed
 
 
 async def test_long_read_is_retried_on_primary_after_standby_exclusion(pair: Pair) -> None:

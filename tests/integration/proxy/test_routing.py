@@ -13,7 +13,7 @@ from holdfast.dcs.interface import DcsEntry, DcsSnapshot, KeyPut, WatchResync
 from holdfast.model.cluster_state import NodeState
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.routing.router import Routing
-from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, member, until, wait_until_active
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, member, until, wait_until_active
 from tests.support.proxy.fixtures import ServerMaker
 from tests.support.proxy.servers import Server
 
@@ -90,7 +90,8 @@ async def test_cluster_state_of_older_epoch_is_ignored(pair: Pair) -> None:
 
 
 async def test_read_sessions_leave_standby_when_it_becomes_candidate(pair: Pair) -> None:
-    idle, busy = await pair.cluster.connect(read=True), await pair.cluster.connect(read=True)
+    idle = await pair.cluster.connect(read=True)
+    busy = await pair.cluster.connect(read=True, options=SURVIVABLE)
     for connection in (idle, busy):
         assert await fetch(connection, "select pg_is_in_recovery()") is True
     await busy.execute("begin")

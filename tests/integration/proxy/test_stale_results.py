@@ -13,7 +13,7 @@ import pytest
 from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.sql.fingerprint import fingerprint
-from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 
 pytestmark = pytest.mark.live
@@ -74,7 +74,7 @@ def harness(cluster: Cluster, shared_primary: Server) -> StaleCacheHarness:
 
 
 async def expect_error(connection: Connection, sql: str) -> None:
-    with pytest.raises(psycopg.OperationalError):
+    with pytest.raises(psycopg.OperationalError, match="retry_after_ms"):
         await connection.execute(sql.encode())
 
 
@@ -82,7 +82,7 @@ async def expect_error(connection: Connection, sql: str) -> None:
 async def test_annotated_read_gets_cached_result_while_primary_is_unavailable(
     harness: StaleCacheHarness, pooling: str
 ) -> None:
-    await harness.begin(pooling=pooling)
+    await harness.begin(pooling=pooling, survivable_errors=USER)
     async with await harness.connect() as one, await harness.connect(application_name="another") as two:
         assert await fetch(one, READ) == 10
         assert harness.notices == []
@@ -133,7 +133,7 @@ async def test_cached_result_requires_same_user_and_settings(harness: StaleCache
 
 async def test_expired_result_is_not_returned(harness: StaleCacheHarness) -> None:
     await harness.begin(max_staleness_s_by_query={fingerprint(b"select price from goods").id: 300})
-    async with await harness.connect() as one:
+    async with await harness.connect(options=SURVIVABLE) as one:
         assert await fetch(one, "/* holdfast: stale=1 */ select id from goods") == 1
         assert await fetch(one, "select price from goods") == 10
         await harness.start_switchover()
@@ -166,7 +166,7 @@ async def prepared(harness: StaleCacheHarness) -> tuple[asyncpg.Connection, asyn
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
 async def test_named_statement_uses_cache_and_works_afterward(harness: StaleCacheHarness, pooling: str) -> None:
-    await harness.begin(pooling=pooling)
+    await harness.begin(pooling=pooling, survivable_errors=USER)
     one, price = await prepared(harness)
     for _ in range(2):  # the first execution shares a batch with the Parse
         assert await price.fetch(1) == [(11,)]
@@ -197,7 +197,7 @@ async def test_parameter_types_are_part_of_cache_key(harness: StaleCacheHarness)
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
 async def test_unnamed_statement_uses_cache(harness: StaleCacheHarness, pooling: str) -> None:
-    await harness.begin(pooling=pooling)
+    await harness.begin(pooling=pooling, survivable_errors=USER)
     async with await harness.connect() as one:
         assert await fetch(one, PRICE.replace("$1::int", "%s"), 5) == 15
         await harness.start_switchover()
@@ -212,7 +212,7 @@ async def test_unnamed_statement_uses_cache(harness: StaleCacheHarness, pooling:
 async def test_unnamed_statement_bypasses_cache_if_server_is_attached(harness: StaleCacheHarness) -> None:
     """Otherwise the server would miss the Parse of the unnamed statement."""
     await harness.begin(max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
-    async with await harness.connect() as one, await harness.connect() as two:
+    async with await harness.connect(options=SURVIVABLE) as one, await harness.connect(options=SURVIVABLE) as two:
         assert await fetch(two, PRICE.replace("$1::int", "%s"), 5) == 15
         await one.execute("begin")
         with pytest.raises(psycopg.errors.TooManyConnections):

@@ -167,7 +167,11 @@ async def test_full_queue_rejects_with_a_retry_delay(overload: Overload) -> None
     await overload.begin()
     await overload.start(SLOW.format("queued"))
     await overload.wait_until_queued(1)
-    connection, task = await overload.start(SLOW.format("rejected"), "begin")
+    connection, task = await overload.start(SLOW.format("rejected"))
+    with pytest.raises(psycopg.errors.TooManyConnections, match="is throttled"):
+        await task
+    assert connection.closed
+    connection, task = await overload.start(SLOW.format("rejected"), "set holdfast.survivable_errors = on", "begin")
     with pytest.raises(psycopg.errors.TooManyConnections, match=r"is throttled(.|\n)*retry_after_ms="):
         await task
     await connection.execute("rollback")

@@ -13,7 +13,7 @@ from holdfast.model.cluster_state import Quorum
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.integration.proxy.test_admission import set_policy
-from tests.support.proxy.cluster import Pair, fetch, member, until
+from tests.support.proxy.cluster import SURVIVABLE, Pair, fetch, member, until
 
 pytestmark = pytest.mark.live
 
@@ -100,7 +100,7 @@ async def different_row(connection: Connection, pause: Pause) -> None:
     await pause()
     with pytest.raises(psycopg.errors.AdminShutdown):
         await connection.execute("commit")
-    assert await fetch(connection, "select 1") == 1
+    assert connection.closed
 
 
 REPLAYED = (
@@ -177,7 +177,7 @@ async def test_terminated_backend_and_restart_in_place_give_the_usual_error(pair
         pair.n1.start()
 
     await enable_replay(pair, "transaction")
-    async with await pair.cluster.connect() as connection:
+    async with await pair.cluster.connect(options=SURVIVABLE) as connection:
         for interrupt in (terminate, restart):
             await connection.execute("begin; insert into orders values (1)")
             await asyncio.to_thread(interrupt)

@@ -14,7 +14,7 @@ from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.session import throttling
 from holdfast.proxy.throttle import throttle as throttle_module
 from tests.integration.proxy.test_admission import set_policy
-from tests.support.proxy.cluster import Cluster, fetch, until
+from tests.support.proxy.cluster import SURVIVABLE, Cluster, fetch, until
 from tests.support.proxy.servers import Server
 
 pytestmark = pytest.mark.live
@@ -44,7 +44,7 @@ async def restrict(
 async def test_rejection_fails_the_transaction_and_allows_reads_and_repairs(
     cluster: Cluster, restrict: Restrict
 ) -> None:
-    async with await cluster.connect() as connection:
+    async with await cluster.connect(options=SURVIVABLE) as connection:
         await connection.execute("insert into restricted values (%s)", (1,), prepare=True)
         await connection.execute("begin")
         await connection.execute("insert into restricted values (2)")
