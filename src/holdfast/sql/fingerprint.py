@@ -85,7 +85,9 @@ def _normalize(sql: bytes) -> str:
 def _normalize_tokens(tokens: tuple[SqlToken, ...]) -> Iterator[str]:
     previous, sign, before_sign = "", "", ""
     in_exponent = False
-    for token in tokens:
+    for index, token in enumerate(tokens):
+        if index and token.kind is tokens[index - 1].kind is TokenKind.STRING:
+            continue  # with a new line between them, they would be one token
         word = token.text
         if in_exponent:
             in_exponent = token.kind is TokenKind.SYMBOL and word in "+-"
