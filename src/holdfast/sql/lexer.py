@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from enum import Enum, StrEnum, auto
 from typing import Final, NamedTuple
 
-from holdfast.sql.syntax import STANDARD, Syntax, mask_second_bytes
+from holdfast.sql.syntax import STANDARD, Encoding, Syntax, depends_on_encoding, mask_second_bytes
 
 LONG_SQL_BYTES: Final = 4096
 """Size above which callers avoid `Statement.tokens`, which takes 1 s and 30 MB of memory per megabyte."""
@@ -289,7 +289,7 @@ class Statement:
 class Reading:
     """A text as the server reads it with one syntax."""
 
-    __slots__ = ("_is_terminated", "code", "has_unicode_names", "sql", "syntax")
+    __slots__ = ("_has_backslash_quote", "_is_terminated", "code", "has_unicode_names", "sql", "syntax")
 
     def __init__(self, sql: bytes, syntax: Syntax = STANDARD) -> None:
         self.sql = sql
@@ -297,6 +297,7 @@ class Reading:
         self.has_unicode_names = False
         """True if an identifier has the prefix ``U&``, so that neither the text nor `code` shows its name."""
         self._is_terminated = True
+        self._has_backslash_quote = False  # in a constant to which standard_conforming_strings applies
         masked = mask_second_bytes(sql, syntax.encoding)
         parts: list[bytes] = []
         position = 0
@@ -307,6 +308,8 @@ class Reading:
                 shown = b'"%b"' % masked[span.content_start : span.content_end].translate(_TO_NAME)
             else:
                 shown = b"" if span.kind is SpanKind.COMMENT else b"'"
+            if sql[span.start] in b"'nN" and sql.find(b"\\'", span.start, span.end) >= 0:
+                self._has_backslash_quote = True
             parts += (masked[position : span.start], shown[:size].ljust(size))
             position = span.end
             self._is_terminated = span.is_terminated
@@ -322,6 +325,14 @@ class Reading:
     def is_malformed(self) -> bool:
         """True if the server certainly reports a syntax error, which it does before it executes any statement."""
         return not self._is_terminated or b"\\" in self.code or _count_open_brackets(self.code) != 0
+
+    def holds_for(self, syntax: Syntax) -> bool:
+        """Return True if another syntax certainly gives the same `code`. This is cheaper than a second reading."""
+        if self._has_backslash_quote and syntax.standard_conforming_strings != self.syntax.standard_conforming_strings:
+            return False
+        if syntax.encoding is self.syntax.encoding:
+            return True
+        return self.syntax.encoding is Encoding.ASCII_SAFE and not depends_on_encoding(self.sql, self.code)
 
     def split(self) -> tuple[Statement, ...]:
         """Return the non-empty statements, for each of which the server sends CommandComplete."""

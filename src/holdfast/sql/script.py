@@ -24,12 +24,14 @@ from holdfast.sql.lexer import (
     scan,
 )
 from holdfast.sql.sqlcommenter import strip_tags
-from holdfast.sql.syntax import STANDARD, Syntax, list_syntaxes, may_gain_backslash
+from holdfast.sql.syntax import STANDARD, Syntax, depends_on_conversion, list_syntaxes
 
 QUOTE_DEPTH_MAX: Final = 8
 """Limit for the analysis of code in string constants."""
 
-_CACHED_BYTES_MAX: Final = 256 * 1024
+_CACHED_BYTES_MAX: Final = 4 * 1024 * 1024
+_BULK_BYTES_MIN: Final = 64 * 1024
+_DATA_COMMAND: Final = re.compile(rb"\s*+(?:select|insert|update|delete|merge|with)\s", re.IGNORECASE)
 _NUMBER: Final = re.compile(rb"(?<![\w$.\x80-\xff])\d++(?:\.\d++)?\b")
 
 
@@ -42,7 +44,10 @@ class StatementFacts:
     @cached_property
     def readings(self) -> tuple[Reading, ...]:
         """The different readings that the server may execute; if there is none, those that it rejects."""
-        readings = [Reading(self.sql, syntax) for syntax in list_syntaxes(self.sql)]
+        readings: list[Reading] = []
+        for syntax in list_syntaxes(self.sql):
+            if not any(reading.holds_for(syntax) for reading in readings):
+                readings.append(Reading(self.sql, syntax))
         if len(readings) == 1:
             return tuple(readings)
         by_code: dict[bytes, Reading] = {}
@@ -54,7 +59,7 @@ class StatementFacts:
     @cached_property
     def is_known(self) -> bool:
         """True if the statements, and the names in them, are certain."""
-        if len(self.readings) > 1 or may_gain_backslash(self.sql):
+        if len(self.readings) > 1 or depends_on_conversion(self.sql):
             return False
         return not self.readings[0].has_unicode_names
 
@@ -96,7 +101,7 @@ class StatementFacts:
 
 
 _analyze_short = lru_cache(maxsize=512)(StatementFacts)
-_analyze_long = lru_cache(maxsize=4)(StatementFacts)
+_analyze_long = lru_cache(maxsize=2)(StatementFacts)
 
 
 def analyze(sql: bytes) -> StatementFacts:
@@ -114,6 +119,9 @@ def split_statements(sql: bytes) -> tuple[Statement, ...]:
 
 def classify_controls(sql: bytes) -> list[TransactionControl]:
     """Return the effect of each statement on the transaction; only `TransactionControl.UNKNOWN` for an unknown text."""
+    is_bulk = len(sql) >= _BULK_BYTES_MIN and _DATA_COMMAND.match(sql)
+    if is_bulk and b";" not in sql.rstrip(b"; \t\r\n"):  # one statement in every syntax
+        return [TransactionControl.OTHER]
     return list(analyze(sql).controls)
 
 

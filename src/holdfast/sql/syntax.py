@@ -46,7 +46,8 @@ _SECOND_BYTE: Final = {
 }
 _INVALID: Final = {key: re.compile(rb"%b(?!%b)" % (run, _SECOND_BYTE[key])) for key, run in _UP_TO_FIRST_BYTE.items()}
 _MASKED: Final = {key: re.compile(rb"(%b)%b" % (run, _PUNCTUATION)) for key, run in _UP_TO_FIRST_BYTE.items()}
-_CONVERTED_BACKSLASH: Final = re.compile(rb"\x81\x5f\\*+'")
+_UNCERTAIN_ESCAPE: Final = re.compile(rb"\\(?<=[\x80-\xff].)\\*+'")
+_CONVERTED_TO_ASCII: Final = re.compile(rb"\x81(?:\x5f\\*+'|\xb0(?:[eEbBxX]'|[uU]&|\$))")
 
 
 def list_syntaxes(sql: bytes) -> list[Syntax]:
@@ -59,9 +60,17 @@ def list_syntaxes(sql: bytes) -> list[Syntax]:
     return syntaxes
 
 
-def may_gain_backslash(sql: bytes) -> bool:
-    """Return whether a quote may be escaped by SHIFT_JIS_2004's 0x815F, which becomes a backslash in UTF8."""
-    return _CONVERTED_BACKSLASH.search(sql) is not None and not _INVALID[Encoding.SHIFT_JIS].search(sql)
+def depends_on_encoding(sql: bytes, code: bytes) -> bool:
+    """Return whether another encoding may change ``code``, the unquoted part of ``sql`` in an ASCII-safe encoding."""
+    return bool(_AFFECTED_BY_ENCODING.search(code) or _UNCERTAIN_ESCAPE.search(sql))
+
+
+def depends_on_conversion(sql: bytes) -> bool:
+    """Return whether a quote follows one of two characters of SHIFT_JIS_2004 that are ASCII only in a UTF8 database.
+
+    0x815F becomes a backslash, and 0x81B0 a tilde.
+    """
+    return _CONVERTED_TO_ASCII.search(sql) is not None and not _INVALID[Encoding.SHIFT_JIS].search(sql)
 
 
 def mask_second_bytes(sql: bytes, encoding: Encoding) -> bytes:

@@ -50,5 +50,6 @@ def test_long_text_is_scanned_quickly() -> None:
         state.on_command_complete(many, index, b"INSERT 0 1")
     queue.on_sent(m.QUERY, PendingResponse(ResponseState.QUERY, many))
     assert classify_connection_loss(queue).is_outcome_unknown
+    assert classify_controls(rows + b"; commit") == [*classify_controls(rows), TransactionControl.COMMIT]
     assert not state.pins
     assert time.process_time() - began_s < 10

@@ -21,13 +21,14 @@ from holdfast.sql.read_only_transactions import rate_statements
 from holdfast.sql.readonly import is_read_only, may_call_writing_function
 from holdfast.sql.script import analyze, classify_controls
 from holdfast.sql.session_effects import PinReason, may_have_effect
-from holdfast.sql.syntax import Encoding, Syntax, list_syntaxes
+from holdfast.sql.syntax import Encoding, Syntax
 
 UNKNOWN = (
     rb"select 'a\'; commit; --'",
     rb"set a.b = 'a\'; commit; --'",
     b"select E'\x95\\'; commit; --'",
     b"select E'\x81\x5f' --'; commit",
+    b"select a\x81\xb0$$--$$; commit",
     b"select \x83@lower(1)",
     rb'select U&"\0066"()',
 )
@@ -85,10 +86,13 @@ def test_search_for_relevant_syntaxes_misses_no_reading() -> None:
     codecs = {"utf8": Encoding.ASCII_SAFE, "sjis": Encoding.SHIFT_JIS, "gb18030": Encoding.DOUBLE_BYTE}
     for _ in range(1000):
         text = "".join(rng.choices((*ascii_pieces, *"表ーｱあ乗"), k=rng.randint(1, 8)))
+        text = rng.choice(("%s", "'%s'", "e'%s'")) % text
         for codec, encoding in codecs.items():
             sql = text.encode(codec)
-            codes = {Reading(sql, syntax).code for syntax in list_syntaxes(sql)}
-            assert all(Reading(sql, Syntax(encoding, is_on)).code in codes for is_on in (True, False)), sql
+            codes = {reading.code for reading in analyze(sql).readings}
+            for is_on in (True, False):
+                reading = Reading(sql, Syntax(encoding, is_on))
+                assert reading.is_malformed or reading.code in codes, sql
 
 
 @pytest.mark.parametrize("space", [b" ", b"/* ' /* ; */ */", b"--'\r", b"\f"])

@@ -44,6 +44,9 @@ def is_result_type_changed(report: m.ErrorReport) -> bool:
 
 def has_fixed_shape(sql: bytes) -> bool:
     """Return whether PostgreSQL enforces a statement's shape. FETCH and EXECUTE take theirs from another object."""
+    lowered = sql.lower()
+    if b"fetch" not in lowered and b"execute" not in lowered:
+        return True
     return analyze(sql).command not in (b"fetch", b"execute")
 
 
