@@ -100,6 +100,8 @@ async def test_write_hidden_in_view_is_not_repeated(pooled_pair: Pair) -> None:
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
         assert reads_retried(pooled_pair) == 1
+        assert connection.closed
+    async with await pooled_pair.cluster.connect() as connection:
         assert await fetch(connection, "select n from bumped") == 0
         await connection.execute(query)
         assert await fetch(connection, "select n from bumped") == 1
@@ -169,9 +171,8 @@ async def test_long_read_is_not_retried_after_standby_crash(pair: Pair) -> None:
         await wait_until_active(pair.n2, LONG)
         backdate_read(pair)
         await asyncio.to_thread(pair.n2.kill)
-        with pytest.raises(psycopg.errors.AdminShutdown, match="lost connection to standby") as lost:
+        with pytest.raises(psycopg.errors.AdminShutdown, match="was not committed"):
             await running
-        assert "No data was changed" in str(lost.value.diag.message_hint)
         assert connection.closed
 
 

@@ -423,7 +423,7 @@ class SessionHarness:
             "flags": (
                 session.is_closed,
                 session._rejected_batch is not None,
-                session._withheld_data,
+                session._confirmation.withheld,
                 session._unreported_loss,
                 session.rejection,
             ),

@@ -6,8 +6,8 @@ from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.requests import Portals, RequestTracker
-from holdfast.sql.lexer import TransactionControl
-from holdfast.sql.script import classify_controls
+from holdfast.sql.lexer import TransactionControl, is_chained
+from holdfast.sql.script import analyze
 
 
 class RejectedBatch:
@@ -37,11 +37,11 @@ class RejectedBatch:
             self.replaces_unnamed = True
         elif kind == m.EXECUTE:
             self.replaces_unnamed = False
-        for control in classify_controls(sql or b""):
+        facts = analyze(sql or b"")
+        for statement, control in zip(facts.statements, facts.controls, strict=True):
             if control is TransactionControl.UNKNOWN:
                 self.is_status_known = False
             elif control is TransactionControl.BEGIN:
                 self.status = m.IN_FAILED_TRANSACTION
             elif kind in EXECUTING_MESSAGES and control in (TransactionControl.COMMIT, TransactionControl.ROLLBACK):
-                self.status = m.IDLE
-                self.is_status_known &= b"chain" not in (sql or b"").lower()
+                self.status = self.status if is_chained(statement) else m.IDLE

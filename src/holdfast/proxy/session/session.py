@@ -51,7 +51,7 @@ from holdfast.proxy.protocol.commit_tracking import (
     build_extended_query,
     build_read_only_messages,
 )
-from holdfast.proxy.protocol.connection_loss import classify_connection_loss, is_session_error
+from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
@@ -67,7 +67,6 @@ from holdfast.proxy.protocol.request import (
 from holdfast.proxy.protocol.request_timer import HELD, QUEUED
 from holdfast.proxy.protocol.resend_rules import Action, Fact
 from holdfast.proxy.protocol.response_queue import ResponseState
-from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.stale_result_options import READY_BYTES
 from holdfast.proxy.protocol.transaction_record import TransactionRecord
@@ -77,10 +76,12 @@ from holdfast.proxy.session.admission import SessionAdmission
 from holdfast.proxy.session.base import DetachReason
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import CommitTracking, apply_synthesized
+from holdfast.proxy.session.confirmation import Confirmation
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Stall, Wait, WaitResult
 from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.fatal_errors import find_fatal_error, is_meant_for_session
 from holdfast.proxy.session.injected_messages import register_injected
-from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
+from holdfast.proxy.session.listen import RESTORED_NOTICE
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
 from holdfast.proxy.session.read_routing import ReadRouter
@@ -92,10 +93,9 @@ from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.throttling import DEADLOCK_ERROR, SessionThrottling, ThrottleCancellation
 from holdfast.proxy.session.transaction_replay import TransactionReplay
 from holdfast.proxy.throttle.admission import AdmissionFuture
-from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
+from holdfast.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.sql.exclusive_database_access import find_exclusive_database
 from holdfast.sql.lexer import TransactionControl
-from holdfast.sql.readonly import is_read_only
 from holdfast.sql.script import classify_controls
 
 log = structlog.get_logger(__name__)
@@ -105,8 +105,6 @@ _WITHHELD_READ_BYTES_MAX: Final = 64 * 1024
 _CANCEL_ERROR: Final = m.error("57014", "canceling statement due to user request")
 _ROLLBACK_RESPONSE: Final = m.message(m.COMMAND_COMPLETE, b"ROLLBACK\0") + m.ready_for_query(m.IDLE)
 _READ_ONLY_VIOLATION: Final = "25006"
-_RECOVERY_CONFLICT: Final = "40001"
-_IDLE_SESSION_TIMEOUT: Final = "57P05"
 
 
 class Session(FastPath):
@@ -114,8 +112,8 @@ class Session(FastPath):
 
     __slots__ = (
         *("_admission_control", "_commit_tracking", "_interruption", "_placement", "_preflight", "_rejected_batch"),
-        *("_stale_results", "_state_check", "_unreported_loss", "_verifying_server", "_wait_started_s", "_wait_task"),
-        *("_withheld_data", "_withheld_s", "cancel_key", "cancellation", "is_closed", "process_id", "replay"),
+        *("_stale_results", "_state_check", "_unreported_loss", "_wait_started_s", "_wait_task"),
+        *("_confirmation", "cancel_key", "cancellation", "is_closed", "process_id", "replay"),
     )
 
     read_router: ReadRouter | None
@@ -131,6 +129,7 @@ class Session(FastPath):
         self.cancellation: ThrottleCancellation | None = None
         self._admission_control = SessionAdmission(self)
         self._state_check = StateCheck(self)
+        self._confirmation = Confirmation(self, self._state_check)
         self._preflight = Preflight(self)
         self._placement = Placement(self) if endpoint.kind is EndpointKind.READ else None
         self._commit_tracking: CommitTracking | None = None
@@ -140,9 +139,6 @@ class Session(FastPath):
         self._interruption: Interruption | None = None  # set while the wait task establishes facts about it
         self._rejected_batch: RejectedBatch | None = None  # set while client messages are discarded up to Sync
         self._unreported_loss: str | None = None  # why an idle transaction was lost, until the client has been told
-        self._withheld_data = b""  # from a server that may no longer be the primary
-        self._withheld_s = 0.0  # monotonic time at which it arrived
-        self._verifying_server: ServerConnection | None = None  # its response is withheld until its commit is verified
 
     # State, as the stages and the rest of the proxy see it
 
@@ -164,7 +160,7 @@ class Session(FastPath):
             or self.rejection
             or self._rejected_batch
             or self._unreported_loss
-            or self._withheld_data
+            or self._confirmation.withheld
             or self.replay
         )
 
@@ -235,7 +231,7 @@ class Session(FastPath):
 
     def get_server_wait(self) -> SessionWait | None:
         """Return the running statement or idle transaction; None if the proxy or a slow client causes the delay."""
-        if self.is_client_backlogged or self.server is None or self._withheld_data:
+        if self.is_client_backlogged or self.server is None or self._confirmation.withheld:
             return None
         if (read := self._routed_read) is not None:
             return SessionWait(read, 1, read.text)
@@ -306,7 +302,7 @@ class Session(FastPath):
         self._end_state_check()
         self.timer.close(time.monotonic())
         self._cancel_wait()
-        if self._verifying_server is not None:  # the statement has ended, so it does not become an orphan
+        if self._confirmation.is_verifying:  # the statement has ended, so it does not become an orphan
             self.endpoint.admission.release_unused(self.permit)
         self._detach(DetachReason.SESSION_ENDED)
 
@@ -369,7 +365,7 @@ class Session(FastPath):
             server.abort(reason)
             return
         server.on_hold = self.endpoint.must_hold(server)
-        if self._withheld_data and not self.endpoint.must_withhold(server):
+        if self._confirmation.withheld and not self.endpoint.must_withhold(server):
             self._release_withheld(server, is_verified=False)
 
     def apply_holds(self) -> None:
@@ -975,63 +971,28 @@ class Session(FastPath):
             self._continue_cancellation(self.cancellation, server)
             return
         try:
-            if self.endpoint.must_withhold(server) or (not is_verified and self._verify_commit(server, data)):
-                self._withheld_data += data
-                self._withheld_s = self._withheld_s or time.monotonic()
+            if self._confirmation.try_withhold(server, data, self._finish_verification, is_verified=is_verified):
                 server.pause_reading(True)
-                return
-            self._track_response(data)
+            else:
+                self._track_response(data)
         except ProtocolViolationError as violation:
             log.error("server.malformed", port=self.endpoint.kind, reason=str(violation))
             if self.server is not None:
                 self.server.abort(f"protocol violation: {violation}")
 
     def _release_withheld(self, server: ServerConnection, *, is_verified: bool) -> None:
-        withheld = self._withheld_data
-        self._withheld_data = b""
         server.pause_reading(self.is_client_backlogged)
-        self._process_server_data(withheld, is_verified)
+        self._process_server_data(self._confirmation.take_withheld(), is_verified)
 
     def _choose_requirement(self) -> CommitRequirement | None:
-        server = self.server
-        if server is None:
-            return None
-        flags = self.requests.commit_flags | (HIDES_WARNINGS if self._state_check.hides_warnings(server) else 0)
-        return self.endpoint.commit_verifier.choose_requirement(server, flags, self.sent_s, self._is_read_only_batch)
-
-    def _is_read_only_batch(self) -> bool:
-        if self.fast_batch.data:
-            return is_read_only(self.fast_batch.text)
-        pending = (response for response in self.response_queue.pending() if not response.is_hidden)
-        texts = [
-            response.sql
-            for response in pending
-            if response.sql is not None or response.state in (ResponseState.EXECUTE, ResponseState.CALL)
-        ]
-        return not self.response_queue.has_executed and all(is_read_only(text or b"") for text in texts)
-
-    def _verify_commit(self, server: ServerConnection, data: bytes) -> bool:
-        """Start verifying a commit that ``data`` may acknowledge, if necessary; return whether ``data`` must wait."""
-        if self._verifying_server is server:
-            return True
-        requirement = self._choose_requirement()
-        if requirement is None or not (
-            self.replies.reports_success(data) and classify_connection_loss(self.response_queue).is_outcome_unknown
-        ):
-            return False
-        on_result = partial(self._finish_verification, server, len(data))
-        if self.endpoint.commit_verifier.verify(
-            server, requirement, self.endpoint.settings.timeouts.hold_timeout_ms, on_result
-        ):
-            self._verifying_server = server
-        return self._verifying_server is server
+        return self._confirmation.choose_requirement()
 
     def _finish_verification(self, server: ServerConnection, verified_bytes: int, is_durable: bool) -> None:
         if server is not self.server:
             return
-        self._verifying_server = None
+        self._confirmation.is_verifying = False
         if is_durable:
-            self._release_withheld(server, is_verified=len(self._withheld_data) == verified_bytes)
+            self._release_withheld(server, is_verified=len(self._confirmation.withheld) == verified_bytes)
         else:
             self._handle_server_loss(UNCONFIRMED_REASON, commit_unconfirmed=True)
 
@@ -1183,7 +1144,7 @@ class Session(FastPath):
             self.report_opt_out()
         if replies.became_idle:  # the transaction's locks no longer keep the result types from changing
             self._mark_outdated()
-        self._record_commit(replies)
+        self._confirmation.record_commit()
 
     def _start_recording_result(self) -> ResultRecorder | None:
         return self._get_stale_results().start_recording(self.fast_batch)
@@ -1195,22 +1156,6 @@ class Session(FastPath):
             self._result_recorder = None
             if recorder.has_single_result():
                 recorder.finish()
-
-    def _record_commit(self, replies: ResponseTracker) -> None:
-        """Record the commit token and the commit of a write, if the last response contained them."""
-        tracker = self.endpoint.commit_tracker
-        withheld_s = self._withheld_s
-        self._withheld_s = 0.0
-        if replies.token_row is not None and self.server is not None:
-            replies.has_written |= tracker.record_token_row(self.server.target.epoch, replies.token_row, self.sent_s)
-        replies.token_row = None
-        if replies.has_written and replies.completed_count and replies.queue.status == m.IDLE:
-            replies.has_written = False
-            if not replies.has_failed:
-                # A response that was withheld during a failure does not show that the server was still working.
-                now_s = time.monotonic()
-                tracker.first_commit_s = tracker.first_commit_s or now_s
-                tracker.record_commit(max(withheld_s or now_s, tracker.last_commit_s))
 
     # Release of the connection
 
@@ -1227,7 +1172,7 @@ class Session(FastPath):
         self._reset_placement()
 
     def _is_server_idle(self, server: ServerConnection) -> bool:
-        is_busy = self.fast_batch.data or self._withheld_data or self._state_check.inspection
+        is_busy = self.fast_batch.data or self._confirmation.withheld or self._state_check.inspection
         return not is_busy and self.response_queue.is_idle and server.is_settled
 
     def release_pooled_server(self) -> None:
@@ -1291,9 +1236,7 @@ class Session(FastPath):
         self.cancellation = None
         self._commit_tracking = None
         self._result_recorder = None
-        self._verifying_server = None
-        self._withheld_data = b""
-        self._withheld_s = 0.0
+        self._confirmation.reset()
 
     # Restart
 
@@ -1355,21 +1298,13 @@ class Session(FastPath):
                 self.endpoint.report_outcome(server.target, ProxyContactResult.RESET)
             self._handle_server_loss(reason)
 
-    def _is_meant_for_session(self, error: m.ErrorReport) -> bool:
-        """Return whether the client must receive the server's fatal error unchanged, such as that of a timeout."""
-        if error.sqlstate == _IDLE_SESSION_TIMEOUT and self.pool_handle is not None and not self.state.pins:
-            return False  # the connection had been idle in the pool
-        if error.sqlstate == _RECOVERY_CONFLICT:
-            return False  # a read may be retried
-        return is_session_error(error)
-
     def _handle_server_loss(
         self, reason: str, server_error: m.ErrorReport | None = None, *, commit_unconfirmed: bool = False
     ) -> None:
         server = self.server
         if server is None:
             return
-        if server_error is not None and self._is_meant_for_session(server_error):
+        if server_error is not None and is_meant_for_session(self, server_error):
             self._detach(DetachReason.ABANDONED)
             self.terminate(server_error)
             return
@@ -1452,7 +1387,7 @@ class Session(FastPath):
             log.warning("client.aborted", reason="the server was lost in the middle of a partly forwarded message")
             self.on_client_lost()
             self.client.abort()
-        elif (error := self._find_fatal_error(interruption, is_hidden=success_response is not None)) is not None:
+        elif (error := find_fatal_error(self, interruption, is_hidden=success_response is not None)) is not None:
             self.terminate(error)
         elif success_response is None and interruption.has_lost_work:
             self._survive_loss(interruption)
@@ -1473,22 +1408,6 @@ class Session(FastPath):
         self.replace_prepared(self.state.prepared, self.state.shapes)
         self.attempt.end()
         self._deliver(build_loss_response(loss, interruption.reason, interruption.outcome))
-
-    def _find_fatal_error(self, interruption: Interruption, *, is_hidden: bool) -> m.ErrorReport | None:
-        """Return the error that ends the session after a loss, or None if the session survives."""
-        loss = interruption.loss
-        server_error = interruption.server_error
-        is_survivable = has_survivable_errors(self)
-        is_conflict = server_error is not None and server_error.sqlstate == _RECOVERY_CONFLICT
-        if is_conflict and not (is_survivable and Fact.ROUTED in interruption.facts):
-            return server_error
-        pins = list_fatal_pins(self)
-        if pins and (is_hidden or interruption.outcome is TransactionOutcome.UNKNOWN):
-            loss = replace(loss, is_outcome_unknown=loss.is_outcome_unknown and not is_hidden)
-            return make_fatal(build_pinned_session_error(loss, interruption.reason, pins), server_error)
-        if pins or (interruption.has_lost_work and not (is_hidden or is_survivable)):
-            return make_fatal(build_loss_error(loss, interruption.reason, interruption.outcome), server_error)
-        return None
 
     def resume_input(self, server: ServerConnection | None = None, data: bytes = b"") -> asyncio.Task[None] | None:
         """Attach ``server``, and process the buffered input and ``data``; return the task for which they then wait."""

@@ -1,0 +1,111 @@
+"""The conditions under which a primary's response may reach the client.
+
+The read lease must be valid, or else a newer primary may exist. A commit whose wait for synchronous replication may
+have been interrupted must also be verified (`commit_verifier`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+
+from holdfast.pgwire import messages as m
+from holdfast.proxy.endpoint.commit_verifier import CommitRequirement
+from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.protocol.connection_loss import classify_connection_loss
+from holdfast.proxy.protocol.response_queue import ResponseState
+from holdfast.proxy.session.state_check import StateCheck
+from holdfast.proxy.session.view import SessionView
+from holdfast.sql.commit_settings import HIDES_WARNINGS
+from holdfast.sql.readonly import is_read_only
+
+VerificationCallback = Callable[[ServerConnection, int, bool], None]
+"""Receiver of the connection, the number of withheld bytes that were verified, and whether the commit is durable."""
+
+
+class Confirmation:
+    """The data that a session withholds from its client, before the trackers have seen it."""
+
+    __slots__ = ("_session", "_state_check", "_withheld_s", "is_verifying", "withheld")
+
+    def __init__(self, session: SessionView, state_check: StateCheck) -> None:
+        self._session = session
+        self._state_check = state_check
+        self.reset()
+
+    def reset(self) -> None:
+        """Discard the data, whose connection has been detached."""
+        self.withheld = b""
+        self.is_verifying = False
+        self._withheld_s = 0.0  # monotonic time at which it arrived
+
+    def try_withhold(
+        self, server: ServerConnection, data: bytes, on_verified: VerificationCallback, *, is_verified: bool
+    ) -> bool:
+        """Keep ``data`` if it is not confirmed, and return whether it was kept. Raises `ProtocolViolationError`."""
+        must_wait = self._session.endpoint.must_withhold(server)
+        if not (must_wait or is_verified):
+            self.is_verifying = self.is_verifying or self._begin_verification(server, data, on_verified)
+            must_wait = self.is_verifying
+        if must_wait:
+            self.withheld += data
+            self._withheld_s = self._withheld_s or time.monotonic()
+        return must_wait
+
+    def take_withheld(self) -> bytes:
+        withheld = self.withheld
+        self.withheld = b""
+        return withheld
+
+    def choose_requirement(self) -> CommitRequirement | None:
+        """Return the evidence that a commit in the arriving response needs, if any."""
+        session = self._session
+        server = session.server
+        if server is None:
+            return None
+        flags = session.requests.commit_flags | (HIDES_WARNINGS if self._state_check.hides_warnings(server) else 0)
+        is_read = partial(_is_read_only_batch, session)
+        return session.endpoint.commit_verifier.choose_requirement(server, flags, session.sent_s, is_read)
+
+    def _begin_verification(self, server: ServerConnection, data: bytes, on_verified: VerificationCallback) -> bool:
+        session = self._session
+        requirement = self.choose_requirement()
+        if requirement is None or not session.replies.reports_success(data):
+            return False
+        if not classify_connection_loss(session.response_queue).is_outcome_unknown:
+            return False
+        timeout_ms = session.endpoint.settings.timeouts.hold_timeout_ms
+        on_result = partial(on_verified, server, len(data))
+        return session.endpoint.commit_verifier.verify(server, requirement, timeout_ms, on_result)
+
+    def record_commit(self) -> None:
+        """Record the commit token and the commit of a write, if the last response contained them."""
+        session = self._session
+        replies = session.replies
+        tracker = session.endpoint.commit_tracker
+        withheld_s = self._withheld_s
+        self._withheld_s = 0.0
+        if replies.token_row is not None and session.server is not None:
+            epoch = session.server.target.epoch
+            replies.has_written |= tracker.record_token_row(epoch, replies.token_row, session.sent_s)
+        replies.token_row = None
+        if replies.has_written and replies.completed_count and replies.queue.status == m.IDLE:
+            replies.has_written = False
+            if not replies.has_failed:
+                # A response that was withheld during a failure does not show that the server was still working.
+                now_s = time.monotonic()
+                tracker.first_commit_s = tracker.first_commit_s or now_s
+                tracker.record_commit(max(withheld_s or now_s, tracker.last_commit_s))
+
+
+def _is_read_only_batch(session: SessionView) -> bool:
+    if session.fast_batch.data:
+        return is_read_only(session.fast_batch.text)
+    pending = (response for response in session.response_queue.pending() if not response.is_hidden)
+    texts = [
+        response.sql
+        for response in pending
+        if response.sql is not None or response.state in (ResponseState.EXECUTE, ResponseState.CALL)
+    ]
+    return not session.response_queue.has_executed and all(is_read_only(text or b"") for text in texts)

@@ -1,0 +1,45 @@
+"""The errors that end a session when its server connection ends (docs/client/errors.md)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from holdfast.model.outcome import TransactionOutcome
+from holdfast.pgwire import messages as m
+from holdfast.proxy.errors import build_loss_error, build_pinned_session_error, make_fatal
+from holdfast.proxy.protocol.connection_loss import is_session_error
+from holdfast.proxy.protocol.resend_rules import Fact
+from holdfast.proxy.session.listen import list_fatal_pins
+from holdfast.proxy.session.restart import Interruption
+from holdfast.proxy.session.survivable_errors import has_survivable_errors
+from holdfast.proxy.session.view import SessionView
+
+_RECOVERY_CONFLICT: Final = "40001"
+_IDLE_SESSION_TIMEOUT: Final = "57P05"
+
+
+def is_meant_for_session(session: SessionView, error: m.ErrorReport) -> bool:
+    """Return whether the client must receive the server's fatal error unchanged, such as that of a timeout."""
+    if error.sqlstate == _IDLE_SESSION_TIMEOUT and session.pool_handle is not None and not session.state.pins:
+        return False  # the connection had been idle in the pool
+    if error.sqlstate == _RECOVERY_CONFLICT:
+        return False  # a read may be retried
+    return is_session_error(error)
+
+
+def find_fatal_error(session: SessionView, interruption: Interruption, *, is_hidden: bool) -> m.ErrorReport | None:
+    """Return the error that ends the session after a loss, or None if the session survives."""
+    loss = interruption.loss
+    server_error = interruption.server_error
+    is_survivable = has_survivable_errors(session)
+    is_conflict = server_error is not None and server_error.sqlstate == _RECOVERY_CONFLICT
+    if is_conflict and not (is_survivable and Fact.ROUTED in interruption.facts):
+        return server_error
+    pins = list_fatal_pins(session)
+    if pins and (is_hidden or interruption.outcome is TransactionOutcome.UNKNOWN):
+        loss = replace(loss, is_outcome_unknown=loss.is_outcome_unknown and not is_hidden)
+        return make_fatal(build_pinned_session_error(loss, interruption.reason, pins), server_error)
+    if pins or (interruption.has_lost_work and not (is_hidden or is_survivable)):
+        return make_fatal(build_loss_error(loss, interruption.reason, interruption.outcome), server_error)
+    return None
