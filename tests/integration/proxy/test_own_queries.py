@@ -125,7 +125,7 @@ async def test_catalog_rows_read_for_a_migration_do_not_grow_with_the_schema(
     monkeypatch.setattr(catalog_module, "SWEEP_SIZE", 1)
     catalog = get_catalog(pooled)
     client = await connect()
-    columns = "(id serial, n int default 0 check (n >= 0))"
+    columns = "(id serial, n int default 0 check (abs(n) >= 0))"
 
     async def count_rows(table: str) -> int:
         """Return the fewest rows of several runs, because the backend's caches can be invalidated at any time."""
@@ -149,6 +149,12 @@ HARMLESS = "create function enter() returns text return '';"
 REPLACE = ENTER.replace("create", "create or replace")
 # Definitions, a change that creates no relation or routine, and a statement that sets my.tenant after it.
 CHANGES = [
+    (
+        ENTER + TRIGGER + "create table t (a int primary key); insert into t values (1); create table u (a int);"
+        "create trigger g after delete on u execute function fire()",
+        "alter table u add foreign key (a) references t on delete cascade",
+        "delete from t",
+    ),
     (HARMLESS + define("perform enter()"), REPLACE, "select f()"),
     (HARMLESS + 'create view "Größe" as select enter()', REPLACE, 'table "Größe"'),
     ("create view v as select '' as a", f"create or replace view v as select {SET} as a", "table v"),

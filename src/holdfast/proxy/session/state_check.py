@@ -24,13 +24,14 @@ from holdfast.proxy.protocol.inspection import (
 )
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
-from holdfast.proxy.protocol.stateful_objects import StateChangeRisk
+from holdfast.proxy.protocol.stateful_objects import StateChangeRisk, split_words
 from holdfast.proxy.session.view import SessionView
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.sql.readonly import is_read_only
 from holdfast.sql.session_effects import PinReason, mentions_execute
 
 _STATE_RELEASING_KEYWORDS: Final = frozenset((b"drop", b"unlisten", b"close", b"deallocate", b"discard", b"reset"))
+_READING_KEYWORDS: Final = frozenset((b"as", b"partition"))
 _PARAMETER: Final = re.compile(rb"\$(\d{1,5})\b")
 _WORD: Final = re.compile(rb"[\w.]{1,200}")
 _UNVERIFIED_STATE_ERROR: Final = m.fatal(
@@ -97,11 +98,13 @@ class StateCheck:
         activity, state = self._session.activity, self._session.state
         has_run_ddl, state.has_run_ddl = state.has_run_ddl, False
         activity.is_infrequent |= has_run_ddl
-        if activity.is_check_due(now_s):
+        catalog = self._session.catalog
+        if has_run_ddl and (activity.usage is not None or any(map(catalog.hazards.may_grow_with, activity.texts))):
             return True
-        # A restore runs thousands of DDL statements: beyond the budget, most are left to the periodic check.
-        hazards = self._session.catalog.hazards
-        return has_run_ddl and (activity.usage is not None or any(map(hazards.may_grow_with, activity.texts)))
+        if has_run_ddl and all(map(_creates_empty_table, activity.texts)):
+            activity.is_infrequent = False  # no code has run, and the next check finds every new table
+        # A restore runs thousands of DDL statements: beyond the budget, they are left to the periodic check.
+        return activity.is_check_due(now_s)
 
     def _check_state(self, server: ServerConnection, terminate: Callable[[m.ErrorReport], None]) -> InspectionSteps:
         session = self._session
@@ -206,6 +209,11 @@ class StateCheck:
 
     def on_server_lost(self, server: ServerConnection) -> None:
         self._pin_unverified(server, StateChangeRisk.LIKELY if self.inspection is None else StateChangeRisk.POSSIBLE)
+
+
+def _creates_empty_table(sql: bytes) -> bool:
+    is_lone_create = sql[:13].lower() == b"create table " and b";" not in sql[:-1]
+    return is_lone_create and _READING_KEYWORDS.isdisjoint(split_words(sql))
 
 
 def _substitute(sql: bytes, values: tuple[bytes | None, ...]) -> bytes:
