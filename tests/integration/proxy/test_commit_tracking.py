@@ -282,9 +282,16 @@ async def test_missing_token_does_not_prove_that_untracked_effects_were_undone(
 
 
 async def test_partly_fetched_write_is_not_reported_as_rolled_back(pair: Pair) -> None:
-    """Its Execute ends with PortalSuspended. Without an agent, the outcome stays unknown."""
+    """Its Execute ends with PortalSuspended."""
     port, endpoint = pair.cluster.write_port, pair.proxy.endpoints[EndpointKind.WRITE]
-    session = await asyncpg.connect(host="127.0.0.1", port=port, user=USER, password=PASSWORD, database="app")
+    session = await asyncpg.connect(
+        host="127.0.0.1",
+        port=port,
+        user=USER,
+        password=PASSWORD,
+        database="app",
+        server_settings={"holdfast.survivable_errors": "on"},
+    )
     try:
         await asyncio.to_thread(pair.n1.set_standby_names, "absent")
         writing = asyncio.create_task(session.fetchval("insert into ledger values (7, 7) returning account"))
