@@ -306,3 +306,23 @@ async def test_unexpected_exception_ends_the_session() -> None:
         await yield_to_loop()
         assert harness.sink.calls == ["abort"]
     assert {type(fault) for fault in errors} == {LookupError, AttributeError}
+
+
+@pytest.mark.parametrize("pooling", ["session", "transaction"])
+async def test_response_to_an_earlier_parse_does_not_hide_a_pipelined_commit(pooling: str) -> None:
+    async with open_harness(pooling) as harness:
+        harness.send(parsed(b"", b"begin") + executed(b"") + m.SYNC_MESSAGE + parsed(b"", b"commit"), 0)
+        harness.observe()
+        while m.ready_for_query(m.IN_TRANSACTION) not in harness.sink.written:
+            harness.answer(10)
+        harness.send(executed(b"") + m.SYNC_MESSAGE, 0)
+        harness.lose()
+        assert b"C08007\0" in harness.sink.written
+
+
+async def test_skipped_parse_does_not_replace_the_text_of_a_statement() -> None:
+    async with open_harness("session") as harness:
+        harness.send(parsed(b"", b"select 1/0") + executed(b"") + parsed(b"", b"select 1") + m.SYNC_MESSAGE, 0)
+        harness.observe()
+        harness.answer(100)
+        assert harness.session.requests.texts == {b"": b"select 1/0"}

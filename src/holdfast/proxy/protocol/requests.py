@@ -20,7 +20,7 @@ Portals = dict[bytes, tuple[bytes | None, tuple[bytes | None, ...]]]
 class RequestTracker:
     """Tracker of Parse, Bind and Execute messages, which determines the SQL text of each execution."""
 
-    __slots__ = ("commit_flags", "portals", "texts")
+    __slots__ = ("_may_have_skipped", "commit_flags", "portals", "texts")
 
     def __init__(self) -> None:
         self.commit_flags = 0
@@ -29,6 +29,7 @@ class RequestTracker:
         """SQL by prepared statement name."""
         self.portals: Portals = {}
         """SQL and bound values by portal name. Values are kept only for `set_config()` calls."""
+        self._may_have_skipped = False
 
     def track(self, kind: int, buffer: bytes, start: int, end: int) -> PendingResponse | None:
         """Record a client message, and return its expected response if that needs more than the message type."""
@@ -109,8 +110,8 @@ class RequestTracker:
         elif kind == m.PARSE_COMPLETE:
             if head.name is not None:
                 state.add_prepared(head.name, head.body)
-                if head.sql is not None:
-                    self.texts[head.name] = head.sql
+                if head.sql is not None:  # in a pipeline, a later Parse may have replaced the text already
+                    self.texts.setdefault(head.name, head.sql)
         elif kind == m.CLOSE_COMPLETE and head.name is not None:
             state.remove_prepared(head.name)
         return None
@@ -128,6 +129,13 @@ class RequestTracker:
             previous = state.prepared.get(name, b"")
             if previous[:1] == _PARSE:
                 self.texts[name] = _get_parse_sql(previous)
+
+    def on_ready(self, state: SessionState, failed: bool, is_settled: bool) -> None:
+        """Handle ReadyForQuery. Once nothing is pending, forget the messages that were skipped after an error."""
+        self._may_have_skipped |= failed
+        if self._may_have_skipped and is_settled:
+            self._may_have_skipped = False
+            self.texts = get_statement_texts(state.prepared)
 
     def clear_portals(self) -> None:
         self.portals.clear()

@@ -208,6 +208,7 @@ class ResponseTracker:
                 self._state.on_ready(queue.status, failed)
                 if head is not None and head.is_simple:
                     self._state.remove_prepared(b"")  # a simple query drops the unnamed statement
+                self._requests.on_ready(self._state, failed, queue.is_between_statements)
                 self.became_idle = queue.is_idle
                 if self.became_idle:
                     self._requests.clear_portals()
