@@ -286,11 +286,15 @@ def build_committed_response(pending: Sequence[PendingResponse]) -> bytes | None
     Return None if the responses would need rows or a row count.
     """
     out = []
+    is_after_commit = False
     for response in pending:
         if response.is_hidden:
             continue
         is_commit = response.sql is not None and classify_statement(response.sql) is StatementKind.COMMIT
         state = response.state
+        if is_after_commit and state is not ResponseState.SYNC:
+            return None  # only the server could tell whether the next statement is valid, and what it returns
+        is_after_commit |= is_commit and state is ResponseState.EXECUTE
         if state is ResponseState.PARSE:
             out.append(m.message(m.PARSE_COMPLETE))
         elif state is ResponseState.BIND:

@@ -136,6 +136,11 @@ def test_resolved_commit_gets_normal_response() -> None:
     assert build_committed_response(batch) == prefix  # the client has not sent Sync yet
 
 
+def test_no_response_is_built_for_a_statement_after_the_commit() -> None:
+    commit = PendingResponse(ResponseState.EXECUTE, b"commit")
+    assert build_committed_response([commit, PendingResponse(ResponseState.PARSE, b"select 1")]) is None
+
+
 def test_no_response_is_built_if_rows_or_counts_are_missing() -> None:
     assert (
         build_committed_response(
