@@ -14,7 +14,7 @@ from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.cluster_state import NodeState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from tests.support.proxy.cluster import Pair, fetch, until, wait_until_active
+from tests.support.proxy.cluster import SURVIVABLE, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
 from tests.support.proxy.standby_reads import AUTO, wait_for_standby_read
 
@@ -134,11 +134,11 @@ async def test_read_lost_twice_is_not_retried_again(pooled_pair: Pair) -> None:
 
 
 async def test_read_waiting_for_retry_can_be_canceled(pooled_pair: Pair) -> None:
-    async with await pooled_pair.cluster.connect() as connection:
+    async with await pooled_pair.cluster.connect(options=SURVIVABLE) as connection:
         running = await lose_primary_during(pooled_pair, READ, lambda: read_simple(connection))
         await pooled_pair.wait_until_held(1)
         await connection.cancel_safe()
-        with pytest.raises(psycopg.errors.QueryCanceled):
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):  # the first attempt may have written
             await running
         await pooled_pair.promote()
         await connection.execute("update ledger set balance = 6")
@@ -186,7 +186,7 @@ async def test_long_read_is_retried_on_primary_after_standby_exclusion(pair: Pai
         await pair.cluster.dcs.put(DcsKeys("main").policy, policy.to_json())
         await wait_until_active(pair.n1, LONG)
         await connection.cancel_safe()
-        with pytest.raises(psycopg.errors.QueryCanceled):
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):  # the first attempt may have written
             await running
 
 

@@ -104,7 +104,6 @@ _WITHHELD_READ_BYTES_MAX: Final = 64 * 1024
 """A larger response from a standby is streamed, after which the primary can no longer answer instead."""
 _CANCEL_ERROR: Final = m.error("57014", "canceling statement due to user request")
 _ROLLBACK_RESPONSE: Final = m.message(m.COMMAND_COMPLETE, b"ROLLBACK\0") + m.ready_for_query(m.IDLE)
-_READ_ONLY_VIOLATION: Final = "25006"
 
 
 class Session(FastPath):
@@ -897,7 +896,7 @@ class Session(FastPath):
     def _adjust_for_retry(self, report: m.ErrorReport) -> m.ErrorReport:
         """Replace an error that claims that nothing was executed, if an earlier attempt may have written."""
         earlier = self.attempt.earlier_loss
-        if earlier is None or not earlier.may_have_written or report is _CANCEL_ERROR:
+        if earlier is None or not earlier.may_have_written:
             return report
         return build_outcome_unknown_error(earlier.reason)
 
@@ -1065,9 +1064,9 @@ class Session(FastPath):
         return output
 
     def _confirm_retried_read(self, output: bytes) -> bytes:
-        """Replace a read-only violation with an unknown-outcome error: the first attempt may have written."""
+        """Replace any error with an unknown-outcome error: the first attempt may have written."""
         earlier = self.attempt.earlier_loss
-        if earlier is None or self.replies.sqlstate != _READ_ONLY_VIOLATION:
+        if earlier is None or not self.replies.error:
             return output
         before, _, after = output.rpartition(self.replies.error)
         return self._insert_error(before, build_outcome_unknown_error(earlier.reason), after)
