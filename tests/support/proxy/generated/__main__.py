@@ -8,6 +8,7 @@ import gc
 import json
 import math
 import os
+import re
 import sys
 import tempfile
 import time
@@ -49,6 +50,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--sessions", type=int, default=1, help="run consecutive seeds until there were this many")
     parser.add_argument("--trace", action="store_true", help="print every message")
     parser.add_argument("--keep-going", action="store_true", help="list all failing seeds, without their messages")
+    parser.add_argument("--find", default="", metavar="PATTERN", help="keep going until a failure matches")
     return parser.parse_args()
 
 
@@ -71,11 +73,12 @@ def _run_seeds(arguments: argparse.Namespace, directory: Path) -> int:
         if result.failure is None:
             continue
         coverage["failures"] += 1
-        if not arguments.trace and not arguments.keep_going:
+        must_stop = not arguments.keep_going and re.match(arguments.find, result.failure)
+        if must_stop and not arguments.trace:
             print(*campaign.run(seed, is_traced=True).trace[-_TRACE_LINES:], sep="\n")
             print(f"For all messages, run: {_COMMAND} --seed {seed} --trace")
         print(f"seed {seed}: {result.failure}", flush=True)
-        if not arguments.keep_going:
+        if must_stop:
             break
     print(json.dumps(coverage, sort_keys=True), flush=True)
     return 1 if coverage["failures"] else 0

@@ -10,6 +10,9 @@ from tests.support.proxy.generated.ledger import Ledger, Transaction
 from tests.support.proxy.generated.statements import Action, Violation
 from tests.support.proxy.generated.workload import Batch, Response, Statement, Workload
 
+_MAY_PIN = (s.LOCK, s.AMBIGUOUS_INSERT, s.SET_CONFIG)
+"""The last pins the session only if its server is lost before the state check."""
+_ENDS = (Action.COMMIT, Action.ROLLBACK)
 _UNKNOWN = "08007"
 _COMMITTED = "VC001"
 _CANCELED = "57014"
@@ -37,12 +40,13 @@ class ResponseChecker:
         self._uncommitted_value = ""
         self._transaction_value = ""
         self._locks = 0
+        self._is_read_only_block = False
 
     def expect(self, batch: Batch) -> None:
         self.pending.append(batch)
         for transaction in batch.transactions:
             transaction.is_commit_sent = True
-        self.may_be_pinned |= any(statement.template in (s.LOCK, s.SET_CONFIG) for statement in batch.statements)
+        self.may_be_pinned |= any(statement.template in _MAY_PIN for statement in batch.statements)
 
     def receive(self, kind: int, body: bytes) -> None:
         if self.fatal is not None:
@@ -98,6 +102,7 @@ class ResponseChecker:
             raise Violation(f"wrong command tag: {tag!r} instead of {expected!r}")
         match template.action:
             case Action.BEGIN:
+                self._is_read_only_block = template is s.BEGIN_READ_ONLY
                 self.status = m.IN_TRANSACTION
             case Action.WRITE:
                 self._open_writes.add(statement.number)
@@ -152,8 +157,10 @@ class ResponseChecker:
         """Return the valid statuses. A block stays failed until the client ends it, even if its BEGIN never ran."""
         skipped = [r.statement.template.action for r in batch.responses if r.kind == m.COMMAND_COMPLETE]
         if self.status == m.IDLE and Action.BEGIN not in skipped:
-            return {m.IDLE}
-        if any(statement.template.action in (Action.COMMIT, Action.ROLLBACK) for statement in batch.statements):
+            prepares_begin = any(response.statement.template is s.BEGIN for response in batch.responses)
+            is_unknown = any(statement.template is s.AMBIGUOUS_INSERT for statement in batch.statements)
+            return {m.IDLE, m.IN_FAILED_TRANSACTION} if prepares_begin or is_unknown else {m.IDLE}
+        if any(statement.template.action in _ENDS for statement in batch.statements):
             return {m.IDLE, m.IN_FAILED_TRANSACTION}
         return {m.IN_FAILED_TRANSACTION}
 
@@ -191,6 +198,9 @@ class ResponseChecker:
         allowed = [statement.template.sqlstate for statement in batch.statements]
         if self.status == m.IN_FAILED_TRANSACTION:
             allowed += ["25P02", "3B001"]
+        continues_after_end = any(statement.template.action in _ENDS for statement in batch.statements[:-1])
+        if self._is_read_only_block and continues_after_end and batch.messages[0][0] == m.QUERY:
+            allowed.append("0A000")  # the Query would have to begin on a standby and end on the primary
         if error.sqlstate in allowed:
             return
         if error.routine is not None:

@@ -80,6 +80,7 @@ class Client:
         """Yield groups of batches. Each is generated when the previous one has been answered."""
         random = self._random
         workload = self._workload
+        is_ambiguous = s.AMBIGUOUS_INSERT in workload.writes
         if random.random() < 0.25:
             setting = random.choice(list(s.DIALECTS))
             yield (batches := workload.build_single(setting))
@@ -103,7 +104,9 @@ class Client:
                 yield workload.build_single(s.ROLLBACK)
             if not self._is_reader and random.random() < 2 * self._scenario.read_port_share:
                 yield from self._publish_position()
-        if is_locking or random.random() < 0.3:  # the others stay, because a disconnect could hide a leak
+        if (
+            is_locking or is_ambiguous or random.random() < 0.3
+        ):  # the others stay, because a disconnect could hide a leak
             self.disconnect()
 
     def _publish_position(self) -> Iterator[list[Batch]]:

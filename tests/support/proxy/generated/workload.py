@@ -68,7 +68,7 @@ class Workload:
     def __init__(self, random: Random, ledger: Ledger, client: int, write_share: float = 0.6) -> None:
         self.prepared: dict[Template, bytes] = {}
         """The statements whose ParseComplete the client has received."""
-        self.writes = [*s.WRITES, s.AMBIGUOUS_INSERT]
+        self.writes = [*s.WRITES, *[s.AMBIGUOUS_INSERT] * random.choice((0, 0, 0, 0, 0, 3))]
         self.reads = [*[s.READ] * 50, *[s.DIVISION] * 3, s.WIDE_READ]
         self.observed_client = client
         """The client whose writes the reads return."""
