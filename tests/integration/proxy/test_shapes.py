@@ -124,13 +124,14 @@ async def test_standby_does_not_return_another_shape(trio: ThreeNodeCluster) -> 
     counters = trio.proxy.replicas.counters
     await compare([routed, reader], parse("s", SELECT) + SYNC)
     trio.run("alter table t drop note")
-    await trio.replace_connections()
 
     async def was_tried_on_standby() -> bool:
         assert sqlstates(await compare([routed, reader], RUN)) == ["0A000"]
         return counters.retried_on_primary > 0
 
     await until(was_tried_on_standby)
+    await trio.replace_connections()
+    await was_tried_on_standby()
 
 
 async def test_shapes_survive_serialization_for_online_restart(trio: ThreeNodeCluster) -> None:

@@ -257,13 +257,13 @@ async def test_canceled_read_gets_no_cached_result(harness: StaleCacheHarness) -
 
 async def test_zero_cache_size_disables_and_clears_cache(harness: StaleCacheHarness) -> None:
     await harness.begin()
-    async with await harness.connect() as one:
+    async with await harness.connect() as one, await harness.connect() as two:
         assert await fetch(one, READ) == 10
         await harness.set_policy(stale_cache_mib=0)
         await harness.start_switchover()
         await expect_error(one, READ)
         await harness.set_policy(stale_cache_mib=8)
-        await expect_error(one, READ)
+        await expect_error(two, READ)
     assert harness.hits == 0
 
 

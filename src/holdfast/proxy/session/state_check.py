@@ -28,6 +28,7 @@ from holdfast.proxy.protocol.stateful_objects import StateChangeRisk, split_word
 from holdfast.proxy.session.view import SessionView
 from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.sql.readonly import is_read_only
+from holdfast.sql.script import split_statements
 from holdfast.sql.session_effects import PinReason, mentions_execute
 
 _STATE_RELEASING_KEYWORDS: Final = frozenset((b"drop", b"unlisten", b"close", b"deallocate", b"discard", b"reset"))
@@ -212,7 +213,7 @@ class StateCheck:
 
 
 def _creates_empty_table(sql: bytes) -> bool:
-    is_lone_create = sql[:13].lower() == b"create table " and b";" not in sql[:-1]
+    is_lone_create = [statement.head[:2] for statement in split_statements(sql)] == [(b"create", b"table")]
     return is_lone_create and _READING_KEYWORDS.isdisjoint(split_words(sql))
 
 
