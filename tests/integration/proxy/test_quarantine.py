@@ -129,7 +129,7 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
         await wait_until_active(pair.n2, CRASH_QUERY.replace("'", "''"))
         waiting = [asyncio.create_task(client.execute(QUICK)) for client in clients[1:]]
         await until(lambda: entries(cluster)[ID]["waiting"] == 2)
-        other = await cluster.connect(options=SURVIVABLE)
+        other = await cluster.connect()
         assert await fetch(other, "select 1") == 1
         await other.execute(NORMAL)
         assert entries(cluster)[ID]["in_flight"] == 1
