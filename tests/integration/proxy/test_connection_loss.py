@@ -89,6 +89,9 @@ async def test_commit_of_lost_transaction_fails(pair: Pair) -> None:
         await simple.execute("commit")
     with pytest.raises(psycopg.errors.AdminShutdown):
         await drivers.execute("commit", prepare=True)
+    # Only the Parse was sent. As on PostgreSQL, its failure does not end the block.
+    assert drivers.info.transaction_status == TransactionStatus.INERROR
+    await drivers.execute("rollback")
     await rolled_back.execute("rollback")
     for connection in (simple, drivers, rolled_back):
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE

@@ -474,7 +474,9 @@ async def test_stopped_or_excluded_standby_does_not_ban_query(pair: Pair, is_sto
         else:
             policy = DEFAULT_POLICY.with_changes({"nodes": {"n2": {"readable": False}}})
             await cluster.dcs.put(KEYS.policy, policy.to_json())
-        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+        # The error of a server that shuts down proves that the statement was rolled back.
+        expected = psycopg.errors.AdminShutdown if is_stopped else psycopg.errors.TransactionResolutionUnknown
+        with pytest.raises(expected):
             await running
         assert entries(cluster)[ID]["state"] == "probation"
         await reader.execute(QUICK)
