@@ -29,7 +29,7 @@ from holdfast.proxy.endpoint import commit_verifier
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.ports import free_port
 from tests.support.postgres.lab import PARAMETERS, Lab
-from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until
+from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, fetch, member, until
 from tests.support.proxy.servers import PASSWORD
 
 pytestmark = pytest.mark.live
@@ -66,6 +66,7 @@ class Setup:
     agent: web.AppRunner
 
     async def connect(self, **options: str) -> Connection:
+        options["options"] = f"{SURVIVABLE} {options.get('options', '')}"
         return await self.cluster.connect(read=False, dbname="postgres", **options)
 
     async def cancel_on_server(self, after_s: float = 0) -> None:
