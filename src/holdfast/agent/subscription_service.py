@@ -88,7 +88,7 @@ class SubscriptionService:
         self._is_idle = not enabled
         if enabled and instance.runtime.synchronous_names != BARRIER:
             self._needs_trigger.set()
-        if any(subscription.commit_level == DEFAULT_COMMIT_LEVEL for subscription in subscriptions):
+        if enabled and any(subscription.commit_level == DEFAULT_COMMIT_LEVEL for subscription in subscriptions):
             await self._replace_default()
         elif enabled:
             await self._follow_quorum([s for s in enabled if is_synchronous(s.commit_level)])

@@ -146,10 +146,10 @@ async def test_initial_copy_that_standby_lacks_is_repeated_after_failover(lab: L
     await lab.execute("p", INSERT)
     async with subscriber.run_service():
         await subscriber.subscribe("enabled = false")
-        await lab.until_rows("b", "SELECT 1 FROM pg_subscription WHERE subsynccommit = 'on'")
         async with await lab.connect("p") as blocker:
             await blocker.execute("BEGIN; LOCK TABLE feed")
             await lab.execute("a", "ALTER SUBSCRIPTION inbound ENABLE")
+            await lab.until_rows("b", "SELECT 1 FROM pg_subscription WHERE subsynccommit = 'on'")
             await lab.until_rows("a", "SELECT 1 FROM pg_subscription_rel WHERE srsubstate = 'd'")
             await subscriber.standby.stop_streaming()
         await lab.until_rows("a", WAITING_WORKER)
