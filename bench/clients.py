@@ -78,8 +78,10 @@ def create_role(cluster: LocalCluster, primary: str) -> str:
     return password
 
 
-def print_results(name: str, suite: ClientSuite, comparison: SuiteComparison, max_chars: int, console: Console) -> None:
-    reasons, _ = load_known_differences(name)
+def print_results(
+    name: str, pooling: str, suite: ClientSuite, comparison: SuiteComparison, max_chars: int, console: Console
+) -> None:
+    reasons, _ = load_known_differences(name, pooling)
     table = Table(title=f"{name} {suite.version}", show_header=False, title_justify="left")
     table.add_column(justify="right")
     table.add_column()
@@ -127,12 +129,12 @@ async def main() -> None:
                         server = SuiteTarget(LOOPBACK, port, ROLE, password, database)
                         outcomes[route] = await asyncio.to_thread(suite.run, paths, server, options.arguments)
                     comparisons[name] = compare(
-                        outcomes["direct"], outcomes["proxied"], load_known_differences(name)[1]
+                        outcomes["direct"], outcomes["proxied"], load_known_differences(name, options.pooling)[1]
                     )
             finally:
                 await asyncio.to_thread(launcher.stop)
     for name, comparison in comparisons.items():
-        print_results(name, SUITES[name], comparison, options.max_chars, Console())
+        print_results(name, options.pooling, SUITES[name], comparison, options.max_chars, Console())
     if options.output:
         counts = {
             name: {

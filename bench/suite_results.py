@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tomllib
 import xml.etree.ElementTree as ET
 from collections.abc import Iterable, Mapping
@@ -74,6 +75,17 @@ def parse_go_test(output: Path, log: Path) -> SuiteResults:
     return _require_results(results, log)
 
 
+def parse_pg_regress(log: Path) -> SuiteResults:
+    """Parse the output of pg_regress, which has the TAP format since PostgreSQL 16."""
+    results: SuiteResults = {}
+    for line in log.read_text(errors="replace").splitlines():
+        found = re.match(r"(?P<status>ok|not ok) \d+ +[-+] (?P<name>\S+)", line)
+        found = found or re.match(r"(?:test)? +(?P<name>\S+) +\.\.\. (?P<status>\w*)", line)
+        if found:
+            results[found["name"]] = CaseResult(CaseOutcome.PASSED if found["status"] == "ok" else CaseOutcome.FAILED)
+    return _require_results(results, log)
+
+
 def _require_results(results: SuiteResults, log: Path) -> SuiteResults:
     if not results:
         raise SystemExit(f"the suite ran no test; end of its log:\n{log.read_text(errors='replace')[-3000:]}")
@@ -117,7 +129,8 @@ def compare(direct: SuiteResults, proxied: SuiteResults, known: Mapping[str, Ite
     return comparison
 
 
-def load_known_differences(suite: str) -> tuple[dict[str, str], dict[str, list[str]]]:
-    """Return the description of each reason, and the suite's test name patterns by reason."""
+def load_known_differences(suite: str, pooling: str) -> tuple[dict[str, str], dict[str, list[str]]]:
+    """Return the description of each reason in this pool mode, and the suite's test name patterns by reason."""
     known = tomllib.loads(DIFFERENCES.read_text())
-    return known["reasons"], known.get(suite, {})
+    applicable = known["reasons"].get(pooling, {}) | known["reasons"]["any"]
+    return applicable, {reason: names for reason, names in known.get(suite, {}).items() if reason in applicable}
