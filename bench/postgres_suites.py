@@ -281,8 +281,8 @@ def main() -> None:
     if options.direct_only:
         return
     asyncio.run(run_route(options.pooling, proxied, results))
-    verdicts = [print_comparison(suite, options.pooling, results, as_json=options.json) for suite in suites]
-    sys.exit(0 if all(verdicts) else 1)
+    matches = [print_comparison(suite, options.pooling, results, as_json=options.json) for suite in suites]
+    sys.exit(0 if all(matches) else 1)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the primary's backends are waiting for, as far as it matters for a cancel request."""
+"""The wait events of the primary's backends, as far as they matter for cancel requests."""
 
 from __future__ import annotations
 

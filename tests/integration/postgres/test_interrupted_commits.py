@@ -302,10 +302,10 @@ async def test_sessions_that_lower_synchronous_commit_are_reported(setup: Setup)
 
 DEFERRED_TRIGGER = """
 SET synchronous_commit = local;
-CREATE TABLE gate ();
+CREATE TABLE blocker ();
 CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     IF new.n = 2 THEN SET LOCAL application_name = 'spinning'; LOOP END LOOP; END IF;
-    LOCK gate IN SHARE MODE;
+    LOCK blocker IN SHARE MODE;
     RETURN new;
 END $$;
 CREATE CONSTRAINT TRIGGER delay AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION delay();
@@ -348,7 +348,7 @@ async def test_cancel_aborts_a_commit_that_waits_for_a_lock_or_runs_a_trigger(se
     await setup.lab.make("b", standby)
     await setup.lab.join(standby, "a", setup.standby)
     async with await setup.connect(user="quiet") as holder, await setup.connect() as connection:
-        await holder.execute("BEGIN; LOCK gate")
+        await holder.execute("BEGIN; LOCK blocker")
         await setup.lab.execute("a", FORBID_LOGINS)
         for case, commit in COMMITS.items():
             await assert_cancel_aborts(setup, connection, commit, case)

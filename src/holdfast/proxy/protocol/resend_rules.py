@@ -23,7 +23,7 @@ class Cause(Enum):
 
 
 class Fact(Flag):
-    """What is known about the work."""
+    """A known property of the work."""
 
     NONE = 0
     RESTORABLE = auto()

@@ -57,7 +57,7 @@ class ThrottleCancellation:
         self.data = bytearray()
         self.is_signalled = False
         self.is_confirmed: bool | None = None
-        """Whether the statement has ended with the cancellation; None while it is running."""
+        """True if the statement has ended with the cancellation; None while it is running."""
         self._decoder = FrameDecoder(STREAMABLE)
 
     def feed(self, data: bytes) -> None:

@@ -41,7 +41,7 @@ class TransactionReplay:
         assert isinstance(plan, ReplayPlan)
         self.interruption = interruption
         self.held_input = held_input
-        """What the client has sent that the lost server never received."""
+        """The client's input that the lost server never received."""
         self.unsent = plan.unanswered + plan.remainder
         """Recorded requests that the session has not been given again."""
         self.prepared_at_loss = dict(session.state.prepared), dict(session.state.shapes)
