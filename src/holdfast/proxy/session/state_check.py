@@ -104,8 +104,17 @@ class StateCheck:
             return True
         if has_run_ddl and all(map(_creates_empty_table, activity.texts)):
             activity.is_infrequent = False  # no code has run, and the next check finds every new table
+        if self._stays_pinned():
+            return now_s >= catalog.due_s
         # A restore runs thousands of DDL statements: beyond the budget, they are left to the periodic check.
         return activity.is_check_due(now_s)
+
+    def _stays_pinned(self) -> bool:
+        """Return whether the session keeps its backend in any case, so that further state need not be found at once."""
+        activity = self._session.activity
+        if PinReason.TEMPORARY not in self._verified_pins or activity.usage is not None:
+            return False
+        return all(_STATE_RELEASING_KEYWORDS.isdisjoint(split_words(text)) for text in activity.texts)
 
     def _check_state(self, server: ServerConnection, terminate: Callable[[m.ErrorReport], None]) -> InspectionSteps:
         session = self._session
